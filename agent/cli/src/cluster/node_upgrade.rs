@@ -103,66 +103,45 @@ impl Upgrade {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let files = self.files()?;
         let previous = read_all(&self.previous)?;
+
         let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-        plan::ensure_supported(&nodes.iter().find(|it| it.this).context("no local node")?.version)?;
+        let local = nodes.iter().find(|node| node.this).context("no local node")?;
+        plan::ensure_supported(&local.version)?;
         let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
-        let addresses: Vec<_> = nodes.iter().map(plan::Address::from).collect();
-        let known = Destinations::load();
-        let default = |it: &MemberStatus, address| known.find(&self.ssh, it.id, &it.name, address);
-        let (included, skipped) =
-            plan::select(&members, &addresses, &self.host, &self.skip, default)?;
+        let (included, skipped) = self.select(&members, &nodes)?;
 
         let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
-        // Each host's connection stays open, and takes two file descriptors.
+        // Raise the limit on open files, because each host's connection stays open and takes two.
         weft_vxlan::limits::raise();
         let staged = self.inspect(included).and_then(|mut hosts| {
             let version = self.stage(&mut hosts, &files, &previous, out)?;
             Ok((hosts, version))
         });
-        // A rollback by hand needs the comparison too.
-        if let Some(wanted) = self.rollback.as_ref().filter(|_| self.dry_run && staged.is_err()) {
+
+        // If staging fails, a dry run still shows the comparison, for use in a rollback by hand.
+        if self.dry_run
+            && staged.is_err()
+            && let Some(wanted) = &self.rollback
+        {
             compare(wanted, &nodes, &[], agent, out).await?;
         }
         let (hosts, version) = staged?;
         let impacts = compare(&version, &nodes, &hosts, agent, out).await?;
+
         let findings: ClusterFindings = agent.get("/v1/findings").await?;
         let baseline = Baseline::of(&findings);
         let steps = all_or_none(hosts.iter().map(|host| {
-            let step = plan::step(&host.state, &version, self.force, &baseline);
-            let step = step.and_then(|step| {
-                if let Some(Step { file, fallback, .. }) = &step {
-                    host.check_signature(file, "in place of the unsigned one, or of --rollback")?;
-                    match fallback
-                        .iter()
-                        .try_for_each(|it| host.check_signature(it, "with --previous"))
-                    {
-                        Err(why) if self.force => output::warn(format_args!(
-                            "{} cannot be rolled back: {why}",
-                            host.state.member.name
-                        )),
-                        checked => checked?,
-                    }
-                }
-                Ok(step)
-            });
-            step.with_context(|| host.cannot_upgrade())
+            self.step(host, &version, &baseline).with_context(|| host.cannot_upgrade())
         }))?;
-        let down = skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect_tree();
-        let mut ignored = Ignored {
-            ids: self.ignore.iter().cloned().collect_tree(),
-            nodes: down,
-            services: impacts.iter().flat_map(|it| it.service_names.clone()).collect_tree(),
-        };
-        if nodes.iter().any(|it| Release::of(&version) < Release::of(&it.version)) {
-            // The remaining hosts report the capabilities that the comparison has covered.
-            ignored.ids.insert("node-outdated".into());
+        if !self.dry_run && steps.iter().any(Option::is_some) {
+            self.confirm_wider_access(&impacts)?;
         }
-        let opening: BTreeSet<_> =
-            impacts.iter().filter(|it| it.opens).map(|it| &it.object).collect_tree();
-        if !self.dry_run && !opening.is_empty() && steps.iter().any(Option::is_some) {
-            let effect = format!("widen access through {}", output::list(opening));
-            let remedy = "run the commands above first, or repeat it with --force";
-            consent::require(self.force, &effect, remedy)?;
+
+        let mut ignored = self.ignored(&skipped, &baseline, &impacts);
+        if nodes.iter().any(|node| Release::of(&version) < Release::of(&node.version)) {
+            // During a rollback, the newer hosts report the older ones as outdated. Accept that,
+            // because the comparison has covered the missing capabilities.
+            ignored.ids.insert("node-outdated".into());
         }
 
         let mut results = Vec::new();
@@ -170,6 +149,7 @@ impl Upgrade {
             let name = &host.state.member.name;
             let from = step.as_ref().map_or(&version, |step| &step.pending.previous);
             results.push(json!({"name": name, "from": from, "to": version}));
+
             match &step {
                 None => writeln!(out, "{name}: already runs {version}")?,
                 Some(_) if self.dry_run => {
@@ -182,10 +162,16 @@ impl Upgrade {
                 }
             }
         }
+
         if !skipped.is_empty() {
             writeln!(out, "Skipped {}.", output::list(&skipped))?;
         }
-        let result = json!({"dry_run": self.dry_run, "nodes": results, "skipped": skipped, "impacts": impacts});
+        let result = json!({
+            "dry_run": self.dry_run,
+            "nodes": results,
+            "skipped": skipped,
+            "impacts": impacts,
+        });
         Ok(out.show(&result, |_| Ok(()))?)
     }
 
@@ -196,24 +182,41 @@ impl Upgrade {
         read_all(&self.files)
     }
 
+    /// Returns the members that take part, and the names of the skipped ones.
+    fn select(
+        &self,
+        members: &[MemberStatus],
+        nodes: &[NodeStatus],
+    ) -> anyhow::Result<(Vec<plan::Member>, Vec<Label>)> {
+        let addresses: Vec<_> = nodes.iter().map(plan::Address::from).collect();
+        let known = Destinations::load();
+        plan::select(members, &addresses, &self.host, &self.skip, |member, address| {
+            known.find(&self.ssh, member.id, &member.name, address)
+        })
+    }
+
     /// Connects to each member, and returns the hosts in the order of the upgrade.
     fn inspect(&self, members: Vec<plan::Member>) -> anyhow::Result<Vec<Host>> {
-        let mut hosts = all_or_none(members.into_iter().map(|member| {
-            let (name, shell) = match &member.destination {
-                Some(destination) => (member.name.clone(), self.ssh.to(destination)?),
-                None => (member.name.clone(), Shell::local()),
-            };
-            let host = Host::inspect(member, shell).map_err(|error| match error.downcast_ref() {
-                Some(Disconnected) => anyhow!(
-                    "{error}; pass its SSH destination with --host {name}=USER@HOST, or leave it \
-                     out with --skip {name}"
-                ),
-                None => error,
-            });
-            host.with_context(|| format!("cannot upgrade {name}"))
-        }))?;
+        let mut hosts = all_or_none(members.into_iter().map(|member| self.connect(member)))?;
         hosts.sort_by_cached_key(|host| plan::rank(&host.state));
         Ok(hosts)
+    }
+
+    fn connect(&self, member: plan::Member) -> anyhow::Result<Host> {
+        let name = member.name.clone();
+        let shell = match &member.destination {
+            Some(destination) => self.ssh.to(destination)?,
+            None => Shell::local(),
+        };
+
+        let host = Host::inspect(member, shell).map_err(|error| match error.downcast_ref() {
+            Some(Disconnected) => anyhow!(
+                "{error}; pass its SSH destination with --host {name}=USER@HOST, or leave it \
+                 out with --skip {name}"
+            ),
+            None => error,
+        });
+        host.with_context(|| format!("cannot upgrade {name}"))
     }
 
     /// Gives each host its new file and the one for a rollback. Returns the version to install.
@@ -224,37 +227,79 @@ impl Upgrade {
         previous: &[ReleaseFile],
         out: &mut Output<'_>,
     ) -> anyhow::Result<String> {
-        let (keep, mut versions) = (!self.dry_run, BTreeSet::new());
-        let mut send = |host: &mut Host, files: &[ReleaseFile]| {
-            let chosen = plan::choose(files, |file| file.platform, &host.state);
-            let Some(file) = chosen.with_context(|| host.cannot_upgrade())? else {
-                return anyhow::Ok(None);
-            };
-            let path = file.path.display();
-            writeln!(out, "{}: checking {path}", host.state.member.name)?;
-            let version = host.receive(file, keep);
-            version
-                .map(Some)
-                .with_context(|| format!("cannot use {path} on {}", host.state.member.name))
-        };
+        let storage = if self.dry_run { host::Storage::Discard } else { host::Storage::Keep };
+
+        let mut versions = BTreeSet::new();
         for host in hosts.iter_mut() {
-            versions.extend(send(host, files)?);
+            if let Some(version) = send_fitting_file(host, files, storage, out)? {
+                versions.insert(version);
+            }
         }
         let version = match &self.rollback {
             Some(wanted) => plan::kept_version(hosts.iter().map(|host| &host.state), wanted)?,
             None => plan::common_version(versions, hosts.iter().map(|host| &host.state))?,
         };
-        for host in hosts
-            .iter_mut()
-            .filter(|it| it.state.lacks_fallback(&version) || it.has_unsigned_files())
-        {
+
+        for host in hosts {
+            let needs_fallback = host.state.lacks_fallback(&version) || host.has_unsigned_files();
+            if !needs_fallback {
+                continue;
+            }
             if host.state.kind == Kind::Binary && host.state.running.is_some() {
-                host.keep_running_binary(keep).with_context(|| host.cannot_upgrade())?;
+                host.copy_running_binary(storage).with_context(|| host.cannot_upgrade())?;
             } else {
-                send(host, previous)?;
+                send_fitting_file(host, previous, storage, out)?;
             }
         }
         Ok(version)
+    }
+
+    /// Plans the change to `host`, and checks that it would accept the signatures of both files.
+    fn step(
+        &self,
+        host: &Host,
+        version: &str,
+        baseline: &Baseline,
+    ) -> anyhow::Result<Option<Step>> {
+        let Some(step) = plan::step(&host.state, version, self.force, baseline)? else {
+            return Ok(None);
+        };
+        host.check_signature(&step.file, "in place of the unsigned one, or of --rollback")?;
+
+        if let Some(fallback) = &step.fallback
+            && let Err(why) = host.check_signature(fallback, "with --previous")
+        {
+            if !self.force {
+                return Err(why);
+            }
+            output::warn(format_args!("{} cannot be rolled back: {why}", host.state.member.name));
+        }
+        Ok(Some(step))
+    }
+
+    /// Asks for consent if one of the `impacts` of a rollback widens access.
+    fn confirm_wider_access(&self, impacts: &[rollback::Impact]) -> anyhow::Result<()> {
+        let opening = impacts.iter().filter(|impact| impact.opens);
+        let objects: BTreeSet<_> = opening.map(|impact| &impact.object).collect_tree();
+        if !objects.is_empty() {
+            let effect = format!("widen access through {}", output::list(objects));
+            let remedy = "run the commands above first, or repeat it with --force";
+            consent::require(self.force, &effect, remedy)?;
+        }
+        Ok(())
+    }
+
+    fn ignored(
+        &self,
+        skipped: &[Label],
+        baseline: &Baseline,
+        impacts: &[rollback::Impact],
+    ) -> Ignored {
+        Ignored {
+            ids: self.ignore.iter().cloned().collect_tree(),
+            nodes: skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect_tree(),
+            services: impacts.iter().flat_map(|impact| impact.service_names.clone()).collect_tree(),
+        }
     }
 
     /// Upgrades one host, and rolls it back if that fails.
@@ -266,17 +311,17 @@ impl Upgrade {
         agent: &Client,
     ) -> anyhow::Result<()> {
         let Step { file, fallback, pending } = step;
-        let (name, version, previous) = (&host.state.member.name, &file.version, &pending.previous);
+        let version = &file.version;
+        let name = &host.state.member.name;
         let interrupted = || {
             format!(
                 "stopped at {name}, which completes a started installation, and reverts it if the \
                  agent does not start or keeps crashing; repeat the command to continue"
             )
         };
-        let install = |file, fallback| {
-            host.install(file, fallback, pending, self.timeout).with_context(interrupted)
-        };
-        let (cause, is_restored) = match install(file, fallback.as_ref())? {
+
+        let outcome = host.install(file, fallback.as_ref(), pending, self.timeout);
+        let (cause, is_restored) = match outcome.with_context(interrupted)? {
             Outcome::Installed => {
                 let problems = self.await_health(name, pending, ignored, agent);
                 let mut problems =
@@ -287,18 +332,17 @@ impl Upgrade {
                 if problems.is_empty() {
                     return host.confirm(file, fallback.as_ref()).with_context(interrupted);
                 }
+
                 problems.iter().for_each(output::report);
-                let outcome = fallback.as_ref().map(|it| install(it, None)).transpose()?;
-                let is_restored = outcome == Some(Outcome::Installed);
-                if let Some(fallback) = fallback.as_ref().filter(|_| is_restored) {
-                    host.confirm(fallback, Some(file)).with_context(interrupted)?;
-                }
+                let is_restored = self.restore(host, step).with_context(interrupted)?;
                 ("it has the problems above (--ignore ID accepts a new error)", is_restored)
             }
             outcome => {
                 ("it failed to install or to start, as shown above", outcome == Outcome::Restored)
             }
         };
+
+        let previous = &pending.previous;
         let stopped = format!("cannot upgrade {name} to {version}: {cause}");
         ensure!(
             is_restored,
@@ -306,6 +350,17 @@ impl Upgrade {
              reinstall {previous}"
         );
         bail!("{stopped}; {name} runs {previous} again; fix the cause, and repeat the command")
+    }
+
+    /// Installs the step's fallback, if it has one. Returns whether the host now runs that.
+    fn restore(&self, host: &Host, step: &Step) -> anyhow::Result<bool> {
+        let Some(fallback) = &step.fallback else { return Ok(false) };
+        if host.install(fallback, None, &step.pending, self.timeout)? != Outcome::Installed {
+            return Ok(false);
+        }
+
+        host.confirm(fallback, Some(&step.file))?;
+        Ok(true)
     }
 
     /// Waits until the cluster has had no new problem for [`SETTLE_TIME`]. Returns the problems
@@ -317,20 +372,15 @@ impl Upgrade {
         ignored: &Ignored,
         agent: &Client,
     ) -> Vec<String> {
-        let (agent, version) = (agent.without_progress(), &pending.version);
-        let problems = async || {
-            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-            // The findings of the status would not parse if the agent is newer than this command.
-            let findings: ClusterFindings = agent.get("/v1/findings").await?;
-            let mut problems = pending.baseline.new_problems(&findings, ignored);
-            if !nodes.iter().any(|it| it.id == pending.node && it.version == *version) {
-                problems.push(format!("{node} has not announced version {version} to this host"));
-            }
-            anyhow::Ok(problems)
-        };
-        let (deadline, mut healthy_since) = (Instant::now() + self.timeout, None);
+        let agent = agent.without_progress();
+        let deadline = Instant::now() + self.timeout;
+        let mut healthy_since = None;
+
         loop {
-            let problems = problems().await.unwrap_or_else(|error| vec![format!("{error:#}")]);
+            let problems = new_problems(node, pending, ignored, &agent)
+                .await
+                .unwrap_or_else(|error| vec![format!("{error:#}")]);
+
             let is_final = if problems.is_empty() {
                 healthy_since.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME
             } else {
@@ -345,6 +395,43 @@ impl Upgrade {
     }
 }
 
+/// Reads the cluster's problems that have appeared since the `pending` installation on `node`.
+async fn new_problems(
+    node: &Label,
+    pending: &Pending,
+    ignored: &Ignored,
+    agent: &Client,
+) -> anyhow::Result<Vec<String>> {
+    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    // Do not use the status, whose findings would not parse if the agent is newer than this command.
+    let findings: ClusterFindings = agent.get("/v1/findings").await?;
+
+    let mut problems = pending.baseline.new_problems(&findings, ignored);
+    let version = &pending.version;
+    if !nodes.iter().any(|status| status.id == pending.node && status.version == *version) {
+        problems.push(format!("{node} has not announced version {version} to this host"));
+    }
+    Ok(problems)
+}
+
+/// Sends `host` the one of `files` that fits it, if there is one. Returns that file's version.
+fn send_fitting_file(
+    host: &mut Host,
+    files: &[ReleaseFile],
+    storage: host::Storage,
+    out: &mut Output<'_>,
+) -> anyhow::Result<Option<String>> {
+    let chosen = plan::choose(files, |file| file.platform, &host.state);
+    let Some(file) = chosen.with_context(|| host.cannot_upgrade())? else { return Ok(None) };
+
+    let path = file.path.display();
+    writeln!(out, "{}: checking {path}", host.state.member.name)?;
+    let version = host
+        .receive(file, storage)
+        .with_context(|| format!("cannot use {path} on {}", host.state.member.name))?;
+    Ok(Some(version))
+}
+
 fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<ReleaseFile>> {
     let read = |path: &Path| {
         ReleaseFile::read(path).with_context(|| format!("cannot use {}", path.display()))
@@ -354,7 +441,18 @@ fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<ReleaseFile>> {
 
 /// Collects the results for all hosts. Prints every error, so that one run reveals them all.
 fn all_or_none<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> anyhow::Result<Vec<T>> {
-    let report = |error: anyhow::Error| output::report(Chain(error.as_ref()));
-    let all: Vec<_> = results.map(|result| result.map_err(report).ok()).collect();
-    all.into_iter().collect::<Option<_>>().context("no host was changed")
+    let mut values = Vec::new();
+    let mut has_failed = false;
+    for result in results {
+        match result {
+            Ok(value) => values.push(value),
+            Err(error) => {
+                output::report(Chain(error.as_ref()));
+                has_failed = true;
+            }
+        }
+    }
+
+    ensure!(!has_failed, "no host was changed");
+    Ok(values)
 }

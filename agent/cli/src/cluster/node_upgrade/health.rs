@@ -30,7 +30,7 @@ impl Ignored {
     fn includes(&self, FindingText { id, subject, .. }: &FindingText) -> bool {
         let name = subject.split(' ').nth(1).unwrap_or_default();
         self.ids.contains(id)
-            || id == "service-down" && self.services.contains(name)
+            || (id == "service-down" && self.services.contains(name))
             || self.nodes.iter().any(|down| *subject == format!("node {down}"))
     }
 }
@@ -39,7 +39,7 @@ impl Baseline {
     pub(super) fn of(findings: &ClusterFindings) -> Self {
         Self {
             errors: errors(findings).map(|(text, node)| key(text, node)).collect_tree(),
-            silent: findings.unknown_nodes.iter().map(|it| it.node.clone()).collect_tree(),
+            silent: findings.unknown_nodes.iter().map(|silent| silent.node.clone()).collect_tree(),
         }
     }
 
@@ -54,22 +54,25 @@ impl Baseline {
     pub(super) fn new_problems(&self, now: &ClusterFindings, ignored: &Ignored) -> Vec<String> {
         let current = Self::of(now);
         let is_watched = |node: &Label| !self.is_silent(node) && !ignored.nodes.contains(node);
-        let is_new = |&(text, node): &(&FindingText, &Label)| {
-            is_watched(node)
-                && !ignored.includes(text)
-                && !self.errors.contains(&key(text, node))
-                && current.count(node, &text.id) > self.count(node, &text.id)
-        };
-        let errors = errors(now).filter(is_new).map(|(text, node)| {
-            format!("new error {} on {node}: {}\n  → {}", text.id, text.problem, text.remedy)
-        });
-        let silent = now.unknown_nodes.iter().filter(|it| is_watched(&it.node));
-        let silent = silent.map(|it| format!("{} has stopped reporting: {}", it.node, it.reason));
-        errors.chain(silent).collect()
+
+        let mut problems = Vec::new();
+        for (text, node) in errors(now) {
+            let FindingText { id, problem, remedy, .. } = text;
+            let is_new = !self.errors.contains(&key(text, node))
+                && current.count(node, id) > self.count(node, id);
+            if is_new && is_watched(node) && !ignored.includes(text) {
+                problems.push(format!("new error {id} on {node}: {problem}\n  → {remedy}"));
+            }
+        }
+
+        for silent in now.unknown_nodes.iter().filter(|silent| is_watched(&silent.node)) {
+            problems.push(format!("{} has stopped reporting: {}", silent.node, silent.reason));
+        }
+        problems
     }
 
     fn count(&self, node: &Label, id: &str) -> usize {
-        self.errors.iter().filter(|error| error.0 == *node && error.1 == id).count()
+        self.errors.iter().filter(|(on_node, with_id, _)| on_node == node && with_id == id).count()
     }
 }
 

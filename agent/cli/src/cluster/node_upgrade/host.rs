@@ -34,54 +34,83 @@ pub(super) enum Outcome {
     Failed,
 }
 
+/// Selects whether a host stores a file after checking it.
+#[derive(Clone, Copy)]
+pub(super) enum Storage {
+    Keep,
+    Discard,
+}
+
+impl Storage {
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Keep => "keep",
+            Self::Discard => "discard",
+        }
+    }
+}
+
 impl Host {
     /// Reads the host's installation. Fails unless the host is that of `member`.
     pub(super) fn inspect(member: Member, shell: Shell) -> anyhow::Result<Self> {
         let place = if member.destination.is_some() { "remote" } else { "local" };
         let output = shell.run(&SCRIPT, &["inspect", place], &[])?;
-        let (node, report) = (remote::own_node(&output), Report::new(&output));
-        let pending = report.get("pending").and_then(|it| serde_json::from_str::<Pending>(it).ok());
+        let node = remote::own_node(&output);
+        let report = Report::new(&output);
+        let pending =
+            report.get("pending").and_then(|json| serde_json::from_str::<Pending>(json).ok());
+
         let name = &member.name;
-        let id = node.as_ref().map(|it| it.id).or_else(|| pending.as_ref().map(|it| it.node));
-        let id = id.with_context(|| {
-            format!("its agent does not respond; start it, or leave it out with --skip {name}")
-        })?;
+        let id = match (&node, &pending) {
+            (Some(node), _) => node.id,
+            (None, Some(pending)) => pending.node,
+            (None, None) => {
+                bail!("its agent does not respond; start it, or leave it out with --skip {name}")
+            }
+        };
         ensure!(
             id == member.id,
             "{} runs another node; pass the SSH destination with --host {name}=USER@HOST",
             member.destination.as_deref().unwrap_or("this host")
         );
-        let kind = Kind::ALL.into_iter().find(|it| report.get("kind") == Some(it.as_str()));
-        let running = node.map(|it| it.version);
+
+        let kind = Kind::ALL.into_iter().find(|kind| report.get("kind") == Some(kind.as_str()));
+        let running = node.map(|node| node.version);
         let state = HostState {
             member,
             kind: kind.context(INCOMPLETE)?,
             architecture: report.get("architecture").context(INCOMPLETE)?.into(),
             installed: report.get("installed").map(Into::into),
             kept: report.kept().collect(),
-            pending: pending.filter(|it| !it.is_obsolete(id, running.as_deref())),
+            pending: pending.filter(|pending| !pending.is_obsolete(id, running.as_deref())),
             running,
         };
         Ok(Self { state, shell, unsigned: report.all("unsigned").map(Into::into).collect() })
     }
 
-    /// Has the host check `file`, and store it if `keep` is set. Returns the file's version.
-    pub(super) fn receive(&mut self, file: &ReleaseFile, keep: bool) -> anyhow::Result<String> {
-        match self.state.kept.iter().position(|it| it.name.starts_with(&file.sha256)) {
+    /// Has the host check `file`. Returns the file's version.
+    pub(super) fn receive(
+        &mut self,
+        file: &ReleaseFile,
+        storage: Storage,
+    ) -> anyhow::Result<String> {
+        match self.state.kept.iter().position(|kept| kept.name.starts_with(&file.sha256)) {
+            // The host has the file already. Move it to the end, so that the plan prefers it.
             Some(index) => {
                 let kept = self.state.kept.remove(index);
                 Ok(self.add(kept))
             }
-            None => self.check(&["receive", mode(keep), &file.sha256], &file.content),
+            None => self.check(&["receive", storage.as_str(), &file.sha256], &file.content),
         }
     }
 
-    /// Has the host check the binary of its agent, and store it if `keep` is set.
-    pub(super) fn keep_running_binary(&mut self, keep: bool) -> anyhow::Result<()> {
-        self.check(&["copy", mode(keep)], &[]).map(drop)
+    /// Has the host check a copy of its agent's binary, as the file for a rollback.
+    pub(super) fn copy_running_binary(&mut self, storage: Storage) -> anyhow::Result<()> {
+        self.check(&["copy", storage.as_str()], &[]).map(drop)
     }
 
-    /// Fails if the host's package manager would reject `file`. `argument` would replace it.
+    /// Fails if the host's package manager would reject `file`. `argument` ends the error message,
+    /// and explains how to pass a signed file.
     pub(super) fn check_signature(&self, file: &Kept, argument: &str) -> anyhow::Result<()> {
         ensure!(
             !self.unsigned.contains(&file.name),
@@ -101,12 +130,14 @@ impl Host {
     pub(super) fn local_networks(&self) -> anyhow::Result<Vec<NetworkUse>> {
         let report = Report::new(&self.shell.run(&SCRIPT, &["declarations"], &[])?);
         ensure!(report.get("silent").is_none(), "its agent does not respond");
+
         let Some(networks) = report.get("network") else { return Ok(Vec::new()) };
         let networks: Vec<serde_json::Value> = serde_json::from_str(networks)?;
-        // The list also has Docker's predefined networks, in another form.
+        // Skip the entries that do not parse. They are Docker's predefined networks.
         let networks = networks.into_iter().flat_map(serde_json::from_value::<NetworkStatus>);
+
         Ok(NetworkUse::group(
-            networks.filter(|it| it.network.driver.is_local()).collect(),
+            networks.filter(|status| status.network.driver.is_local()).collect(),
             &serde_json::from_str::<Vec<_>>(report.get("service").context(INCOMPLETE)?)?,
             &serde_json::from_str::<Vec<_>>(report.get("policy").context(INCOMPLETE)?)?,
             &self.state.member.name,
@@ -210,12 +241,8 @@ impl Report {
     }
 }
 
-fn mode(keep: bool) -> &'static str {
-    if keep { "keep" } else { "discard" }
-}
-
 fn name(file: Option<&Kept>) -> &str {
-    file.map_or("none", |it| it.name.as_str())
+    file.map_or("none", |file| file.name.as_str())
 }
 
 const INCOMPLETE: &str = "its response is incomplete";

@@ -27,12 +27,16 @@ impl FromStr for Destination {
     }
 }
 
-/// The underlay address of a node, or `None` for the local node.
-pub(super) struct Address(NodeId, Option<IpAddr>);
+/// The location of a node.
+pub(super) struct Address {
+    node: NodeId,
+    /// The underlay address, or `None` for the local node.
+    remote: Option<IpAddr>,
+}
 
 impl From<&NodeStatus> for Address {
     fn from(node: &NodeStatus) -> Self {
-        Self(node.id, (!node.this).then_some(node.address.ip()))
+        Self { node: node.id, remote: (!node.this).then_some(node.address.ip()) }
     }
 }
 
@@ -54,34 +58,42 @@ pub(super) fn select(
     skip: &[String],
     default: impl Fn(&MemberStatus, IpAddr) -> String,
 ) -> anyhow::Result<(Vec<Member>, Vec<Label>)> {
-    let is_named = |member: &MemberStatus, text: &str| {
-        let names = [member.name.to_string(), member.id.short(), member.id.to_string()];
-        names.iter().any(|name| name.eq_ignore_ascii_case(text))
-    };
-    for text in skip.iter().chain(destinations.iter().map(|it| &it.node)) {
+    for text in skip.iter().chain(destinations.iter().map(|given| &given.node)) {
         let is_known = members.iter().any(|member| is_named(member, text));
         ensure!(is_known, "no node is named {text:?}; run `weft node ls` to list the nodes");
     }
-    let (skipped, included): (Vec<_>, Vec<_>) =
-        members.iter().partition(|member| skip.iter().any(|text| is_named(member, text)));
-    ensure!(!included.is_empty(), "--skip leaves out every node");
-    let included = included.into_iter().map(|member| {
-        let (id, name) = (member.id, member.name.clone());
-        let address = addresses.iter().find(|it| it.0 == id).map(|it| it.1);
-        let destination = match (address, destinations.iter().find(|it| is_named(member, &it.node)))
-        {
-            (Some(None), _) => None,
+
+    let mut included = Vec::new();
+    let mut skipped = Vec::new();
+    for member in members {
+        let name = member.name.clone();
+        if skip.iter().any(|text| is_named(member, text)) {
+            skipped.push(name);
+            continue;
+        }
+
+        let address = addresses.iter().find(|address| address.node == member.id);
+        let given = destinations.iter().find(|given| is_named(member, &given.node));
+        let destination = match (address, given) {
+            (Some(Address { remote: None, .. }), _) => None,
             (_, Some(given)) => Some(given.ssh.clone()),
-            (Some(Some(address)), None) => Some(default(member, address)),
+            (Some(Address { remote: Some(ip), .. }), None) => Some(default(member, *ip)),
             (None, None) => bail!(
                 "cannot upgrade {name}: the node is {}; leave it out with --skip {name}",
                 member.state.as_str()
             ),
         };
-        Ok(Member { id, name, destination })
-    });
-    let skipped = skipped.into_iter().map(|member| member.name.clone()).collect();
-    Ok((included.collect::<anyhow::Result<_>>()?, skipped))
+        included.push(Member { id: member.id, name, destination });
+    }
+
+    ensure!(!included.is_empty(), "--skip leaves out every node");
+    Ok((included, skipped))
+}
+
+/// Returns whether `text` is the member's name, or its short or full ID.
+fn is_named(member: &MemberStatus, text: &str) -> bool {
+    let names = [member.name.to_string(), member.id.short(), member.id.to_string()];
+    names.iter().any(|name| name.eq_ignore_ascii_case(text))
 }
 
 /// An installation method.
@@ -150,29 +162,37 @@ pub(super) struct Pending {
 impl Pending {
     /// Returns whether the host has since rejoined, or was given a third version by other means.
     pub(super) fn is_obsolete(&self, node: NodeId, running: Option<&str>) -> bool {
-        node != self.node || running.is_some_and(|it| it != self.version && it != self.previous)
+        node != self.node
+            || running.is_some_and(|version| version != self.version && version != self.previous)
     }
 }
 
 impl HostState {
     /// Returns whether the host needs a change to run `version`, and has no file to undo it.
     pub(super) fn lacks_fallback(&self, version: &str) -> bool {
-        !self.is_done(version) && self.previous(version).and_then(|it| self.file(it)).is_none()
+        let fallback = self.previous(version).and_then(|previous| self.file(previous));
+        !self.is_done(version) && fallback.is_none()
     }
 
     fn is_done(&self, version: &str) -> bool {
-        let versions = [&self.installed, &self.running];
-        self.pending.is_none() && versions.iter().all(|it| it.as_deref() == Some(version))
+        self.pending.is_none()
+            && self.installed.as_deref() == Some(version)
+            && self.running.as_deref() == Some(version)
     }
 
     /// Returns the version to return to if `version` fails.
     fn previous(&self, version: &str) -> Option<&str> {
-        let pending = self.pending.as_ref().map(|it| it.previous.as_str());
-        pending.filter(|it| *it != version).or(self.running.as_deref()).or(pending)
+        let running = self.running.as_deref();
+        match &self.pending {
+            // This run undoes the pending installation.
+            Some(pending) if pending.previous == version => running.or(Some(&pending.previous)),
+            Some(pending) => Some(&pending.previous),
+            None => running,
+        }
     }
 
     fn file(&self, version: &str) -> Option<&Kept> {
-        self.kept.iter().rfind(|it| it.version == version)
+        self.kept.iter().rfind(|file| file.version == version)
     }
 
     /// Describes the file that the host needs.
@@ -182,10 +202,22 @@ impl HostState {
     }
 }
 
-/// Returns the sort key of a host. An unchecked installation comes first, because it may be broken.
-/// This host is last, because its agent checks the others, and an older binary lacks this command.
-pub(super) fn rank(host: &HostState) -> (bool, bool, Label) {
-    (host.member.destination.is_none(), host.pending.is_none(), host.member.name.clone())
+/// A host's place in the order of the upgrade.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Rank {
+    /// This host is last, because its agent checks the others, and an older binary lacks this command.
+    is_local: bool,
+    /// An unchecked installation comes first, because it may be broken.
+    is_checked: bool,
+    name: Label,
+}
+
+pub(super) fn rank(host: &HostState) -> Rank {
+    Rank {
+        is_local: host.member.destination.is_none(),
+        is_checked: host.pending.is_none(),
+        name: host.member.name.clone(),
+    }
 }
 
 /// Returns the file for the host's installation method and architecture, if there is one.
@@ -196,7 +228,7 @@ pub(super) fn choose<'a, T>(
 ) -> anyhow::Result<Option<&'a T>> {
     let mut fitting = files.iter().filter(|&file| {
         let Platform { kind, architecture } = platform(file);
-        kind == host.kind && architecture.is_none_or(|it| it == host.architecture)
+        kind == host.kind && architecture.is_none_or(|name| name == host.architecture)
     });
     let first = fitting.next();
     ensure!(fitting.next().is_none(), "several files fit it; pass only one {}", host.needs());
@@ -223,15 +255,17 @@ pub(super) fn kept_version<'a>(
     wanted: &str,
 ) -> anyhow::Result<String> {
     let known: BTreeSet<&String> = hosts
-        .flat_map(|host| host.kept.iter().map(|it| &it.version).chain(&host.running))
+        .flat_map(|host| host.kept.iter().map(|file| &file.version).chain(&host.running))
         .collect_tree();
-    let mut matching = known.iter().filter(|it| it.as_str() == wanted || number(it) == wanted);
+
+    let mut matching =
+        known.iter().filter(|version| version.as_str() == wanted || number(version) == wanted);
     match (matching.next(), matching.next()) {
         (Some(version), None) => ensure_supported(version).map(|()| (*version).clone()),
         _ => bail!(
             "cannot roll back to {wanted}; pass the files of that version, or one of the versions \
              that the hosts have: {}",
-            output::list(known.iter().map(|it| format!("'{it}'")))
+            output::list(known.iter().map(|version| format!("'{version}'")))
         ),
     }
 }
@@ -262,8 +296,10 @@ pub(super) fn step(
     if host.is_done(version) {
         return Ok(None);
     }
+
     let previous = host.previous(version).context("its agent is not running")?;
     ensure_supported(previous)?;
+
     let needs = host.needs();
     let file = host.file(version).with_context(|| {
         format!("it needs the {needs} of {version}; pass that file, or --skip {name}")
@@ -274,9 +310,15 @@ pub(super) fn step(
         "a rollback would need the {needs} of {previous}; pass it with --previous FILE, or upgrade \
          without it with --force"
     );
-    let baseline = host.pending.as_ref().map_or(baseline, |it| &it.baseline).clone();
-    let (version, previous) = (version.into(), previous.into());
-    let pending = Pending { node: host.member.id, version, previous, baseline };
+
+    // Keep the baseline of an interrupted run, because the current one includes that run's errors.
+    let baseline = host.pending.as_ref().map_or(baseline, |pending| &pending.baseline).clone();
+    let pending = Pending {
+        node: host.member.id,
+        version: version.into(),
+        previous: previous.into(),
+        baseline,
+    };
     Ok(Some(Step { file: file.clone(), fallback, pending }))
 }
 

@@ -24,6 +24,7 @@ impl ReleaseFile {
         let content = fs::read(path)?;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let platform = identify(&name, &content)?;
+
         let sha256 = hex::encode(Sha256::digest(&content));
         let list = path.with_file_name("SHA256SUMS");
         let sums = match fs::read_to_string(&list) {
@@ -35,6 +36,7 @@ impl ReleaseFile {
             "its checksum differs from the one in {}; copy the file again",
             list.display()
         );
+
         Ok(Self { path: path.into(), platform, content, sha256 })
     }
 }
@@ -50,8 +52,11 @@ fn identify(name: &str, content: &[u8]) -> anyhow::Result<Platform> {
         _ if content.starts_with(b"!<arch>\ndebian-binary") => Kind::Deb,
         _ => bail!("it is not a Linux binary, a .deb or an .rpm"),
     };
-    let named = ARCHITECTURES.iter().find(|it| name.contains(it.uname) || name.contains(it.debian));
-    Ok(Platform { kind, architecture: named.map(|it| it.uname) })
+
+    let named = ARCHITECTURES
+        .iter()
+        .find(|known| name.contains(known.uname) || name.contains(known.debian));
+    Ok(Platform { kind, architecture: named.map(|architecture| architecture.uname) })
 }
 
 /// Returns the architecture of a little-endian 64-bit ELF file. See `elf(5)` for the offsets.
@@ -62,11 +67,15 @@ fn elf_machine(content: &[u8]) -> anyhow::Result<&'static str> {
         let bytes = header[offset..offset + size].iter().rev();
         bytes.fold(0, |value: u64, &byte| (value << 8) | u64::from(byte))
     };
-    let (e_machine, e_shoff) = (field(18, 2), field(40, 8));
-    let (e_shentsize, e_shnum) = (field(58, 2), field(60, 2));
-    let architecture = ARCHITECTURES.iter().find(|it| it.elf == e_machine);
+
+    let e_machine = field(18, 2);
+    let architecture = ARCHITECTURES.iter().find(|known| known.elf == e_machine);
     let architecture = architecture.context("the binary is not for x86-64 or arm64")?;
-    // Linkers put the section headers at the end. A binary without that end may still start.
+
+    // A truncated binary may still start, so check for the section headers, which linkers put last.
+    let e_shoff = field(40, 8);
+    let e_shentsize = field(58, 2);
+    let e_shnum = field(60, 2);
     ensure!(e_shoff.saturating_add(e_shentsize * e_shnum) <= content.len() as u64, TRUNCATED);
     Ok(architecture.uname)
 }

@@ -8,11 +8,13 @@ mod selectors;
 mod policies;
 mod services;
 
-use std::fmt;
+use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
 use serde_json::Value;
-use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails};
+use weft_api::types::{
+    EndpointStatus, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails, ServiceMode,
+};
 use weft_control::apply::Keys;
 use weft_model::{
     DeclaredServices, Endpoint, Label, NetworkId, PortRange, QualifiedName, shell::ShellCommand,
@@ -54,25 +56,30 @@ impl NetworkUse {
         policies: &[PolicyStatus],
         host: &Label,
     ) -> Vec<Self> {
-        let of = |NetworkStatus { network, settings, endpoints, .. }| Self {
-            host: network.driver.is_local().then(|| host.clone()),
-            label_ports: settings.label_ports,
-            endpoints: endpoints.into_iter().map(identity).collect(),
-            services: services.iter().filter(|it| it.network_id == network.id).cloned().collect(),
-            policies: policies.iter().filter(|it| it.network_id == network.id).cloned().collect(),
-            name: network.name,
-        };
-        networks.into_iter().map(of).collect()
+        let mut grouped = Vec::new();
+        for NetworkStatus { network, settings, endpoints, .. } in networks {
+            let services = services.iter().filter(|service| service.network_id == network.id);
+            let policies = policies.iter().filter(|policy| policy.network_id == network.id);
+            grouped.push(Self {
+                host: network.driver.is_local().then(|| host.clone()),
+                label_ports: settings.label_ports,
+                endpoints: endpoints.into_iter().map(identity).collect(),
+                services: services.cloned().collect(),
+                policies: policies.cloned().collect(),
+                name: network.name,
+            });
+        }
+        grouped
     }
 
     fn declared(&self) -> impl Iterator<Item = &ServiceDetails> {
-        self.services.iter().filter(|it| it.mode != weft_api::types::ServiceMode::Implied)
+        self.services.iter().filter(|service| service.mode != ServiceMode::Implied)
     }
 }
 
 impl DeclaredServices for NetworkUse {
     fn is_declared(&self, _: NetworkId, name: &Label) -> bool {
-        self.declared().any(|it| it.name == *name)
+        self.declared().any(|service| service.name == *name)
     }
 }
 
@@ -90,7 +97,7 @@ pub(super) struct Rollback<'a> {
 impl Rollback<'_> {
     pub(super) fn impacts(&self) -> Vec<Impact> {
         let mut impacts = effects::of(self);
-        let host = self.network.host.as_ref().map(|it| format!(" on {it}")).unwrap_or_default();
+        let host = self.network.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
         for impact in &mut impacts {
             impact.object = format!("{} of network {}{host}", impact.object, self.network.name);
         }
@@ -104,8 +111,11 @@ impl Rollback<'_> {
 
     /// Returns the record that the earlier release writes when the container restarts.
     fn restarted(&self, endpoint: &Endpoint) -> Endpoint {
-        let keeps_service = !(self.undoes(V0_4) && endpoint.has_compose_service_from_plugin());
-        Endpoint { service: endpoint.service.clone().filter(|_| keeps_service), ..endpoint.clone() }
+        let mut restarted = endpoint.clone();
+        if self.undoes(V0_4) && endpoint.has_compose_service_from_plugin() {
+            restarted.service = None;
+        }
+        restarted
     }
 }
 
@@ -134,12 +144,11 @@ pub(super) struct Impact {
 
 impl Impact {
     fn stops(object: String, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
-        let (problem, remedy) = (problem.into(), remedy.into());
         Self {
             object,
             opens: false,
-            problem,
-            remedy,
+            problem: problem.into(),
+            remedy: remedy.into(),
             commands: Vec::new(),
             service_names: Vec::new(),
         }
@@ -150,7 +159,7 @@ impl Impact {
     }
 
     fn with(mut self, commands: impl IntoIterator<Item = ShellCommand>) -> Self {
-        self.commands.extend(commands.into_iter().map(|it| it.to_string()));
+        self.commands.extend(commands.into_iter().map(|command| command.to_string()));
         self
     }
 }
@@ -175,22 +184,19 @@ fn with_keys(command: ShellCommand, Keys(keys): Keys) -> ShellCommand {
 
 /// Returns a record with the fields that selectors and services read.
 fn identity(status: EndpointStatus) -> Endpoint {
-    let EndpointStatus { id, network_id: network, name, aliases, mac, service, labels, .. } =
-        status;
-    let (addresses, sandbox, seq, default_route, floating) = Default::default();
     Endpoint {
-        id,
-        network,
-        name,
-        aliases,
-        mac,
-        addresses,
-        sandbox,
-        seq,
-        service,
-        labels,
-        default_route,
-        floating,
+        id: status.id,
+        network: status.network_id,
+        name: status.name,
+        aliases: status.aliases,
+        mac: status.mac,
+        service: status.service,
+        labels: status.labels,
+        addresses: Vec::new(),
+        sandbox: String::new(),
+        seq: 0,
+        default_route: false,
+        floating: BTreeMap::new(),
     }
 }
 

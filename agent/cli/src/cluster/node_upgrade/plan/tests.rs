@@ -8,8 +8,8 @@ const NEW: &str = "0.4.0 (bbb)";
 #[test]
 fn members_get_their_destinations() {
     let members: Vec<_> = (1..=5).map(member).collect();
-    let remote = |n| Address(id(n), Some([192, 0, 2, n].into()));
-    let addresses = [Address(id(1), None), remote(2), remote(3), remote(4)];
+    let remote = |n| Address { node: id(n), remote: Some([192, 0, 2, n].into()) };
+    let addresses = [Address { node: id(1), remote: None }, remote(2), remote(3), remote(4)];
     let hosts = ["root@h1", "admin@h3", "h4=root@gateway"].map(|it| it.parse().unwrap());
 
     let select = |members, addresses, hosts, skip: &[String]| {

@@ -19,11 +19,12 @@ pub(super) fn with_ranges(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
         let PolicyPorts::Ranges(ranges) = &rule.ports else { return None };
         let ports: Vec<_> = ranges.iter().copied().flat_map(PortRange::ports).collect();
-        let parts = ports.chunks(Policy::MAX_PORTS).map(|it| PolicyPorts::Listed(it.to_vec()));
+        let parts = ports.chunks(Policy::MAX_PORTS).map(|part| PolicyPorts::Listed(part.to_vec()));
         let (remedy, parts) = match parts.len() {
             ..=MAX_PARTS => ("allow the ports in smaller policies", parts.collect()),
             _ => ("if the sources may use all ports, allow that", vec![PolicyPorts::All]),
         };
+
         let rules =
             Vec::from_iter(parts.into_iter().map(|ports| PolicyRule { ports, ..rule.clone() }));
         let impact = Impact::stops(object(status), "it would not allow its port ranges", remedy);
@@ -33,14 +34,18 @@ pub(super) fn with_ranges(rollback: &Rollback<'_>) -> Vec<Impact> {
 
 pub(super) fn to_host(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
-        let hosts = rollback
+        if !rule.is_to_host() {
+            return None;
+        }
+
+        let hosts: BTreeSet<_> = rollback
             .nodes
             .iter()
-            .flat_map(|it| ipnet::IpNet::from(it.address.ip()).to_string().parse());
+            .flat_map(|node| ipnet::IpNet::from(node.address.ip()).to_string().parse())
+            .collect_tree();
+        let target = Egress::Ranges(Vec::from_iter(hosts)).into();
+
         let remedy = "if the sources may reach every host, allow the hosts' addresses";
-        let target = rule
-            .is_to_host()
-            .then(|| Egress::Ranges(Vec::from_iter(hosts.collect_tree::<BTreeSet<_>>())).into())?;
         let impact = Impact::stops(object(status), "--to-host would allow nothing", remedy);
         unless_replaced(rollback, impact, &[PolicyRule { target, ..rule }])
     })
@@ -49,22 +54,25 @@ pub(super) fn to_host(rollback: &Rollback<'_>) -> Vec<Impact> {
 pub(super) fn with_lookups(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
         let lookups = status.policy.clone().decode().lookups.into_iter().map(String::from);
-        let underscored = rule.domains().iter().filter(|it| it.is_underscored());
+        let underscored = rule.domains().iter().filter(|domain| domain.is_underscored());
         let names: Vec<_> = lookups.chain(underscored.map(ToString::to_string)).collect();
-        let mut domains: Vec<Domain> = names.iter().flat_map(|it| it.parse()).collect();
-        domains.retain(|it| !it.is_underscored());
+        if names.is_empty() {
+            return None;
+        }
+
         let problem = format!("it would not let the sources resolve {}", names.join(", "));
         let remedy =
             "if the sources may also connect to them, allow their domains with --to-domain";
-        let impact = (!names.is_empty()).then(|| Impact::stops(object(status), problem, remedy))?;
+        let impact = Impact::stops(object(status), problem, remedy);
+
+        // Offer a command only if the earlier release accepts every name as a domain.
+        let mut domains: Vec<Domain> = names.iter().flat_map(|name| name.parse()).collect();
+        domains.retain(|domain| !domain.is_underscored());
         if domains.len() < names.len() {
             return Some(impact);
         }
-        unless_replaced(
-            rollback,
-            impact,
-            &[PolicyRule { target: Egress::Domains(domains).into(), ..rule }],
-        )
+        let target = Egress::Domains(domains).into();
+        unless_replaced(rollback, impact, &[PolicyRule { target, ..rule }])
     })
 }
 
@@ -85,18 +93,26 @@ pub(super) fn dismissals(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact>
         Impact::stops(object(status), problem, "remove it, which leaves its names refused")
             .with([command!("weft policy rm {} {}", network.name, status.name)])
     };
-    network.policies.iter().filter(|it| it.policy.rule().is_dismissal()).map(impact).collect()
+    network
+        .policies
+        .iter()
+        .filter(|status| status.policy.rule().is_dismissal())
+        .map(impact)
+        .collect()
 }
 
 pub(super) fn over_limit(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let count = network.policies.len();
-    Vec::from_iter((count >= MAX_POLICIES_IN_0_3_0).then(|| {
-        Impact::stops(
-            format!("the {count} policies"),
-            format!("they would apply, but the limit is {MAX_POLICIES_IN_0_3_0}, so no more could be added"),
-            format!("add the policies that you need first, or remove some with `{}`", command!("weft policy rm {} POLICY", network.name)),
-        )
-    }))
+    if count < MAX_POLICIES_IN_0_3_0 {
+        return Vec::new();
+    }
+
+    let problem = format!(
+        "they would apply, but the limit is {MAX_POLICIES_IN_0_3_0}, so no more could be added"
+    );
+    let remove = command!("weft policy rm {} POLICY", network.name);
+    let remedy = format!("add the policies that you need first, or remove some with `{remove}`");
+    vec![Impact::stops(format!("the {count} policies"), problem, remedy)]
 }
 
 pub(super) fn object(policy: &PolicyStatus) -> String {
@@ -108,19 +124,24 @@ pub(super) fn additions(
     Rollback { network, .. }: &Rollback<'_>,
     rules: &[PolicyRule],
 ) -> Vec<ShellCommand> {
-    let add = |policy: Policy| {
+    let mut commands = Vec::new();
+    for policy in rules.iter().cloned().map(Policy::from) {
+        if network.policies.iter().any(|existing| existing.policy == policy) {
+            continue;
+        }
+
         let command = match policy.action {
             PolicyAction::Allow => command!("weft policy allow {}", network.name),
             PolicyAction::Deny => command!("weft policy deny {}", network.name),
         };
         let mut keys = of_policy(&policy);
         keys.0.retain(|(key, _)| !["action", "port"].contains(key));
-        with_keys(command, keys).option("port", policy.rule().ports.merged())
-    };
-    let policies = rules.iter().cloned().map(Policy::from);
-    policies.filter(|new| network.policies.iter().all(|it| it.policy != *new)).map(add).collect()
+        commands.push(with_keys(command, keys).option("port", policy.rule().ports.merged()));
+    }
+    commands
 }
 
+/// Returns `impact` with the commands that add the replacement `rules`, or `None` if all exist.
 fn unless_replaced(
     rollback: &Rollback<'_>,
     impact: Impact,
@@ -134,7 +155,7 @@ fn each_allow(
     rollback: &Rollback<'_>,
     check: impl Fn(&PolicyStatus, PolicyRule) -> Option<Impact>,
 ) -> Vec<Impact> {
-    let allows =
-        rollback.network.policies.iter().filter(|it| it.policy.action == PolicyAction::Allow);
+    let policies = rollback.network.policies.iter();
+    let allows = policies.filter(|status| status.policy.action == PolicyAction::Allow);
     allows.filter_map(|status| check(status, status.policy.rule())).collect()
 }

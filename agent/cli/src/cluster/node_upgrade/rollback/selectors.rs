@@ -2,6 +2,10 @@
 //!
 //! Release 0.4.0 matches nothing with `weft.project=`. Release 0.3.0 also knows no services of one
 //! project, and no Compose services under Podman.
+//!
+//! Each selector is matched twice: against the containers as they are now, and as the earlier release
+//! would record them. If the results differ, the remedy replaces it with portable selectors, which
+//! both releases read alike. Where none fits exactly, the replacement denies more or allows less.
 
 use std::collections::BTreeSet;
 
@@ -21,180 +25,274 @@ use crate::common::output;
 type Endpoints = BTreeSet<usize>;
 
 pub(super) fn changed(rollback: &Rollback<'_>) -> Vec<Impact> {
-    let restarted = rollback.network.endpoints.iter().map(|it| rollback.restarted(it)).collect();
+    let network = rollback.network;
+    let restarted = network.endpoints.iter().map(|endpoint| rollback.restarted(endpoint)).collect();
     let comparison = Comparison { rollback, restarted };
-    rollback.network.policies.iter().filter_map(|it| comparison.of(it)).collect()
+    network.policies.iter().filter_map(|policy| comparison.impact(policy)).collect()
 }
 
 struct Comparison<'a> {
     rollback: &'a Rollback<'a>,
+    /// The network's endpoints as the earlier release records them.
     restarted: Vec<weft_model::Endpoint>,
 }
 
+/// The effect of the rollback on the containers that a policy matches.
+struct Change {
+    lost: Endpoints,
+    gained: Endpoints,
+    /// Whether the policy would match nothing at all, because a selector is unreadable.
+    is_void: bool,
+}
+
+/// Rules that both releases read alike.
+struct Replacement {
+    rules: Vec<PolicyRule>,
+    /// Whether they match the same containers as the original. Otherwise they deny more, or allow less.
+    is_exact: bool,
+}
+
+/// The connections that a policy matches: from each source to each target.
+struct Connections {
+    sources: Endpoints,
+    targets: Endpoints,
+}
+
 impl Comparison<'_> {
-    fn of(&self, status: &PolicyStatus) -> Option<Impact> {
+    fn impact(&self, status: &PolicyStatus) -> Option<Impact> {
         let rule = status.policy.rule();
         if rule.audit || rule.is_dismissal() || rule.is_learning() {
             return None;
         }
-        let (mut lost, mut gained) = (Endpoints::new(), Endpoints::new());
-        for selector in rule.selectors() {
-            let (now, then) = (self.now(selector), self.then(selector));
-            lost.extend(&now - &then);
-            gained.extend(&then - &now);
-        }
-        let is_void = rule.selectors().any(|it| self.is_unreadable(it));
-        if is_void {
-            gained.clear();
-        } else if lost.is_empty() && gained.is_empty() {
+        let Change { lost, gained, is_void } = self.change(&rule)?;
+        let Replacement { rules, is_exact } = self.replacement(&rule);
+        let mut commands = additions(self.rollback, &rules);
+
+        // A loss is harmless if the operator has added the replacement, or other policies cover it.
+        let is_deny = rule.action == PolicyAction::Deny;
+        let replacement_suffices = is_exact || (is_deny && !rules.is_empty());
+        let is_replaced = (commands.is_empty() && replacement_suffices) || self.is_covered(&rule);
+        let loses = (is_void || !lost.is_empty()) && !is_replaced;
+        let gains = !gained.is_empty();
+        if !loses && !gains {
             return None;
         }
-        let is_deny = rule.action == PolicyAction::Deny;
-        let (rules, is_exact) = self.replacements(&rule);
-        let mut commands = additions(self.rollback, &rules);
-        let is_replaced = commands.is_empty() && (is_exact || is_deny && !rules.is_empty())
-            || self.is_covered(&rule);
-        let loses = (is_void || !lost.is_empty()) && !is_replaced;
+
         let mut problems = Vec::new();
         if loses && is_void {
             problems.push("weft.project= would match no container".to_owned());
         } else if loses {
             problems.push(format!("it would stop matching {}", self.names(&lost)));
         }
-        if !gained.is_empty() {
+        if gains {
             problems.push(format!("it would also match {}", self.names(&gained)));
-            let remove = command!("weft policy rm {} {}", status.network, status.name);
-            commands.extend((!rules.contains(&rule)).then_some(remove));
-        }
-        if problems.is_empty() {
-            return None;
         }
         let lifts_refusal = loses && rule.has_domains();
         if lifts_refusal {
             problems.push("DNS may stop refusing other names to its sources".to_owned());
         }
-        let opens = if is_deny { loses } else { lifts_refusal || !gained.is_empty() };
-        let remedy = match (is_exact, opens) {
-            (true, _) => "select the containers in a way that both releases read",
-            (false, true) if !commands.is_empty() => {
-                "select its containers by a label of their own, or allow less with"
-            }
-            (false, _) => {
-                commands.clear();
-                "give its containers a label of their own, and select that"
-            }
+        let opens = if is_deny { loses } else { gains || lifts_refusal };
+
+        if gains && !rules.contains(&rule) {
+            commands.push(command!("weft policy rm {} {}", status.network, status.name));
+        }
+        // An inexact replacement blocks traffic, so offer it only if access would widen otherwise.
+        let remedy = if is_exact {
+            "select the containers in a way that both releases read"
+        } else if opens && !commands.is_empty() {
+            "select its containers by a label of their own, or allow less with"
+        } else {
+            commands.clear();
+            "give its containers a label of their own, and select that"
         };
-        let subject = match rule.to() {
-            Some(to) => format!("{} (from {} to {to})", object(status), rule.from),
-            None => format!("{} (from {})", object(status), rule.from),
-        };
-        Some(
-            Impact { opens, ..Impact::stops(subject, problems.join(", and "), remedy) }
-                .with(commands),
-        )
+
+        let impact = Impact::stops(subject(status, &rule), problems.join(", and "), remedy);
+        Some(Impact { opens, ..impact }.with(commands))
+    }
+
+    /// Returns `None` if `rule` matches the same containers in both releases.
+    fn change(&self, rule: &PolicyRule) -> Option<Change> {
+        let mut lost = Endpoints::new();
+        let mut gained = Endpoints::new();
+        for selector in rule.selectors() {
+            let now = self.matched_now(selector);
+            let after = self.matched_after(selector);
+            lost.extend(now.difference(&after));
+            gained.extend(after.difference(&now));
+        }
+
+        let is_void = rule.selectors().any(|selector| self.is_unreadable(selector));
+        if is_void {
+            gained.clear();
+        } else if lost.is_empty() && gained.is_empty() {
+            return None;
+        }
+        Some(Change { lost, gained, is_void })
     }
 
     /// Returns whether policies of the same kind will match every connection that `rule` matches now.
     fn is_covered(&self, rule: &PolicyRule) -> bool {
-        let others =
-            self.rollback.network.policies.iter().map(|it| it.policy.rule()).filter(|it| {
-                (it.action, it.audit, &it.ports, it.egress())
-                    == (rule.action, false, &rule.ports, rule.egress())
-                    && !it.is_learning()
-            });
-        // One position stands for the destination of an egress policy.
-        let ends = |rule: &PolicyRule, select: fn(&Self, &Selector) -> Endpoints| {
-            (select(self, &rule.from), rule.to().map_or_else(|| [0].into(), |to| select(self, to)))
-        };
-        let others: Vec<_> = others.map(|it| ends(&it, Self::then)).collect();
-        let (sources, targets) = ends(rule, Self::now);
-        let is_matched =
-            |from, to| others.iter().any(|it| it.0.contains(from) && it.1.contains(to));
-        !(sources.is_empty() || targets.is_empty())
-            && sources.iter().all(|from| targets.iter().all(|to| is_matched(from, to)))
+        let Connections { sources, targets } = Connections::of(rule, |end| self.matched_now(end));
+        if sources.is_empty() || targets.is_empty() {
+            return false;
+        }
+
+        let rules = self.rollback.network.policies.iter().map(|status| status.policy.rule());
+        let remaining: Vec<_> = rules
+            .filter(|other| !other.audit && !other.is_learning() && other.action == rule.action)
+            .filter(|other| other.ports == rule.ports && other.egress() == rule.egress())
+            .map(|other| Connections::of(&other, |end| self.matched_after(end)))
+            .collect();
+
+        let is_matched = |from, to| remaining.iter().any(|other| other.contains(from, to));
+        sources.iter().all(|&from| targets.iter().all(|&to| is_matched(from, to)))
     }
 
-    /// Returns rules that both releases read alike, and whether they match the same containers as
-    /// `rule`. Otherwise they deny more, or allow less.
-    fn replacements(&self, rule: &PolicyRule) -> (Vec<PolicyRule>, bool) {
-        let mut is_exact = true;
-        let mut portable = |selector: &Selector| {
-            let all = self.portable(selector, rule.action);
-            let matched: Endpoints =
-                all.iter().flat_map(|it| &self.now(it) | &self.then(it)).collect_tree();
-            is_exact &= !all.is_empty() && matched == self.now(selector);
-            all
-        };
-        let sources = portable(&rule.from);
+    fn replacement(&self, rule: &PolicyRule) -> Replacement {
+        let sources = self.portable(&rule.from, rule.action);
+        let mut is_exact = self.are_equivalent(&sources, &rule.from);
+
         let targets = match rule.to() {
-            Some(to) => portable(to).into_iter().map(Into::into).collect(),
+            Some(to) => {
+                let targets = self.portable(to, rule.action);
+                is_exact &= self.are_equivalent(&targets, to);
+                targets.into_iter().map(Into::into).collect()
+            }
             None => vec![rule.target.clone()],
         };
-        let pairs =
-            sources.iter().flat_map(|from| targets.iter().map(|to| (from.clone(), to.clone())));
-        (
-            pairs.map(|(from, target)| PolicyRule { from, target, ..rule.clone() }).collect(),
-            is_exact,
-        )
+
+        let mut rules = Vec::new();
+        for from in &sources {
+            for target in &targets {
+                rules.push(PolicyRule {
+                    from: from.clone(),
+                    target: target.clone(),
+                    ..rule.clone()
+                });
+            }
+        }
+        Replacement { rules, is_exact }
+    }
+
+    /// Returns whether `parts` together match exactly the current containers of `original`.
+    fn are_equivalent(&self, parts: &[Selector], original: &Selector) -> bool {
+        let matched: Endpoints =
+            parts.iter().flat_map(|part| self.matched_in_either(part)).collect_tree();
+        !parts.is_empty() && matched == self.matched_now(original)
     }
 
     /// Covers the containers of `selector` with selectors that the earlier release understands.
     fn portable(&self, selector: &Selector, action: PolicyAction) -> Vec<Selector> {
-        let mut wanted = self.now(selector);
+        let wanted = self.matched_now(selector);
         let mut plain = selector.clone();
         if self.is_unreadable(selector) {
-            plain.labels.remove(NO_PROJECT.0);
+            let (key, _) = NO_PROJECT;
+            plain.labels.remove(key);
         }
-        let is_same = self.now(&plain) == wanted && self.then(&plain) == wanted;
+
+        let is_same = self.matched_now(&plain) == wanted && self.matched_after(&plain) == wanted;
         let denies_none = wanted.is_empty() && action == PolicyAction::Deny;
-        if selector.is_any() || !plain.is_any() && (is_same || denies_none) {
+        if selector.is_any() || (!plain.is_any() && (is_same || denies_none)) {
             return vec![plain];
         }
-        let mut by_label = Selector { name: None, ..plain.clone() };
-        by_label.labels.extend(plain.name.iter().map(|name| (SERVICE.into(), name.to_string())));
-        let (mut all, mut missing) = (Vec::new(), wanted.clone());
-        while let Some(at) = missing.pop_first() {
-            let by_name = Selector { name: Some(self.restarted[at].name.clone()), ..plain.clone() };
-            let fits = |it: &&Selector| {
-                let then = self.then(it);
-                !it.is_any() && then.contains(&at) && (&then | &self.now(it)).is_subset(&wanted)
-            };
-            let exact = [&by_label, &by_name].into_iter().find(fits);
-            if let Some(found) =
-                exact.or_else(|| (action == PolicyAction::Deny).then_some(&by_name))
-            {
-                // A wider deny must not lapse in turn.
-                missing.extend(self.now(found).into_iter().filter(|it| wanted.insert(*it)));
-                missing = &missing - &self.then(found);
-                all.push(found.clone());
-            }
+        self.cover(wanted, &plain, action)
+    }
+
+    /// Selects each `wanted` container by its service label, or else by its name. If both match
+    /// further containers, a deny takes the name anyway, and an allow leaves the container out.
+    fn cover(
+        &self,
+        mut wanted: Endpoints,
+        plain: &Selector,
+        action: PolicyAction,
+    ) -> Vec<Selector> {
+        let mut by_label = plain.clone();
+        if let Some(name) = by_label.name.take() {
+            by_label.labels.insert(SERVICE.into(), name.to_string());
         }
-        all
+
+        let mut selectors = Vec::new();
+        let mut missing = wanted.clone();
+        while let Some(container) = missing.pop_first() {
+            let by_name =
+                Selector { name: Some(self.restarted[container].name.clone()), ..plain.clone() };
+            let exact = [&by_label, &by_name].into_iter().find(|candidate| {
+                !candidate.is_any()
+                    && self.matched_after(candidate).contains(&container)
+                    && self.matched_in_either(candidate).is_subset(&wanted)
+            });
+            let chosen = match (exact, action) {
+                (Some(exact), _) => exact,
+                (None, PolicyAction::Deny) => &by_name,
+                (None, PolicyAction::Allow) => continue,
+            };
+
+            // Also cover the further containers of a wider deny, or the rollback would change the
+            // new policy too.
+            for further in self.matched_now(chosen) {
+                if wanted.insert(further) {
+                    missing.insert(further);
+                }
+            }
+            missing = &missing - &self.matched_after(chosen);
+            selectors.push(chosen.clone());
+        }
+        selectors
     }
 
     fn is_unreadable(&self, selector: &Selector) -> bool {
-        self.rollback.to < V0_5
-            && selector.labels.get(NO_PROJECT.0).is_some_and(|it| it == NO_PROJECT.1)
+        let (key, no_project) = NO_PROJECT;
+        self.rollback.to < V0_5 && selector.labels.get(key).is_some_and(|value| value == no_project)
     }
 
-    fn now(&self, selector: &Selector) -> Endpoints {
+    fn matched_now(&self, selector: &Selector) -> Endpoints {
         let network = self.rollback.network;
-        matching(selector, network.endpoints.iter().map(|it| Identity::new(it, network)))
+        matching(selector, network.endpoints.iter().map(|record| Identity::new(record, network)))
     }
 
-    fn then(&self, selector: &Selector) -> Endpoints {
-        let all = self.restarted.iter().filter(|_| !self.is_unreadable(selector));
-        matching(selector, all.map(|it| Identity::new(it, self.rollback)))
+    /// Returns the containers that `selector` matches after the rollback.
+    fn matched_after(&self, selector: &Selector) -> Endpoints {
+        if self.is_unreadable(selector) {
+            return Endpoints::new();
+        }
+        matching(selector, self.restarted.iter().map(|record| Identity::new(record, self.rollback)))
+    }
+
+    fn matched_in_either(&self, selector: &Selector) -> Endpoints {
+        &self.matched_now(selector) | &self.matched_after(selector)
     }
 
     fn names(&self, endpoints: &Endpoints) -> String {
-        output::list(endpoints.iter().map(|at| &self.restarted[*at].name))
+        output::list(endpoints.iter().map(|position| &self.restarted[*position].name))
     }
 }
 
-fn matching<'a>(selector: &Selector, all: impl Iterator<Item = Identity<'a>>) -> Endpoints {
-    all.enumerate()
-        .filter(|(_, it)| selector.matches(*it).is_possible())
-        .map(|(at, _)| at)
+impl Connections {
+    fn of(rule: &PolicyRule, matched: impl Fn(&Selector) -> Endpoints) -> Self {
+        let targets = match rule.to() {
+            Some(to) => matched(to),
+            // One position stands for the destination of an egress policy.
+            None => Endpoints::from([0]),
+        };
+        Self { sources: matched(&rule.from), targets }
+    }
+
+    fn contains(&self, from: usize, to: usize) -> bool {
+        self.sources.contains(&from) && self.targets.contains(&to)
+    }
+}
+
+fn subject(status: &PolicyStatus, rule: &PolicyRule) -> String {
+    match rule.to() {
+        Some(to) => format!("{} (from {} to {to})", object(status), rule.from),
+        None => format!("{} (from {})", object(status), rule.from),
+    }
+}
+
+fn matching<'a>(selector: &Selector, identities: impl Iterator<Item = Identity<'a>>) -> Endpoints {
+    identities
+        .enumerate()
+        .filter(|(_, identity)| selector.matches(*identity).is_possible())
+        .map(|(position, _)| position)
         .collect_tree()
 }

@@ -34,6 +34,7 @@ use crate::{
 pub use crate::{
     cluster::{listings::Standing, lost_changes::LostChange},
     records::listing::{ContainerListing, RunState},
+    services::marks::{DrainCause, Marks, Successors},
     services::view::{Readiness, Tier, is_withdrawn},
 };
 pub use crate::{

@@ -5,14 +5,17 @@
 //!
 //! Requests and gossip updates change the in-memory state immediately, but a change becomes visible
 //! only after it is persisted. Gossip records, the desired kernel state, kernel operations and
-//! responses are all derived from [`Durable`](crate::Durable) state. DNS returns an endpoint's
-//! address only after the data plane reports a path to the endpoint.
+//! responses are all derived from [`Durable`](crate::Durable) state. Only the health and the exits of
+//! containers do not wait for the disk. DNS returns an endpoint's address
+//! only after the data plane reports a path to the endpoint.
 
 mod address_space;
 mod record_limits;
 mod conflicts;
 mod default_route;
 mod drain;
+mod exits;
+mod health;
 mod withdrawals;
 mod dry_run;
 mod cluster_cache;
@@ -59,9 +62,11 @@ use self::{
     cluster_cache::ClusterCache,
     default_route::Routes,
     endpoint_lifecycle::KernelOps,
+    exits::Exits,
     outputs::Outputs,
     pending::{PendingRequest, WaitReason},
     requests::Requests,
+    withdrawals::probation::Probation,
 };
 pub use self::{
     dry_run::{DryRun, Fork},
@@ -77,7 +82,7 @@ use crate::{
         peer_cache::PeerCache,
         publisher::{Publisher, bounded},
     },
-    request::{Answer, Request, RequestId},
+    request::{Answer, Mark, Request, RequestId},
     state::{LocalState, Orphan},
 };
 
@@ -146,6 +151,8 @@ pub struct Controller {
     requests: Requests,
     kernel_ops: KernelOps,
     routes: Routes,
+    exits: Exits,
+    probation: Probation,
     outputs: Outputs,
     effects: Vec<Effect>,
 }
@@ -212,6 +219,8 @@ impl Controller {
             requests: Requests::default(),
             kernel_ops,
             routes: Routes::default(),
+            exits: Exits::default(),
+            probation: Probation::new(me),
             outputs,
             effects: Vec::new(),
             config,
@@ -346,10 +355,13 @@ impl Controller {
                 admitted.and_then(|()| self.describe(endpoint, description)).map(done)
             }
             Request::SetListing(endpoint, listing) => {
-                self.set_listing(endpoint, listing.map(|it| it.split(endpoint))).map(done)
+                let outcome =
+                    self.set_listing(endpoint, listing.map(|listing| listing.split(endpoint)));
+                return self.answer_from_memory(id, outcome.map(done));
             }
             Request::ListContainer(endpoint, listing) => {
-                self.set_listing(endpoint, Some(listing.split(endpoint))).map(done)
+                let outcome = self.set_listing(endpoint, Some(listing.split(endpoint)));
+                return self.answer_from_memory(id, outcome.map(done));
             }
             Request::SetProjectList(project_list) => self.set_project_list(&project_list).map(done),
             Request::CorrectFloating(readings) => {
@@ -366,11 +378,16 @@ impl Controller {
                 self.drain(&target, draining).map(Answer::Endpoints)
             }
             Request::DrainStopping { endpoints, seconds } => {
-                Ok(Answer::Endpoints(self.drain_stopping(endpoints, seconds)))
+                let drained = self.drain_stopping(endpoints, seconds);
+                return self.answer_from_memory(id, Ok(Answer::Endpoints(drained)));
             }
             Request::Mark(endpoint, mark) => {
                 self.mark(endpoint, mark);
-                Ok(Answer::Done)
+                return self.answer_from_memory(id, Ok(Answer::Done));
+            }
+            Request::ListedSuccessors => {
+                let proven = self.probation.proven_listings();
+                return self.answer_from_memory(id, Ok(Answer::Endpoints(proven)));
             }
             Request::Ports(endpoint, requests) => return self.change_ports(id, endpoint, requests),
             Request::Service(order) => {
@@ -404,12 +421,23 @@ impl Controller {
         self.answer(id, answer);
     }
 
+    fn mark(&mut self, endpoint: EndpointId, mark: Mark) {
+        match mark {
+            Mark::Paused(is_paused) => self.record_pause(endpoint, is_paused),
+            Mark::Exited => self.record_exit(endpoint),
+            Mark::Withdrawal { role, successor } => {
+                self.record_withdrawal(endpoint, &role, successor)
+            }
+        }
+    }
+
     /// Returns whether a tick needs a full reconcile pass. Walking every endpoint on every tick
     /// (twice a second) would be too expensive.
     fn is_due(&self) -> bool {
         let (at, in_warm_up) = self.outputs.settled();
         in_warm_up
-            || self.store.failure().is_some()
+            || self.store.is_lagging(self.now.uptime)
+            || self.probation.is_due(self.now.uptime)
             || self.requests.is_waiting()
             || self.has_unused_vips()
             || self.state().endpoints.stopping.values().any(|until| *until < self.now.unix)
@@ -431,7 +459,10 @@ impl Controller {
         // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
             self.refresh_cluster();
+            self.record_failovers();
             self.record_check_results();
+            self.follow_exits();
+            self.record_withdrawals();
             self.expire_drains();
             self.expire_learning();
             self.record_overridden_ports();
@@ -508,7 +539,7 @@ impl Controller {
             cluster: Arc::clone(&self.cache.cluster),
             state: self.store.durable().share(),
             warming_up: self.is_warming_up(),
-            disk_failure: self.store.failure().map(str::to_owned),
+            disk_failure: self.store.fault(self.now.uptime),
             unpublished: self.publisher.unpublished(),
             disconnected: self.kernel_ops.disconnected().chain(self.routes.failed()).collect_tree(),
         }

@@ -122,9 +122,12 @@ pub enum Request {
         endpoints: BTreeSet<EndpointId>,
         seconds: u64,
     },
-    /// Records a state of the container of an endpoint.
+    /// Records a state of the container of an endpoint. The response does not wait for the disk.
     #[doc(hidden)]
     Mark(EndpointId, Mark),
+    /// Returns the endpoints whose ready containers can succeed this drained host's in the Docker API.
+    #[doc(hidden)]
+    ListedSuccessors,
     /// Publishes host ports for a container engine's endpoint and marks the endpoint as its
     /// sandbox's default route. `None` closes the ports and clears the mark.
     Ports(EndpointId, Option<Vec<PortRequest>>),
@@ -171,6 +174,8 @@ pub enum Request {
 #[doc(hidden)]
 pub enum Mark {
     Paused(bool),
+    /// The container has exited, although its engine keeps the sandbox.
+    Exited,
     /// The container that has taken over in the Docker API, if any. It ends with the host's drain.
     Withdrawal {
         role: String,

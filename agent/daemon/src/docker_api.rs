@@ -24,7 +24,6 @@ use std::{
     time::Duration,
 };
 
-use futures::future::join_all;
 use tokio::{
     sync::watch,
     time::{self, Instant},
@@ -54,6 +53,8 @@ const DIRECTORY: &str = "docker-api";
 const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
 const MAX_CATCH_UP: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+/// The interval at which a drained host checks whether a successor has passed its probation.
+const WITHDRAWAL_POLL: Duration = Duration::from_millis(500);
 /// The delay before a failed operation is tried again, or a disagreement is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -110,9 +111,15 @@ impl Sockets {
                 CATCH_UP_POLL
             } else {
                 self.update(&snapshot.cluster);
-                let is_stored = self.withdraw(&snapshot).await;
+                let is_withdrawing = self.withdraw(&snapshot).await;
                 let agrees = self.served.values().all(|served| served.disagreements.is_empty());
-                if failures.is_empty() && agrees && is_stored { Duration::MAX } else { RETRY_DELAY }
+                if is_withdrawing {
+                    WITHDRAWAL_POLL
+                } else if failures.is_empty() && agrees {
+                    Duration::MAX
+                } else {
+                    RETRY_DELAY
+                }
             };
             let lasting = self.served.values().flat_map(|served| served.disagreements.findings());
             findings.set(failures.into_iter().chain(lasting));
@@ -122,15 +129,16 @@ impl Sockets {
         }
     }
 
-    /// Stores the withdrawals that are due, and returns whether that succeeded. The controller reports
-    /// a failed write.
+    /// Requests the withdrawals that are due, and returns whether any have yet to be stored.
     async fn withdraw(&self, snapshot: &Snapshot) -> bool {
-        let catalogues = self.served.values().filter_map(|it| it.feed.borrow().catalogue.clone());
-        let requests = Vec::from_iter(catalogues.flat_map(|it| drains::withdrawals(snapshot, &it)));
-        join_all(requests.into_iter().map(|it| self.control.send(it)))
-            .await
-            .iter()
-            .all(Result::is_ok)
+        let mut is_pending = false;
+        for served in self.served.values() {
+            let catalogue = served.feed.borrow().catalogue.clone();
+            if let Some(catalogue) = catalogue {
+                is_pending |= drains::withdraw(&self.control, snapshot, &catalogue).await;
+            }
+        }
+        is_pending
     }
 
     /// Opens and closes sockets to match the cluster. Returns a finding for each failure.

@@ -24,6 +24,7 @@ mod gateway_bridge;
 mod reservations;
 mod stranded;
 mod containers;
+mod exits;
 mod connectivity;
 mod default_binding;
 mod binding;

@@ -33,10 +33,10 @@ use crate::{
 /// The command shows the nodes and clients that it waits for. It does not wait for weft's health
 /// checks, or for connections to a scraped port that serves only metrics.
 ///
-/// A drained node keeps serving each service until another backend is ready, and then stays out of it
-/// until --undo. For a service that it keeps serving, the command waits only for the connections that
-/// were open at the start. It does not wait for direct connections between a service's replicas. It
-/// names both, and each service that it leaves without a ready backend.
+/// A drained node keeps serving each service until another backend is ready, and stays out of it until
+/// --undo once that one has proved to work. For a service that it keeps serving, the command waits only
+/// for the connections that were open at the start. It does not wait for direct connections between a
+/// service's replicas. It names both, and each service that it leaves without a ready backend.
 ///
 /// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]

@@ -174,7 +174,7 @@ impl Controller {
             self.kernel_ops.attach(id);
         } else {
             tracing::info!(name, network, endpoint = %id, "sandbox no longer exists; detaching endpoint");
-            self.begin_detach(id);
+            self.record_exit(id);
         }
     }
 

@@ -83,7 +83,8 @@ pub enum Effect {
     Answer(RequestId, Result<Answer, Refusal>),
 }
 
-/// A consistent, read-only view of the node. Contains only local changes that survive a crash.
+/// A consistent, read-only view of the node. Apart from the health of containers, it contains only
+/// local changes that survive a crash.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub me: NodeId,
@@ -91,7 +92,7 @@ pub struct Snapshot {
     pub state: Arc<LocalState>,
     /// Whether the agent has just started and may still be missing peers' records.
     pub warming_up: bool,
-    /// The error from the last state write, if that write failed.
+    /// The error from the last state write, if that write has failed or stalled.
     pub disk_failure: Option<String>,
     /// This node's records that some or all peers lack, each with the reason.
     pub unpublished: BTreeMap<Key, String>,

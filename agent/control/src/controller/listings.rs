@@ -14,6 +14,8 @@ use crate::{
 
 impl Controller {
     /// Replaces or withdraws the listing of a local endpoint. `parts` is the result of splitting it.
+    ///
+    /// A listing includes the container's health, so it does not wait for the disk.
     pub(super) fn set_listing(
         &mut self,
         id: EndpointId,
@@ -32,9 +34,9 @@ impl Controller {
         }
         if let Some(parts) = parts {
             self.check_listing_fits(network, id, &parts)?;
-            self.store.state_mut().listings.insert(id, parts);
+            self.store.observe(|state| drop(state.listings.insert(id, parts.clone())));
         } else {
-            self.store.state_mut().listings.remove(&id);
+            self.store.observe(|state| drop(state.listings.remove(&id)));
         }
         Ok(())
     }

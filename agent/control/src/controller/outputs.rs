@@ -44,6 +44,8 @@ pub(crate) struct Outputs {
     unused: BTreeMap<NetworkId, Duration>,
     /// The attached endpoints that the last records omit.
     hidden: BTreeSet<EndpointId>,
+    /// The endpoints that the last records mark as exited.
+    exited: BTreeSet<EndpointId>,
     /// Whether the last records include empty buckets.
     keeps_empty: bool,
 }
@@ -104,6 +106,7 @@ impl Outputs {
             settled: (Duration::ZERO, true),
             unused: BTreeMap::new(),
             hidden: BTreeSet::new(),
+            exited: BTreeSet::new(),
             keeps_empty: true,
         }
     }
@@ -244,7 +247,9 @@ impl Controller {
         let stale = self.take_stale_records();
         let (durable, hidden) = (self.store.durable(), &self.outputs.hidden);
         let (node, ipam) = ((self.config.host.me, &self.host.node), self.spaces.ipam_records());
-        let mut fresh = stale_records(&stale, node, durable, ipam, |id| !hidden.contains(&id));
+        let exited = &self.outputs.exited;
+        let mut fresh =
+            stale_records(&stale, node, durable, ipam, |id| !hidden.contains(&id), exited);
         if self.outputs.keeps_empty && !stale.is_empty() {
             let published = self.cache.own().public.keys().filter(|key| stale.has_key(**key));
             keep_empty_buckets(&mut fresh.public, published, durable);
@@ -268,12 +273,15 @@ impl Controller {
         self.spaces.take_changed().into_iter().for_each(|id| stale.insert(RecordGroup::Tables(id)));
         let endpoints = &self.store.durable().endpoints;
         let withheld = self.cache.cluster.withheld(endpoints.by_id.values().map(|it| &it.endpoint));
-        let hidden: BTreeSet<_> = self.kernel_ops.lost().chain(withheld).collect_tree();
-        let toggled = hidden.symmetric_difference(&self.outputs.hidden);
+        let hidden: BTreeSet<_> = self.disconnected_endpoints().chain(withheld).collect_tree();
+        let toggled = hidden
+            .symmetric_difference(&self.outputs.hidden)
+            .chain(self.exits.announced.symmetric_difference(&self.outputs.exited));
         for endpoint in toggled.filter_map(|id| Some(&endpoints.get(*id)?.endpoint)) {
             stale.insert(RecordGroup::Bucket(endpoint.network, Bucket::of(endpoint.id)));
         }
         self.outputs.hidden = hidden;
+        self.outputs.exited.clone_from(&self.exits.announced);
         let keeps_empty = self.has_spare_quota();
         if mem::replace(&mut self.outputs.keeps_empty, keeps_empty) == keeps_empty {
             stale

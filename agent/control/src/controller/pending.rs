@@ -21,6 +21,11 @@ use crate::{
 
 /// The time allowed for the kernel to destroy a network namespace after its last process exits.
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time allowed to check, store and apply a change to published ports.
+///
+/// After a refusal, Docker leaves the container without its network. A slow host therefore gets most
+/// of the 120 s that a plugin call may take.
+pub(super) const PORT_CHANGE_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// A request that has not been granted yet.
 #[derive(Debug)]
@@ -121,7 +126,9 @@ impl Controller {
                         RefusalKind::Unavailable,
                         "timed out checking which host ports are in use; try again",
                     );
-                    self.keep_pending(pending, reason, GRANT_DEADLINE);
+                    let is_port_change = matches!(pending.what, PendingRequest::Ports { .. });
+                    let timeout = if is_port_change { PORT_CHANGE_TIMEOUT } else { GRANT_DEADLINE };
+                    self.keep_pending(pending, reason, timeout);
                 }
             }
         }
@@ -185,7 +192,7 @@ impl Controller {
             }
             PendingRequest::Ports { endpoint, requests } => {
                 let network = self.grant_ports(*endpoint, requests, scan)?;
-                self.await_ports(*request, *endpoint, network);
+                self.await_ports(*request, *endpoint, network, *since);
             }
         }
         Ok(())

@@ -11,7 +11,7 @@ use weft_model::{CollectTree as _, EndpointId, NetworkId};
 use super::{
     Controller,
     lookup::unknown,
-    pending::{PendingRequest, WaitReason},
+    pending::{PORT_CHANGE_TIMEOUT, PendingRequest, WaitReason},
     port_scan::PortScan,
     store::Epoch,
 };
@@ -22,9 +22,6 @@ use crate::{
     request::{Answer, PortRequest, PublishedPort, RequestId},
     state::{EndpointState, LocalEndpoint},
 };
-
-/// The time allowed for the data plane to apply a change to published ports.
-const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A change to an endpoint's published ports that the data plane has not applied yet.
 #[derive(Debug)]
@@ -60,7 +57,7 @@ impl Controller {
         match requests {
             None => {
                 let network = self.clear_ports(endpoint);
-                self.await_ports(request, endpoint, network);
+                self.await_ports(request, endpoint, network, self.now.uptime);
             }
             Some(requests) if requests.len() > MAX_PORTS => {
                 let refusal = Refusal::field("ports", too_many_ports(requests.len()));
@@ -77,11 +74,13 @@ impl Controller {
         request: RequestId,
         endpoint: EndpointId,
         network: Option<NetworkId>,
+        requested_at: Duration,
     ) {
         let Some(network) = network else {
             return self.answer(request, Ok(Answer::Ports(Vec::new())));
         };
-        let (epoch, deadline) = (self.store.epoch(), self.now.uptime + APPLY_TIMEOUT);
+        let epoch = self.store.epoch();
+        let deadline = requested_at + PORT_CHANGE_TIMEOUT;
         let change = PortChange { request, endpoint, network, epoch, deadline };
         self.requests.port_changes.push(change);
     }
@@ -154,6 +153,10 @@ impl Controller {
                     self.requests.port_changes.push(change);
                     continue;
                 }
+                Progress::Pending if !self.store.has(change.epoch) => Refusal::new(
+                    RefusalKind::Failed,
+                    "timed out storing published ports; check the disk of the state directory",
+                ),
                 Progress::Pending => Refusal::new(
                     RefusalKind::Failed,
                     "timed out applying published ports to the kernel; run `weft status` for \

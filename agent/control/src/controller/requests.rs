@@ -93,6 +93,15 @@ impl Controller {
         self.requests.answers.push((self.store.last_written(), id, Answer::Done));
     }
 
+    /// Like [`answer`](Self::answer), but does not wait for the disk. It serves the tasks that report
+    /// on containers, which must keep running while the disk hangs.
+    pub(super) fn answer_from_memory(&mut self, id: RequestId, answer: Result<Answer, Refusal>) {
+        match answer {
+            Ok(answer) => self.requests.answers.push((self.store.last_written(), id, answer)),
+            Err(refusal) => self.answer(id, Err(refusal)),
+        }
+    }
+
     pub(super) fn send_answers(&mut self) {
         for (epoch, id, answer) in mem::take(&mut self.requests.answers) {
             if self.store.has(epoch) {

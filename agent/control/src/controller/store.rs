@@ -3,6 +3,9 @@
 //! The controller modifies a working copy and asks the agent to persist it. Outputs are derived
 //! only from the [`Durable`] copy, so a crash cannot lose a change that peers or the kernel have
 //! seen.
+//!
+//! [Observations](Store::observe) are the exception. A restarted agent makes them again, and clients
+//! must leave a failed backend even if its host's disk is full or hangs.
 
 mod changes;
 
@@ -15,11 +18,15 @@ use crate::state::{LocalEndpoint, LocalState};
 
 /// The delay before retrying a failed write, unless a request is waiting for it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The duration of a write from which exits no longer wait for it.
+const SLOW_WRITE: Duration = Duration::from_millis(500);
+/// The duration of a write from which it is reported as a fault.
+const STALLED_WRITE: Duration = Duration::from_secs(30);
 
 /// A node state that a crash cannot undo.
 ///
-/// The state is either on disk or is what recovery would reach from the disk. Gossip records and
-/// the desired kernel state are derived only from this type.
+/// The state is either on disk or is what recovery would reach from the disk and the containers.
+/// Gossip records and the desired kernel state are derived only from this type.
 #[derive(Clone, Debug)]
 pub struct Durable(Arc<LocalState>);
 
@@ -50,15 +57,16 @@ pub(crate) struct Store {
     working: Arc<LocalState>,
     durable: Durable,
     writing: Option<Arc<LocalState>>,
+    /// The uptime at which the latest write began.
+    write_began: Duration,
     /// Increases whenever the working copy may have changed.
     revision: u64,
     /// The epoch assigned to new changes.
     epoch: u64,
     /// The latest epoch whose changes are all on disk.
     done: u64,
-    /// Whether the state on disk still lists endpoints that have finished detaching, which forces a
-    /// write.
-    has_detached: bool,
+    /// Whether the durable state has changes that no write includes yet, which forces a write.
+    is_ahead_of_disk: bool,
     failure: Option<Failure>,
     /// The effects of the changes to the durable state.
     pub(crate) changes: Changes,
@@ -87,10 +95,11 @@ impl Store {
             working: Arc::clone(&durable),
             durable: Durable(durable),
             writing: None,
+            write_began: Duration::ZERO,
             revision: 0,
             epoch: 1,
             done: 0,
-            has_detached: false,
+            is_ahead_of_disk: false,
             failure: None,
             changes: Changes::all(),
         }
@@ -118,6 +127,44 @@ impl Store {
         self.failure.as_ref().map(|failure| failure.reason.as_str())
     }
 
+    /// Returns whether the last write has failed, or the one in flight is slow.
+    pub(crate) fn is_lagging(&self, now: Duration) -> bool {
+        self.failure.is_some() || self.write_has_lasted(SLOW_WRITE, now)
+    }
+
+    /// Returns the reason why changes do not reach the disk, if a write has failed or stalled.
+    pub(crate) fn fault(&self, now: Duration) -> Option<String> {
+        if self.write_has_lasted(STALLED_WRITE, now) {
+            return Some(format!("a write has not finished after {} s", STALLED_WRITE.as_secs()));
+        }
+        self.failure().map(str::to_owned)
+    }
+
+    fn write_has_lasted(&self, span: Duration, now: Duration) -> bool {
+        self.is_writing() && self.write_began + span <= now
+    }
+
+    /// Records an observation of a container, such as a check result, in every copy of the state.
+    ///
+    /// It takes effect at once, survives a failed write, and is stored with the next write.
+    pub(crate) fn observe(&mut self, record: impl Fn(&mut LocalState)) {
+        let before = self.durable.share();
+        let is_written = Arc::ptr_eq(&self.working, &before);
+
+        record(self.state_mut());
+        if is_written {
+            self.durable.0 = Arc::clone(&self.working);
+        } else {
+            record(Arc::make_mut(&mut self.durable.0));
+        }
+        if let Some(writing) = &mut self.writing {
+            record(Arc::make_mut(writing));
+        }
+
+        self.changes.add(&before, &self.durable);
+        self.is_ahead_of_disk = true;
+    }
+
     /// Returns the epoch assigned to new changes.
     pub(crate) fn epoch(&self) -> Epoch {
         Epoch(self.epoch)
@@ -134,7 +181,7 @@ impl Store {
     /// This is safe because the endpoint is stored as `Detaching`, so crash recovery would detach
     /// it again.
     pub(crate) fn end(&mut self, id: EndpointId) -> Option<LocalEndpoint> {
-        self.has_detached = true;
+        self.is_ahead_of_disk = true;
         if let Some(local) = self.durable.endpoints.get(id) {
             self.changes.add_endpoint(local);
         }
@@ -168,7 +215,7 @@ impl Store {
         let is_same = Arc::ptr_eq(&self.working, &self.durable.0) || self.working == self.durable.0;
         // A failed write may still have reached the disk, so write again after a failure even if
         // nothing changed.
-        if is_same && self.failure.is_none() && !self.has_detached {
+        if is_same && self.failure.is_none() && !self.is_ahead_of_disk {
             self.working = Arc::clone(&self.durable.0);
             self.done = self.epoch;
             self.epoch += 1;
@@ -180,7 +227,8 @@ impl Store {
             return Write::Later;
         }
         self.writing = Some(Arc::clone(&self.working));
-        self.has_detached = false;
+        self.write_began = now;
+        self.is_ahead_of_disk = false;
         self.epoch += 1;
         Write::Begin(Arc::clone(&self.working))
     }

@@ -1,5 +1,6 @@
 //! Tests of a single controller: its responses to requests and the order of its effects.
 
+mod bad_disks;
 mod conflicts;
 mod declarations;
 mod drains;
@@ -12,6 +13,7 @@ mod publication;
 mod sandboxes;
 mod settings;
 mod stopped_agents;
+mod successors;
 
 use std::collections::BTreeMap;
 
@@ -35,6 +37,9 @@ struct Lab {
     /// The last persisted state.
     disk: LocalState,
     disk_is_full: bool,
+    disk_hangs: bool,
+    /// The write that waits for the hanging disk.
+    stalled_write: Option<Effect>,
     sandboxes_exist: bool,
     answers: BTreeMap<u64, Result<Answer, Refusal>>,
     log: Vec<&'static str>,
@@ -89,6 +94,8 @@ impl Lab {
             records,
             disk: state,
             disk_is_full: false,
+            disk_hangs: false,
+            stalled_write: None,
             sandboxes_exist: true,
             answers: BTreeMap::new(),
             log: Vec::new(),
@@ -114,6 +121,7 @@ impl Lab {
 
     fn carry_out(&mut self, effect: Effect) {
         match effect {
+            Effect::Persist(_) if self.disk_hangs => self.stalled_write = Some(effect),
             Effect::Persist(_) if self.disk_is_full => {
                 self.step(Event::Disk(Err("no space left on device".into())));
             }
@@ -173,6 +181,29 @@ impl Lab {
         let mut view = self.others.clone();
         view.members.insert(me, member);
         self.step(Event::View(Arc::new(view)));
+    }
+
+    fn tick_after(&mut self, seconds: u64) {
+        self.uptime += Duration::from_secs(seconds);
+        self.step(Event::Tick);
+    }
+
+    fn repair_disk(&mut self) {
+        self.disk_is_full = false;
+        self.disk_hangs = false;
+        if let Some(write) = self.stalled_write.take() {
+            self.carry_out(write);
+        }
+        self.tick_after(2);
+    }
+
+    /// Returns this node's records as its peers see them.
+    fn as_member(&self) -> Member {
+        Member::with_records(
+            node_id(1),
+            true,
+            self.records.iter().map(|(key, record)| (*key, record)),
+        )
     }
 
     fn ask(&mut self, id: u64, request: Request) -> Option<Result<Answer, Refusal>> {

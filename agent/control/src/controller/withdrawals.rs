@@ -1,61 +1,114 @@
 //! Records the backends of a drained host from which another has taken over.
+//!
+//! Clients move to another replica as soon as it is ready. A withdrawal also keeps them from returning
+//! if that replica fails, so it waits until the replica has passed its [`probation`].
+
+pub(super) mod probation;
+mod returning_hosts;
 
 use std::collections::BTreeMap;
 
-use weft_model::{
-    CheckResult, CollectTree as _, Endpoint, EndpointId, Label, NodeId,
-    reserved::container_state::{is_withdrawal_key, withdrawal_entry},
-};
+use weft_model::{Endpoint, EndpointId, NetworkId};
 
-use crate::{
-    cluster::Cluster,
-    state::{Endpoints, LocalState},
-};
+use super::Controller;
+use crate::state::verdicts::Withdrawals;
 
-type Verdicts = BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>;
-
-/// Returns the withdrawals that the host `me` must store.
+/// The successor of a local container in one role, if every service with that role has one.
 ///
-/// Beside an older node it has none. Its backends may then serve again, and the end of the upgrade must
-/// not take them away.
-pub(super) fn current(me: NodeId, state: &LocalState, cluster: &Cluster) -> Verdicts {
-    if !state.endpoints.drains_all || !cluster.has_lasting_drains() {
-        return Verdicts::new();
-    }
-    let stored = state.endpoints.verdicts.iter().filter(|(_, it)| it.keys().any(is_withdrawal_key));
-    let mut all: Verdicts = stored.map(|(id, marks)| (*id, marks.clone())).collect_tree();
-    // A project's service shares its role with a service of that name that spans projects.
-    let mut roles = BTreeMap::new();
-    for service in state.endpoints.networks().into_iter().flat_map(|id| cluster.services(id)) {
-        for backend in service.backends().filter(|it| it.node == me) {
-            let (role, successor) =
-                (service.short_name().as_str(), service.new_successor(&backend));
-            if service.has_void_withdrawal(&backend) {
-                set(&mut all, backend.endpoint, role, None);
-            }
-            let (_, common) =
-                roles.entry((backend.endpoint.id, role)).or_insert((backend.endpoint, successor));
-            *common = common.and(successor);
-        }
-    }
-    for ((_, role), (endpoint, successor)) in roles {
-        if successor.is_some() {
-            set(&mut all, endpoint, role, successor);
-        }
-    }
-    all.retain(|_, marks| !marks.is_empty());
-    all
+/// A project's service shares its role with a service of that name that spans projects.
+struct Handover<'a> {
+    container: &'a Endpoint,
+    successor: Option<EndpointId>,
 }
 
-/// Withdraws `endpoint` from `role`, or deletes that withdrawal if there is no `successor`.
-pub(super) fn set(
-    all: &mut Verdicts,
-    endpoint: &Endpoint,
-    role: &str,
-    successor: Option<EndpointId>,
-) {
-    let marks = all.entry(Endpoints::withdrawal_slot(endpoint)).or_default();
-    let (key, result) = withdrawal_entry(role, successor.unwrap_or(endpoint.id));
-    marks.remove(&key);
-    marks.extend(successor.map(|_| (key, result)));
+impl Controller {
+    /// Stores the withdrawals that are due, and deletes those that have ended.
+    pub(super) fn record_withdrawals(&mut self) {
+        self.follow_successors();
+
+        let mut withdrawals = Withdrawals::default();
+        if self.keeps_withdrawals() {
+            withdrawals = self.state().endpoints.withdrawals();
+            for network in self.state().endpoints.networks() {
+                self.withdraw_replaced(network, &mut withdrawals);
+            }
+        }
+        self.store_withdrawals(&withdrawals);
+    }
+
+    /// Withdraws a container from the Docker API, or deletes that withdrawal if there is no `successor`.
+    pub(super) fn record_withdrawal(
+        &mut self,
+        endpoint: EndpointId,
+        role: &str,
+        successor: Option<EndpointId>,
+    ) {
+        let Some(local) = self.state().endpoints.get(endpoint) else { return };
+
+        let mut withdrawals = self.state().endpoints.withdrawals();
+        match successor {
+            Some(successor) => withdrawals.insert(&local.endpoint, role, successor),
+            None => withdrawals.remove(&local.endpoint, role),
+        }
+        self.store_withdrawals(&withdrawals);
+    }
+
+    /// Accepts the replicas that are ready now as successors, because the operator has chosen this
+    /// moment to drain the host.
+    pub(super) fn accept_ready_successors(&mut self) {
+        self.follow_successors();
+        self.probation.waive();
+    }
+
+    /// Returns whether this host is drained, and every node applies withdrawals.
+    ///
+    /// Beside an older node, its backends may serve again. It then deletes its withdrawals, so that the
+    /// end of the upgrade does not take those backends away.
+    fn keeps_withdrawals(&self) -> bool {
+        self.state().endpoints.drains_all && self.cache.cluster.has_lasting_drains()
+    }
+
+    fn follow_successors(&mut self) {
+        let mut drained_networks = Vec::new();
+        if self.keeps_withdrawals() {
+            drained_networks.extend(self.state().endpoints.networks());
+        }
+        self.probation.follow(&self.cache.cluster, &drained_networks, self.now.uptime);
+    }
+
+    /// Withdraws each local backend in `network` that has a proven successor, and deletes this host's
+    /// part of each cycle.
+    fn withdraw_replaced(&self, network: NetworkId, withdrawals: &mut Withdrawals) {
+        let mut handovers = BTreeMap::new();
+        for service in self.cache.cluster.services(network) {
+            let role = service.short_name().as_str();
+            let is_proven = |replica| self.probation.has_passed(replica, service.name);
+
+            for backend in service.backends().filter(|backend| backend.node == self.config.host.me)
+            {
+                let container = backend.endpoint;
+                if service.has_void_withdrawal(&backend) {
+                    withdrawals.remove(container, role);
+                }
+
+                let successor = service.new_successor(&backend, is_proven);
+                let handover = handovers
+                    .entry((container.id, role))
+                    .or_insert(Handover { container, successor });
+                handover.successor = handover.successor.and(successor);
+            }
+        }
+
+        for ((_, role), Handover { container, successor }) in handovers {
+            if let Some(successor) = successor {
+                withdrawals.insert(container, role, successor);
+            }
+        }
+    }
+
+    fn store_withdrawals(&mut self, withdrawals: &Withdrawals) {
+        if self.state().endpoints.withdrawals() != *withdrawals {
+            self.store.state_mut().endpoints.set_withdrawals(withdrawals);
+        }
+    }
 }

@@ -8,13 +8,13 @@ use std::{
 use weft_model::{
     Bucket, CheckResult, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key,
     ListingPart, LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord,
-    WantRecord,
-    reserved::{container_state, project_list},
+    WantRecord, reserved::project_list,
 };
 
 use crate::{
     names::project_lists,
-    state::{EndpointState, Endpoints, LocalEndpoint, LocalState, stale::Stale},
+    services::marks::{DrainCause, Entries, Health, Marks},
+    state::{EndpointState, LocalEndpoint, LocalState, stale::Stale, verdicts::Withdrawals},
 };
 
 /// The maximum total size in bytes of the health check failure reasons of one endpoint.
@@ -89,16 +89,18 @@ pub fn own_records<'a>(
     ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
 ) -> OwnRecords {
-    stale_records(&Stale::All, (me, node), state, ipam_records, is_connected)
+    stale_records(&Stale::All, (me, node), state, ipam_records, is_connected, &BTreeSet::new())
 }
 
-/// Builds those of this node's records that are `stale`.
+/// Builds those of this node's records that are `stale`. The `exited` endpoints drain, although `state`
+/// still has them as attached.
 pub(crate) fn stale_records<'a>(
     stale: &Stale<RecordGroup>,
     (me, node): (NodeId, &Node),
     state: &LocalState,
     ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
+    exited: &BTreeSet<EndpointId>,
 ) -> OwnRecords {
     let is_private = |key: &Key| {
         let network = key.network().and_then(|id| state.networks.by_id.get(&id));
@@ -110,7 +112,7 @@ pub(crate) fn stale_records<'a>(
         all.extend(network_records(stale, me, state, ipam_records));
         all.extend(declaration_records(stale, state));
         all.extend(endpoint_records(stale, state, is_connected));
-        all.extend(condition_records(stale, state));
+        all.extend(condition_records(stale, state, exited));
         all.extend(listing_records(stale, state));
     }
     let all = all.into_iter();
@@ -224,26 +226,26 @@ fn declaration_records(
 fn condition_records(
     stale: &Stale<RecordGroup>,
     state: &LocalState,
+    exited: &BTreeSet<EndpointId>,
 ) -> impl Iterator<Item = (Key, Record)> {
+    let endpoints = &state.endpoints;
+    let withdrawals =
+        if endpoints.drains_all { endpoints.withdrawals() } else { Withdrawals::default() };
+
     let mut conditions: BTreeMap<Key, Vec<Condition>> = BTreeMap::new();
     for local in attached(stale, state) {
         let Endpoint { id, network, .. } = local.endpoint;
-        let mut condition = Condition {
-            endpoint: id,
-            draining: state.endpoints.is_draining(id),
-            verdicts: state.endpoints.verdicts.get(&id).cloned().unwrap_or_default(),
+        let Health { mut checks, is_paused } = endpoints.health(id);
+        shorten_reasons(&mut checks);
+
+        let drain = if exited.contains(&id) {
+            Some(DrainCause::FinalStop)
+        } else {
+            endpoints.drain_cause(id)
         };
-        let is_stopping = state.endpoints.stopping.contains_key(&id);
-        condition.verdicts.extend(is_stopping.then(container_state::stopping_entry));
-        let may_serve = condition.draining && !state.endpoints.draining.contains(&id);
-        let (is_graceful, is_with_host) = (may_serve && is_stopping, may_serve && !is_stopping);
-        condition.verdicts.extend(is_graceful.then(container_state::graceful_stop_entry));
-        condition.verdicts.extend(is_with_host.then(container_state::host_drain_entry));
-        shorten_reasons(&mut condition);
-        if state.endpoints.drains_all {
-            let marks = state.endpoints.verdicts.get(&Endpoints::withdrawal_slot(&local.endpoint));
-            condition.verdicts.extend(marks.cloned().unwrap_or_default());
-        }
+        let marks = Marks { drain, is_paused, successors: withdrawals.of(&local.endpoint) };
+
+        let condition = marks.encode(id, checks);
         if condition.draining || !condition.verdicts.is_empty() {
             conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);
         }
@@ -271,9 +273,9 @@ fn listing_records(
 
 /// Truncates failure reasons so that the condition fits in a record. An endpoint has one reason for
 /// each service that it backs.
-fn shorten_reasons(condition: &mut Condition) {
-    let limit = MAX_REASON_BYTES / condition.verdicts.len().max(1);
-    for result in condition.verdicts.values_mut() {
+fn shorten_reasons(checks: &mut Entries) {
+    let limit = MAX_REASON_BYTES / checks.len().max(1);
+    for result in checks.values_mut() {
         if let CheckResult::Unhealthy(reason) = result
             && reason.len() > limit
         {

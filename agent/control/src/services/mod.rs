@@ -13,4 +13,5 @@ pub(crate) mod definition;
 pub mod options;
 pub mod port_index;
 pub(crate) mod host_port;
+pub(crate) mod marks;
 pub(crate) mod weight;

@@ -12,7 +12,10 @@ use weft_model::{
     Pending, SandboxId,
 };
 
-use crate::request::{PublishedPort, Sandbox};
+use crate::{
+    request::{PublishedPort, Sandbox},
+    services::marks::DrainCause,
+};
 
 /// The persistent state of this host's endpoints.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -166,11 +169,16 @@ impl Endpoints {
             || self.stopping.contains_key(&endpoint)
     }
 
-    /// Returns the key in `verdicts` of a container's withdrawals. It follows from the container's
-    /// name, so that they outlast a restart or a reboot, which creates another endpoint.
-    pub(crate) fn withdrawal_slot(endpoint: &Endpoint) -> EndpointId {
-        let digest = endpoint.network.digest(format!("withdrawn/{}", endpoint.name).as_bytes());
-        EndpointId::from(*digest.first_chunk::<16>().expect("a digest has 32 bytes"))
+    pub(crate) fn drain_cause(&self, endpoint: EndpointId) -> Option<DrainCause> {
+        let is_drained = self.draining.contains(&endpoint);
+        let is_stopping = self.stopping.contains_key(&endpoint);
+
+        match (is_drained, is_stopping) {
+            (true, true) => Some(DrainCause::FinalStop),
+            (true, false) => Some(DrainCause::Container),
+            (false, true) => Some(DrainCause::GracefulStop),
+            (false, false) => self.drains_all.then_some(DrainCause::Host),
+        }
     }
 
     /// Starts or cancels the own drain of `endpoints`. The node's drain is independent of it.

@@ -8,11 +8,8 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use weft_control::cluster::{Cluster, ContainerListing, Listing, RunState, Standing, Tier};
-use weft_model::{
-    Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId,
-    reserved::container_state::successor,
-};
+use weft_control::cluster::{Cluster, ContainerListing, Listing, Marks, RunState, Standing, Tier};
+use weft_model::{Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId};
 
 use super::{
     reserves::{Reserves, Server},
@@ -149,7 +146,7 @@ impl Catalogue {
             let drain = cluster.condition(&placed).filter(|it| it.draining && has_withdrawals);
             standings.extend(own.containers.iter().map(|it| {
                 let tier = if own.paused.contains(&it.id) { Tier::Paused } else { standing.tier };
-                let successor = drain.and_then(|drain| successor(drain, &it.role()));
+                let successor = drain.and_then(|drain| Marks::of(drain).successors.get(&it.role()));
                 (Standing { tier, state: standing.state.max(it.state), ..standing }, successor)
             }));
             decoded.insert(*id, own);

@@ -1,15 +1,16 @@
 //! Connects the catalogue to the drains of this host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_control::{
     Snapshot,
-    cluster::Cluster,
-    request::{Mark, Request},
+    cluster::{Cluster, Tier},
+    request::{Answer, Mark, Request},
 };
 use weft_model::{EndpointId, Label, NetworkId};
 
-use super::catalogue::Catalogue;
+use super::{catalogue::Catalogue, reserves::Replacement};
+use crate::control::Control;
 
 /// Returns the Traefik services that depend on each paused or draining endpoint of `network`, by
 /// names such as `shop@docker`. The list is empty for an endpoint that has left its Traefik services.
@@ -28,14 +29,51 @@ pub(crate) fn kept_sites(
     sites
 }
 
-/// Returns the requests that withdraw the replaced containers of this host, if it is drained.
-pub(super) fn withdrawals(snapshot: &Snapshot, catalogue: &Catalogue) -> Vec<Request> {
+/// Withdraws the containers of this host that have proven successors, if it is drained.
+///
+/// Returns whether to call again: a successor may still be on probation, and a write may fail.
+pub(super) async fn withdraw(
+    control: &Control,
+    snapshot: &Snapshot,
+    catalogue: &Catalogue,
+) -> bool {
     if !snapshot.state.endpoints.drains_all || !snapshot.cluster.has_lasting_drains() {
-        return Vec::new();
+        return false;
     }
-    let request = |(id, &successor)| {
-        let own = catalogue.get(id).filter(|it| it.node == snapshot.me)?;
-        Some(Request::Mark(own.endpoint, Mark::Withdrawal { role: own.details.role(), successor }))
+
+    let mut handovers = Vec::new();
+    for (id, handover) in &catalogue.reserves.withdrawals {
+        if let Some(container) = catalogue.get(id).filter(|container| container.node == snapshot.me)
+        {
+            handovers.push((container, handover));
+        }
+    }
+    if handovers.is_empty() {
+        return false;
+    }
+
+    // These requests fail only while the agent shuts down.
+    let Ok(Answer::Endpoints(proven)) = control.send(Request::ListedSuccessors).await else {
+        return false;
     };
-    catalogue.reserves.withdrawals.iter().filter_map(request).collect()
+    for (container, handover) in handovers {
+        let successor =
+            handover.successor(|replacement| is_proven(catalogue, &proven, replacement));
+        if successor != handover.stored {
+            let mark = Mark::Withdrawal { role: container.details.role(), successor };
+            let _ = control.send(Request::Mark(container.endpoint, mark)).await;
+        }
+    }
+    true
+}
+
+fn is_proven(
+    catalogue: &Catalogue,
+    proven: &BTreeSet<EndpointId>,
+    replacement: &Replacement,
+) -> bool {
+    replacement.tier == Tier::Regular
+        && catalogue
+            .get(&replacement.id)
+            .is_some_and(|container| proven.contains(&container.endpoint))
 }

@@ -23,49 +23,114 @@ pub(super) struct Reserves {
     pub(super) omitted: BTreeSet<EndpointId>,
     /// The Traefik services of the containers that are not regular.
     pub(super) sites: BTreeMap<EndpointId, Vec<String>>,
-    /// The successors that a drained host has yet to store. `None` deletes one that is part of a cycle.
-    pub(super) withdrawals: BTreeMap<EndpointId, Option<EndpointId>>,
+    /// The containers whose withdrawal a drained host may have to store or delete.
+    pub(super) withdrawals: BTreeMap<EndpointId, Handover>,
 }
 
 impl Reserves {
-    pub(super) fn choose(all: &[Server<'_>]) -> Self {
-        let successors = all.iter().filter_map(|it| Some((it.id, it.successor?))).collect_tree();
-        let is_usable =
-            |it: &Server<'_>| it.standing.state.is_ready() && !is_withdrawn(it.id, &successors);
+    pub(super) fn choose(servers: &[Server<'_>]) -> Self {
+        let successors =
+            servers.iter().filter_map(|server| Some((server.id, server.successor?))).collect_tree();
+        let is_usable = |server: &Server<'_>| {
+            server.standing.state.is_ready() && !is_withdrawn(server.id, &successors)
+        };
+
         let mut choice = Self::default();
-        for own in all.iter().filter(|it| it.standing.tier != Tier::Regular) {
-            let best = |has: fn(&Definitions, &Definitions, &str) -> bool, object: &str| {
-                let others = all.iter().filter(|it| {
-                    it.standing.tier < own.standing.tier
-                        && has(it.definitions, own.definitions, object)
-                        && is_usable(it)
-                });
-                others.map(|it| (it.standing.tier, it.id)).min()
-            };
-            let others = all.iter().map(|it| it.definitions).filter(|it| *it != own.definitions);
-            let essentials = own.definitions.essentials(others);
-            // Another version of the site can have the same routes, but a service of its own.
-            let routes = own.definitions.routers().map(|it| best(Definitions::has_route, it));
-            let successor = worst(essentials.map(|it| best(Definitions::replaces, it)))
-                .or_else(|| worst(routes));
-            let regular = successor.filter(|(tier, _)| *tier == Tier::Regular).map(|(_, id)| id);
-            if regular != own.successor && !is_withdrawn(own.id, &successors) {
-                choice.withdrawals.insert(own.id, regular);
+        for server in servers.iter().filter(|server| server.standing.tier != Tier::Regular) {
+            let mut preferred = Vec::from_iter(servers);
+            preferred
+                .retain(|other| other.standing.tier < server.standing.tier && is_usable(other));
+            let handover = Handover::new(server, servers, &preferred);
+
+            let services = Vec::from_iter(server.definitions.services().map(str::to_owned));
+            let is_spare = server.standing.is_spare && services.is_empty();
+            if is_spare || handover.successor(|_| true).is_some() || !is_usable(server) {
+                choice.omitted.insert(server.id);
             }
-            let services = Vec::from_iter(own.definitions.services().map(str::to_owned));
-            let is_spare = own.standing.is_spare && services.is_empty();
-            if is_spare || successor.is_some() || !is_usable(own) {
-                choice.omitted.insert(own.id);
+            if !services.is_empty() {
+                choice.sites.insert(server.id, services);
             }
-            choice.sites.extend((!services.is_empty()).then_some((own.id, services)));
+
+            let regular = handover.successor(|replacement| replacement.tier == Tier::Regular);
+            if regular != server.successor && !is_withdrawn(server.id, &successors) {
+                choice.withdrawals.insert(server.id, handover);
+            }
         }
         choice
     }
 }
 
-/// Returns the replacement with the last tier, unless an object has none.
-fn worst(all: impl Iterator<Item = Option<(Tier, EndpointId)>>) -> Option<(Tier, EndpointId)> {
-    all.reduce(|one, other| Some(one?.max(other?)))?
+/// The containers that can replace each Traefik object of one container.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct Handover {
+    /// The replacements for each object without which its site would break.
+    essentials: Vec<Vec<Replacement>>,
+    /// The replacements for each of its routes. They suffice, because another version of the site can
+    /// have the same routes, but a service of its own.
+    routes: Vec<Vec<Replacement>>,
+    /// The successor that the container's host has stored.
+    pub(super) stored: Option<EndpointId>,
+}
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Replacement {
+    pub(super) tier: Tier,
+    pub(super) id: EndpointId,
+}
+
+impl Handover {
+    /// Finds the replacements for `server` among the `preferred` ones of the network's `servers`.
+    fn new(server: &Server<'_>, servers: &[Server<'_>], preferred: &[&Server<'_>]) -> Self {
+        let definitions = server.definitions;
+        let others =
+            servers.iter().map(|other| other.definitions).filter(|other| *other != definitions);
+
+        let essentials = definitions
+            .essentials(others)
+            .map(|object| replacements(preferred, |other| other.replaces(definitions, object)));
+        let routes = definitions
+            .routers()
+            .map(|router| replacements(preferred, |other| other.has_route(definitions, router)));
+
+        Self {
+            essentials: essentials.collect(),
+            routes: routes.collect(),
+            stored: server.successor,
+        }
+    }
+
+    /// Returns one of the eligible containers, if together they replace the whole container.
+    pub(super) fn successor(
+        &self,
+        is_eligible: impl Fn(&Replacement) -> bool,
+    ) -> Option<EndpointId> {
+        weakest(&self.essentials, &is_eligible).or_else(|| weakest(&self.routes, &is_eligible))
+    }
+}
+
+fn replacements(
+    servers: &[&Server<'_>],
+    replaces: impl Fn(&Definitions) -> bool,
+) -> Vec<Replacement> {
+    servers
+        .iter()
+        .filter(|server| replaces(server.definitions))
+        .map(|server| Replacement { tier: server.standing.tier, id: server.id })
+        .collect()
+}
+
+/// Takes the best eligible replacement for each object, and returns the worst of those. Returns `None`
+/// if an object has none.
+fn weakest(
+    objects: &[Vec<Replacement>],
+    is_eligible: &impl Fn(&Replacement) -> bool,
+) -> Option<EndpointId> {
+    let mut weakest = None;
+    for replacements in objects {
+        let best = replacements.iter().copied().filter(is_eligible).min()?;
+        weakest = weakest.max(Some(best));
+    }
+    weakest.map(|replacement| replacement.id)
 }
 
 #[cfg(test)]

@@ -9,7 +9,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 use weft_control::refusal::{Refusal, RefusalKind};
 
-use super::{addresses, connectivity, endpoints, jobs::Context, network_sync, networks, startup};
+use super::{
+    addresses, connectivity, endpoints, exits, jobs::Context, network_sync, networks, startup,
+};
 use crate::{
     effect::{Call, Scope},
     identifiers::ADDRESS_SPACE,
@@ -82,13 +84,16 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
         }
         "NetworkDriver.Join" => json_response(endpoints::join(cx, read(method, body)?).await?),
         "NetworkDriver.Leave" => {
-            done(endpoints::leave(cx, &read::<EndpointRef>(method, body)?.endpoint_id).await)
+            let id = read::<EndpointRef>(method, body)?.endpoint_id;
+            done(exits::during_teardown(cx, &id, endpoints::leave(cx, &id)).await)
         }
         "NetworkDriver.ProgramExternalConnectivity" => {
             done(endpoints::program_connectivity(cx, read(method, body)?).await)
         }
         "NetworkDriver.RevokeExternalConnectivity" => {
-            done(connectivity::revoke_ports(cx, read(method, body)?).await)
+            let req = read::<EndpointRef>(method, body)?;
+            let id = req.endpoint_id.clone();
+            done(exits::during_teardown(cx, &id, connectivity::revoke_ports(cx, req)).await)
         }
         // Ignore Swarm's node discovery, because weft tracks its own members.
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json_response(json!({})),

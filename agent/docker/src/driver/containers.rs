@@ -14,13 +14,10 @@ use weft_control::{
     request::{Description, Mark, Request},
 };
 use weft_findings::{FindingId, found};
-use weft_model::{
-    Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId,
-    reserved::container_state::is_paused_key,
-};
+use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId};
 
 use super::{
-    connectivity,
+    connectivity, exits,
     inventory::{details, note_details, note_lookup_order, show_lookup_order},
     jobs::Context,
     names, store, unlisted_ports,
@@ -107,8 +104,7 @@ async fn describe_owner(
         }
         limited = limited.and(limit(cx, network, &joined, &description.labels).await);
         update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
-        let results = snapshot.state.endpoints.verdicts.get(&joined.endpoint);
-        if results.is_some_and(|it| it.keys().any(is_paused_key)) != inspected.state.paused {
+        if snapshot.state.endpoints.is_paused(joined.endpoint) != inspected.state.paused {
             cx.control(Request::Mark(joined.endpoint, Mark::Paused(inspected.state.paused)))
                 .await?;
         }
@@ -120,6 +116,7 @@ async fn describe_owner(
     note_details(cx, &inspected.id, (!endpoints.is_empty()).then_some(details));
     note_container(cx, &inspected.id, &endpoints, inspected.health());
     cx.report(Topic::Options(inspected.id.clone()), findings);
+    exits::note_process(cx, &endpoints, inspected.state.pid).await;
     limited.and(connectivity::repair_ports(cx, &inspected).await)
 }
 

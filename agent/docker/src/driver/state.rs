@@ -139,6 +139,8 @@ pub(super) struct Containers {
     /// The containers on weft networks.
     pub(super) ours: BTreeSet<String>,
     pub(super) by_endpoint: Arc<EngineContainers>,
+    /// The ID of the main process behind each endpoint, if the agent can see that process.
+    pub(super) processes: BTreeMap<EndpointId, u32>,
     pub(super) inventory: Arc<Inventory>,
     pub(super) lookup_order: LookupOrder,
     pub(super) connections: Connections,

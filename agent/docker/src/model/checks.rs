@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use serde_json::json;
 use weft_control::{refusal::Refusal, state::LocalEndpoint};
 use weft_findings::FindingId;
-use weft_model::{NetworkId, Pending, reserved::container_state::is_paused_key};
+use weft_model::{NetworkId, Pending};
 
 use super::{
     daemon::{Endpoint, Phase, Release, Step, Subject},
@@ -201,8 +201,7 @@ impl World {
             for endpoint in &container.endpoints {
                 let local = self.endpoint(at, endpoint)?;
                 self.check_description(at, endpoint)?;
-                let results = state.endpoints.verdicts.get(&local.endpoint.id);
-                let is_paused = results.is_some_and(|it| it.keys().any(is_paused_key));
+                let is_paused = state.endpoints.is_paused(local.endpoint.id);
                 check!(is_paused == container.is_paused, "{at} counts as paused: {is_paused}");
                 let names = weft_zone::Entry::endpoint(&local.endpoint).names;
                 let hostname = &agent.containers[&local.endpoint.id].id[..12];

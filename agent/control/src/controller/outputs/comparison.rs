@@ -4,8 +4,10 @@
 use super::{Controller, Mode, keep_empty_buckets};
 use crate::{
     networks::projection::desired_network,
-    projection::{Kernel, NamesProjection, desired_state, own_records},
+    projection::{Kernel, NamesProjection, desired_state},
+    records::projection::stale_records,
     services::projection::ServicesProjection,
+    state::stale::Stale,
 };
 
 impl Controller {
@@ -42,11 +44,17 @@ impl Controller {
         let (me, state, own) = (self.config.host.me, self.store.durable(), self.cache.own());
         let is_connected = |id| {
             let local = state.endpoints.get(id);
-            !self.kernel_ops.is_lost(id)
+            !self.disconnected_endpoints().any(|disconnected| disconnected == id)
                 && !local.is_some_and(|local| self.cache.cluster.must_withhold(&local.endpoint))
         };
-        let mut full =
-            own_records(me, &self.host.node, state, self.spaces.ipam_records(), is_connected);
+        let mut full = stale_records(
+            &Stale::All,
+            (me, &self.host.node),
+            state,
+            self.spaces.ipam_records(),
+            is_connected,
+            &self.exits.announced,
+        );
         if self.outputs.keeps_empty {
             keep_empty_buckets(&mut full.public, own.public.keys(), state);
         }

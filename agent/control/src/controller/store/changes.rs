@@ -54,8 +54,10 @@ impl Changes {
         if before.orphans != *orphans || !orphans.is_empty() && old.spaces != *spaces {
             *self = Self::all();
         }
-        // The withdrawals of a drained host are not stored under their endpoints' IDs.
-        if before.drains_all != *drains_all || *drains_all && before.verdicts != *verdicts {
+        // Rebuild all records, because a withdrawal's key does not tell which endpoint changed.
+        if before.drains_all != *drains_all
+            || *drains_all && before.withdrawals() != endpoints.withdrawals()
+        {
             self.records = Stale::All;
         }
         for (_, old, new) in differences(&before.by_id, by_id) {

@@ -1,7 +1,6 @@
 //! The three sources of a drain: the host, the container and a stop signal.
 
 use proptest::prelude::*;
-use weft_model::reserved::container_state::is_paused_key;
 
 use super::*;
 use crate::request::{DrainTarget, Mark};
@@ -78,7 +77,7 @@ fn pause_outlasts_a_restart_and_leaves_nothing_behind() {
     let stored = serde_json::to_value(&lab.disk).unwrap();
     let mut lab = Lab::start(serde_json::from_value(stored).unwrap(), [id].into());
     lab.step(Event::Tick);
-    assert!(lab.disk.endpoints.verdicts[&id].keys().any(is_paused_key));
+    assert!(lab.disk.endpoints.is_paused(id));
     ask(&mut lab, Request::Mark(id, Mark::Paused(false)));
     assert_eq!(lab.disk.endpoints.verdicts, BTreeMap::new());
 }

@@ -85,9 +85,7 @@ impl Lab {
             (7, Some(local)) => {
                 Request::Drain { target: DrainTarget::Endpoint(local.id), draining: flag }
             }
-            (8, Some(local)) if n.is_multiple_of(2) => {
-                Request::Mark(local.id, crate::request::Mark::Paused(flag))
-            }
+            (8, Some(local)) if n.is_multiple_of(2) => Request::Mark(local.id, Mark::Paused(flag)),
             (8, Some(local)) => Request::DrainStopping { endpoints: [local.id].into(), seconds: 5 },
             (9, Some(local)) => {
                 self.sandboxes_exist = flag;

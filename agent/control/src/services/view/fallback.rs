@@ -13,15 +13,18 @@ use std::{
 use weft_model::{
     Capability, ClusterView, CollectTree as _, Condition, EndpointId, Label, Liveness, NetworkId,
     NodeId,
-    reserved::container_state::{drains_with_host, is_paused_key, stops_gracefully, successor},
 };
 
 use super::{
     Backend, DerivedBackend, ServiceView,
     backend_state::{BackendState, condition},
     endpoint_at,
+    readiness::Readiness,
 };
-use crate::cluster::Cluster;
+use crate::{
+    cluster::Cluster,
+    services::marks::{DrainCause, Marks},
+};
 
 /// The order in which healthy backends are used. Each is left out while an earlier tier has one.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -37,11 +40,14 @@ pub enum Tier {
 impl Tier {
     /// Returns the tier of a draining endpoint, or `None` if it must not serve.
     pub(crate) fn of_draining(view: &ClusterView, condition: &Condition) -> Option<Self> {
-        if drains_with_host(condition) {
-            is_supported(view, Capability::DrainFallback).then_some(Self::HostDrained)
-        } else {
-            (stops_gracefully(condition) && is_supported(view, Capability::LastingDrain))
-                .then_some(Self::Stopping)
+        match DrainCause::of(condition)? {
+            DrainCause::Host => {
+                is_supported(view, Capability::DrainFallback).then_some(Self::HostDrained)
+            }
+            DrainCause::GracefulStop => {
+                is_supported(view, Capability::LastingDrain).then_some(Self::Stopping)
+            }
+            DrainCause::Container | DrainCause::FinalStop => None,
         }
     }
 }
@@ -56,7 +62,7 @@ pub fn is_withdrawn(id: EndpointId, successors: &BTreeMap<EndpointId, EndpointId
 
 fn is_supported(view: &ClusterView, capability: Capability) -> bool {
     let present = view.members.values().filter(|member| member.liveness != Liveness::Left);
-    present.filter_map(|it| it.node.as_ref()).all(|node| node.supports(capability))
+    present.filter_map(|member| member.node.as_ref()).all(|node| node.supports(capability))
 }
 
 /// Makes the fallbacks ready in each group that has no backend of an earlier tier. A declared service
@@ -70,55 +76,90 @@ pub(super) fn restore(
     if !backends.iter().any(|backend| backend.is_fallback) {
         return;
     }
-    let endpoint = |backend: &DerivedBackend| endpoint_at(view, network, backend.key);
     if is_supported(view, Capability::LastingDrain) {
-        let mut successors = BTreeMap::new();
-        for backend in &mut *backends {
-            let member = &view.members[&backend.key.node];
-            let Some(own) = condition(member, endpoint(backend)) else { continue };
-            successors.extend(successor(own, name.as_str()).map(|next| (own.endpoint, next)));
-            if own.verdicts.keys().any(is_paused_key) {
-                backend.tier = Tier::Paused;
-            }
-        }
-        for backend in backends.iter_mut().filter(|it| it.is_fallback) {
-            backend.is_withdrawn = is_withdrawn(backend.key.endpoint, &successors);
-            backend.is_fallback = !backend.is_withdrawn;
+        apply_marks(view, network, name, backends);
+    }
+
+    let group = |key| endpoint_at(view, network, key).project().filter(|_| !is_declared);
+
+    let mut first_tiers = BTreeMap::new();
+    for backend in &*backends {
+        if backend.state.is_ready() || backend.is_idle_fallback() {
+            let first = first_tiers.entry(group(backend.key)).or_insert(backend.tier);
+            *first = backend.tier.min(*first);
         }
     }
-    let group = |backend: &DerivedBackend| endpoint(backend).project().filter(|_| !is_declared);
-    let is_waiting = |it: &DerivedBackend| it.is_fallback && it.state == BackendState::Draining;
-    let mut first = BTreeMap::new();
-    for backend in backends.iter().filter(|it| it.state.is_ready() || is_waiting(it)) {
-        let tier = first.entry(group(backend)).or_insert(backend.tier);
-        *tier = backend.tier.min(*tier);
+
+    for backend in backends {
+        if backend.is_idle_fallback() && backend.tier == first_tiers[&group(backend.key)] {
+            backend.state = BackendState::Ready;
+        }
     }
-    for backend in backends.iter_mut().filter(|it| is_waiting(it) && it.tier == first[&group(it)]) {
-        backend.state = BackendState::Ready;
+}
+
+/// Moves the paused backends to their tier, and excludes the withdrawn ones from the fallbacks.
+fn apply_marks(
+    view: &ClusterView,
+    network: NetworkId,
+    role: &Label,
+    backends: &mut [DerivedBackend],
+) {
+    let mut successors = BTreeMap::new();
+    for backend in &mut *backends {
+        let endpoint = endpoint_at(view, network, backend.key);
+        let Some(marks) = condition(&view.members[&backend.key.node], endpoint).map(Marks::of)
+        else {
+            continue;
+        };
+
+        if let Some(successor) = marks.successors.get(role.as_str()) {
+            successors.insert(endpoint.id, successor);
+        }
+        if marks.is_paused {
+            backend.tier = Tier::Paused;
+        }
+    }
+
+    for backend in backends.iter_mut().filter(|backend| backend.is_fallback) {
+        backend.is_withdrawn = is_withdrawn(backend.key.endpoint, &successors);
+        backend.is_fallback = !backend.is_withdrawn;
+    }
+}
+
+impl DerivedBackend {
+    fn is_idle_fallback(&self) -> bool {
+        self.is_fallback && self.state == BackendState::Draining
     }
 }
 
 impl<'a> ServiceView<'a> {
-    /// Returns a working backend that takes over from the draining `backend`, unless that is withdrawn
-    /// already.
-    pub(crate) fn new_successor(&self, backend: &Backend<'a>) -> Option<EndpointId> {
+    /// Returns whether `backend` is fit to take over from a drained host: it is reachable, is neither
+    /// draining nor paused, and passes both the service's check and its engine's.
+    pub(crate) fn can_take_over(&self, backend: &Backend<'a>) -> bool {
+        !backend.derived.is_fallback
+            && matches!(self.readiness(backend), Readiness::Ready | Readiness::Standby)
+    }
+
+    /// Returns a replica that serves in place of the draining `backend` and that `is_proven` accepts,
+    /// unless `backend` is withdrawn already.
+    pub(crate) fn new_successor(
+        &self,
+        backend: &Backend<'a>,
+        is_proven: impl Fn(EndpointId) -> bool,
+    ) -> Option<EndpointId> {
         if *backend.state != BackendState::Draining || backend.derived.is_withdrawn {
             return None;
         }
-        let found = self.backends().find(|other| {
-            !other.derived.is_fallback
-                && self.are_replicas(backend, other)
-                && other.state.is_ready()
-                && !self.is_paused(other)
-        });
-        Some(found?.endpoint.id)
+        self.backends()
+            .filter(|other| other.state.is_ready() && self.are_replicas(backend, other))
+            .map(|replica| replica.endpoint.id)
+            .find(|id| is_proven(*id))
     }
 
     /// Returns whether the withdrawal of `backend` is part of a cycle.
     pub(crate) fn has_void_withdrawal(&self, backend: &Backend<'a>) -> bool {
-        let own = self.cluster.member(backend.node).and_then(|it| condition(it, backend.endpoint));
         backend.derived.is_fallback
-            && own.is_some_and(|it| successor(it, self.short_name().as_str()).is_some())
+            && self.marks(backend).successors.get(self.short_name().as_str()).is_some()
     }
 }
 
@@ -143,8 +184,9 @@ impl Cluster {
         network: NetworkId,
     ) -> impl Iterator<Item = (ServiceView<'_>, Backend<'_>)> {
         self.services(network).flat_map(|service| {
-            let used =
-                service.backends().filter(|it| it.derived.is_fallback && it.state.is_ready());
+            let used = service
+                .backends()
+                .filter(|backend| backend.derived.is_fallback && backend.state.is_ready());
             used.map(move |backend| (service, backend))
         })
     }
@@ -153,7 +195,9 @@ impl Cluster {
         if !self.has_draining(network) {
             return BTreeSet::new();
         }
-        self.fallbacks(network).map(|(_, it)| (it.node, it.endpoint.id)).collect_tree()
+        self.fallbacks(network)
+            .map(|(_, backend)| (backend.node, backend.endpoint.id))
+            .collect_tree()
     }
 }
 

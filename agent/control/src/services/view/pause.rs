@@ -3,17 +3,19 @@
 //! The kernel of a paused container still accepts connections, so they wait for the pause to end.
 //! That is better than a refusal, and worse than any working backend.
 
-use weft_model::reserved::container_state::is_paused_key;
-
 use super::{Backend, ServiceView, backend_state::condition};
-use crate::services::weight::weight;
+use crate::services::{marks::Marks, weight::weight};
 
 impl<'a> ServiceView<'a> {
     #[doc(hidden)]
     pub fn is_paused(&self, backend: &Backend<'_>) -> bool {
+        self.marks(backend).is_paused
+    }
+
+    pub(super) fn marks(&self, backend: &Backend<'_>) -> Marks {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
-        condition.is_some_and(|condition| condition.verdicts.keys().any(is_paused_key))
+        condition.map(Marks::of).unwrap_or_default()
     }
 
     /// Returns whether `backend`, if it is ready, takes the connections of paused backends.

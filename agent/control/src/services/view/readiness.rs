@@ -3,10 +3,7 @@
 //! It differs from the backend's [state](BackendState), which decides about traffic, if Docker's
 //! health check has not passed and the service does not use that check, or if it is paused or stopping.
 
-use weft_model::{
-    CheckResult,
-    reserved::container_state::{engine_result, is_stopping},
-};
+use weft_model::{CheckResult, reserved::container_state::engine_result};
 
 use super::{
     Backend, ServiceView,
@@ -70,7 +67,7 @@ impl<'a> ServiceView<'a> {
         let is_host_drained = || self.cluster.node(backend.node).is_some_and(|node| node.draining);
         match (backend.state, condition.and_then(engine_result)) {
             (BackendState::Unreachable, _) => Readiness::HostUnreachable,
-            _ if condition.is_some_and(|it| it.draining && is_stopping(it)) => Readiness::Stopping,
+            _ if self.marks(backend).is_stopping() => Readiness::Stopping,
             _ if backend.derived.is_withdrawn => Readiness::Withdrawn,
             (BackendState::Draining, _) if is_host_drained() => Readiness::HostDrained,
             (BackendState::Draining, _) => Readiness::Drained,

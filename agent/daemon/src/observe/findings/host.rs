@@ -24,8 +24,8 @@ fn disk(snapshot: &Snapshot) -> Option<Found> {
         FindingId::StateUnwritable,
         "this host",
         format!("the agent cannot write its state file: {reason}"),
-        "free disk space or make the state directory writable; until then, this host rejects \
-         changes",
+        "free disk space, repair the disk or make the state directory writable; until then, this \
+         host rejects or delays changes",
     ))
 }
 

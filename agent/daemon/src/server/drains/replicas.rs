@@ -4,8 +4,8 @@
 use std::{mem, net::SocketAddr};
 
 use weft_api::types::{DrainDetails, DrainPeer};
-use weft_control::cluster::Cluster;
-use weft_model::{Endpoint, reserved::container_state::drains_with_host};
+use weft_control::cluster::{Cluster, DrainCause};
+use weft_model::Endpoint;
 
 use crate::{observe::flows::servers::ServerQuery, server::Api};
 
@@ -16,7 +16,9 @@ pub(super) async fn exclude(api: &Api, mut all: Vec<DrainDetails>) -> Vec<DrainD
             .networks()
             .flat_map(|it| cluster.endpoints(it.id))
             .find(|it| it.endpoint.id == details.status.id);
-        let Some(own) = own.filter(|it| cluster.condition(it).is_some_and(drains_with_host)) else {
+        let Some(own) = own.filter(|placed| {
+            cluster.condition(placed).and_then(DrainCause::of) == Some(DrainCause::Host)
+        }) else {
             continue;
         };
         for mut peer in mem::take(&mut details.peers) {

@@ -1,0 +1,55 @@
+//! Takes exited containers out of their services while their detach waits for the disk.
+//!
+//! An endpoint holds its addresses until its detach is stored. If that write fails or is slow, the host
+//! keeps publishing the endpoint, and marks it as draining. A prompt write gets no such mark, because
+//! every peer would store and publish an ack for it.
+
+use std::collections::BTreeSet;
+
+use weft_model::EndpointId;
+
+use super::Controller;
+use crate::state::{EndpointState, LocalState};
+
+/// The endpoints that are leaving, but are still attached in the durable state.
+#[derive(Debug, Default)]
+pub(super) struct Exits {
+    /// Those whose container has exited. A failed write does not cancel their detach.
+    ended: BTreeSet<EndpointId>,
+    /// Those that are published as draining.
+    pub(super) announced: BTreeSet<EndpointId>,
+}
+
+impl Controller {
+    /// Detaches an endpoint whose container has exited.
+    pub(super) fn record_exit(&mut self, endpoint: EndpointId) {
+        self.exits.ended.insert(endpoint);
+        self.begin_detach(endpoint);
+    }
+
+    /// Repeats the detaches that a failed write has undone, and announces those that the disk delays.
+    pub(super) fn follow_exits(&mut self) {
+        let durable = self.store.durable().share();
+        self.exits.ended.retain(|id| is_attached(&durable, *id));
+        for id in self.exits.ended.clone() {
+            self.begin_detach(id);
+        }
+
+        let working = self.store.state();
+        let is_leaving = |id: &EndpointId| is_attached(&durable, *id) && !is_attached(working, *id);
+        self.exits.announced.retain(is_leaving);
+        if self.store.is_lagging(self.now.uptime) {
+            self.exits.announced.extend(durable.endpoints.by_id.keys().copied().filter(is_leaving));
+        }
+    }
+
+    /// Returns the attached endpoints that the records omit because they have no working port.
+    pub(super) fn disconnected_endpoints(&self) -> impl Iterator<Item = EndpointId> {
+        let unannounced = self.exits.ended.difference(&self.exits.announced).copied();
+        self.kernel_ops.lost().chain(unannounced)
+    }
+}
+
+fn is_attached(state: &LocalState, endpoint: EndpointId) -> bool {
+    state.endpoints.get(endpoint).is_some_and(|local| local.state == EndpointState::Attached)
+}

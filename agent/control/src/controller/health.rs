@@ -1,0 +1,89 @@
+//! Records the check results and pauses of local endpoints.
+//!
+//! They take effect from memory. The state file has them only so that a restarted agent can resume
+//! from them.
+
+use std::collections::BTreeMap;
+
+use weft_model::{
+    CollectTree as _, Endpoint, EndpointId, Label, reserved::container_state::is_engine_key,
+};
+
+use super::Controller;
+use crate::services::marks::{Entries, Health};
+
+impl Controller {
+    pub(super) fn record_pause(&mut self, endpoint: EndpointId, is_paused: bool) {
+        let health = Health { is_paused, ..self.state().endpoints.health(endpoint) };
+        self.store.observe(|state| state.endpoints.set_health(endpoint, health.clone()));
+    }
+
+    /// Records the latest health check results, and deletes the health of removed endpoints.
+    pub(super) fn record_check_results(&mut self) {
+        let endpoints = &self.state().endpoints;
+        let conditions = self.host.check_results.values().flatten();
+        let reported: BTreeMap<EndpointId, &Entries> =
+            conditions.map(|condition| (condition.endpoint, &condition.verdicts)).collect_tree();
+
+        let mut changed = Vec::new();
+        for (id, local) in &endpoints.by_id {
+            let before = endpoints.health(*id);
+            let checks =
+                self.merge_checks(&local.endpoint, &before.checks, reported.get(id).copied());
+            if checks != before.checks {
+                changed.push((*id, Health { checks, ..before }));
+            }
+        }
+        changed.extend(endpoints.removed_with_health().map(|id| (id, Health::default())));
+
+        if !changed.is_empty() {
+            self.store.observe(|state| {
+                for (id, health) in &changed {
+                    state.endpoints.set_health(*id, health.clone());
+                }
+            });
+        }
+    }
+
+    /// Merges the `reported` results over the `stored` ones, which may come from the previous agent
+    /// run. Drops the results for services that no longer have a check.
+    fn merge_checks(
+        &self,
+        endpoint: &Endpoint,
+        stored: &Entries,
+        reported: Option<&Entries>,
+    ) -> Entries {
+        let mut merged = Entries::new();
+        for (service, result) in stored {
+            if let Some(heir) = self.heir_of_check(endpoint, service) {
+                merged.insert(heir.clone(), result.clone());
+            }
+        }
+
+        // The engine's check passes by having no result. Keep the stored one while a restarted agent
+        // inspects its containers, or an unhealthy one could take over from a drained host.
+        for (key, result) in stored {
+            if !is_engine_key(key) || self.is_warming_up() {
+                merged.insert(key.clone(), result.clone());
+            }
+        }
+        merged.extend(reported.cloned().unwrap_or_default());
+
+        merged.retain(|key, _| {
+            let service = self.cache.cluster.service(endpoint.network, key);
+            is_engine_key(key) || service.is_some_and(|service| service.is_checked())
+        });
+        merged
+    }
+
+    /// Returns the service that inherits the result of the check in the labels for `service`. That is
+    /// the one that is declared for the endpoint's project, if there is one.
+    fn heir_of_check(&self, endpoint: &Endpoint, service: &Label) -> Option<&Label> {
+        let cluster = &self.cache.cluster;
+        let former = cluster.service(endpoint.network, service);
+        if former.is_some_and(|former| former.definition().is_some()) {
+            return None;
+        }
+        Some(cluster.service_for(endpoint, service)?.name)
+    }
+}

@@ -1,0 +1,172 @@
+//! Decides which replicas on other hosts have proved that they can succeed a drained host's backends.
+//!
+//! A broken replica can look ready for a moment. One that appears during the drain must therefore stay
+//! ready for a while, and any interruption starts that time again. The times are kept only in memory,
+//! so a restart of the agent can delay a withdrawal, but cannot cause one.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use weft_model::{CollectTree as _, EndpointId, Label, NetworkId, NodeId, Prefer};
+
+use super::returning_hosts::ReturningHosts;
+use crate::cluster::{Backend, Cluster, Tier};
+
+/// The time for which a replica that appears during the drain must stay ready.
+const PROBATION: Duration = Duration::from_secs(30);
+/// The time that a host gets to publish the pending `HEALTHCHECK` of a container after its record.
+const ENGINE_DELAY: Duration = Duration::from_secs(1);
+
+/// The possible successors of this host's backends.
+#[derive(Debug)]
+pub(in crate::controller) struct Probation {
+    me: NodeId,
+    /// The uptime of the last update.
+    now: Duration,
+    terms: BTreeMap<Candidate, Term>,
+    returning_hosts: ReturningHosts,
+}
+
+/// A ready replica, in one of its roles.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Candidate {
+    endpoint: EndpointId,
+    role: Role,
+}
+
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Role {
+    Backend {
+        service: Label,
+    },
+    /// The endpoint's containers in the Docker API. Their health is part of the listing, so a change
+    /// of it gives another version, which starts a new term.
+    Listing {
+        version: u64,
+    },
+}
+
+/// The probation of one candidate.
+#[derive(Debug)]
+struct Term {
+    node: NodeId,
+    network: NetworkId,
+    ends: Duration,
+}
+
+impl Probation {
+    pub(in crate::controller) fn new(me: NodeId) -> Self {
+        Self {
+            me,
+            now: Duration::ZERO,
+            terms: BTreeMap::new(),
+            returning_hosts: ReturningHosts::default(),
+        }
+    }
+
+    /// Starts a term for each new candidate in `networks`, and drops those that are no longer ready.
+    pub(super) fn follow(&mut self, cluster: &Cluster, networks: &[NetworkId], now: Duration) {
+        self.now = now;
+        self.returning_hosts.follow(cluster, now);
+
+        let mut terms = BTreeMap::new();
+        for &network in networks {
+            terms.extend(ready_backends(cluster, network, now));
+            terms.extend(ready_listings(cluster, network, now));
+        }
+        terms.retain(|_, term| term.node != self.me);
+
+        for (candidate, term) in &mut terms {
+            if let Some(running) = self.terms.get(candidate) {
+                term.ends = term.ends.min(running.ends);
+            }
+        }
+        self.terms = terms;
+    }
+
+    /// Ends the terms of the present candidates.
+    pub(super) fn waive(&mut self) {
+        for term in self.terms.values_mut() {
+            term.ends = self.now;
+        }
+    }
+
+    /// Returns whether a term has ended since the last update.
+    pub(in crate::controller) fn is_due(&self, now: Duration) -> bool {
+        self.terms.values().any(|term| self.now < term.ends && term.ends <= now)
+            || !self.terms.is_empty() && self.returning_hosts.is_due(now)
+    }
+
+    /// Returns whether `endpoint` can be a successor in `service`.
+    pub(super) fn has_passed(&self, endpoint: EndpointId, service: &Label) -> bool {
+        self.is_proven(&Candidate { endpoint, role: Role::Backend { service: service.clone() } })
+    }
+
+    /// Returns the endpoints whose ready containers can be successors in the Docker API.
+    pub(in crate::controller) fn proven_listings(&self) -> BTreeSet<EndpointId> {
+        self.terms
+            .keys()
+            .filter(|candidate| {
+                matches!(candidate.role, Role::Listing { .. }) && self.is_proven(candidate)
+            })
+            .map(|candidate| candidate.endpoint)
+            .collect_tree()
+    }
+
+    fn is_proven(&self, candidate: &Candidate) -> bool {
+        let Some(term) = self.terms.get(candidate) else { return false };
+        term.ends <= self.now
+            && !self.returning_hosts.may_have_lost(term.node, term.network, candidate.endpoint)
+    }
+}
+
+/// Returns the candidates in the services of `network`, each with a term that starts `now`.
+fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(Candidate, Term)> {
+    let mut candidates = Vec::new();
+    for service in cluster.services(network) {
+        for backend in service.backends().filter(|backend| service.can_take_over(backend)) {
+            let role = Role::Backend { service: service.name.clone() };
+            let term = Term { node: backend.node, network, ends: now + term_length(&backend) };
+            candidates.push((Candidate { endpoint: backend.endpoint.id, role }, term));
+        }
+    }
+    candidates
+}
+
+/// Returns the time for which a new `backend` must stay ready. A standby service cannot wait, because
+/// its clients must never return to a former primary.
+fn term_length(backend: &Backend<'_>) -> Duration {
+    if backend.prefer() != Prefer::Standby {
+        PROBATION
+    } else if backend.endpoint.labels.contains_key("weft.engine.container") {
+        ENGINE_DELAY
+    } else {
+        Duration::ZERO
+    }
+}
+
+/// Returns the candidates in the Docker API of `network`, each with a term that starts `now`.
+fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(Candidate, Term)> {
+    let in_standby_services: BTreeSet<EndpointId> = cluster
+        .services(network)
+        .flat_map(|service| service.backends())
+        .filter(|backend| backend.prefer() == Prefer::Standby)
+        .map(|backend| backend.endpoint.id)
+        .collect_tree();
+
+    let mut candidates = Vec::new();
+    for (placed, standing, parts) in cluster.listed_containers(network) {
+        let Some(part) = parts.first() else { continue };
+        if !placed.alive || standing.tier != Tier::Regular || !standing.state.is_ready() {
+            continue;
+        }
+
+        let endpoint = placed.endpoint.id;
+        let role = Role::Listing { version: part.version };
+        let ends = if in_standby_services.contains(&endpoint) { now } else { now + PROBATION };
+        candidates.push((Candidate { endpoint, role }, Term { node: placed.node, network, ends }));
+    }
+    candidates
+}

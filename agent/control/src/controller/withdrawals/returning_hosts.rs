@@ -1,0 +1,73 @@
+//! Identifies the endpoint records that may date from an earlier boot of their host.
+//!
+//! A host is alive again from its first packet, but its new records arrive later. Until then, the
+//! containers that it has lost in a reboot look ready. Records do not name their boot, so a returning
+//! host confirms them with its next drain ack, which its agent publishes after them. A host whose
+//! replica takes over sends one at once.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use weft_model::{EndpointId, Liveness, Member, NetworkId, NodeId};
+
+use crate::cluster::Cluster;
+
+/// The time after which the records of a returning host count as current without an ack.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The hosts that are unreachable, or have not confirmed their records since they were.
+#[derive(Debug, Default)]
+pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
+
+#[derive(Debug)]
+struct Outage {
+    /// The host's records while it was unreachable.
+    records: Arc<Member>,
+    /// The uptime at which the host returned.
+    ended: Option<Duration>,
+}
+
+impl ReturningHosts {
+    pub(super) fn follow(&mut self, cluster: &Cluster, now: Duration) {
+        self.0.retain(|node, _| cluster.member(*node).is_some());
+
+        for (node, member) in &cluster.view.members {
+            if member.liveness != Liveness::Alive {
+                self.0.insert(*node, Outage { records: Arc::clone(member), ended: None });
+            } else if let Some(outage) = self.0.get_mut(node) {
+                outage.ended.get_or_insert(now);
+                if outage.has_timed_out(now) || has_new_ack(&outage.records, member) {
+                    self.0.remove(node);
+                }
+            }
+        }
+    }
+
+    /// Returns whether the wait for a confirmation has timed out since the last update.
+    pub(super) fn is_due(&self, now: Duration) -> bool {
+        self.0.values().any(|outage| outage.has_timed_out(now))
+    }
+
+    /// Returns whether `endpoint` is known only from before the latest outage of `node`.
+    pub(super) fn may_have_lost(
+        &self,
+        node: NodeId,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> bool {
+        let earlier = self.0.get(&node).and_then(|outage| outage.records.endpoints.get(&network));
+        earlier.is_some_and(|endpoints| endpoints.contains_key(&endpoint))
+    }
+}
+
+impl Outage {
+    fn has_timed_out(&self, now: Duration) -> bool {
+        self.ended.is_some_and(|ended| ended + CONFIRMATION_TIMEOUT <= now)
+    }
+}
+
+fn has_new_ack(before: &Member, after: &Member) -> bool {
+    after.drained.iter().any(|(network, acks)| match before.drained.get(network) {
+        Some(earlier) => !acks.is_subset(earlier),
+        None => !acks.is_empty(),
+    })
+}

@@ -1,0 +1,82 @@
+//! Reports the exit of a container whose teardown fails or waits for the disk.
+//!
+//! Docker keeps the sandbox, holds back the `die` event and blocks inspections until its plugin calls
+//! have returned. It makes the same calls when a running container changes networks, so only the
+//! container's process shows whether it has exited.
+
+use std::{collections::BTreeSet, pin::pin, time::Duration};
+
+use weft_control::{
+    refusal::Refusal,
+    request::{Mark, Request},
+};
+use weft_model::EndpointId;
+
+use super::jobs::Context;
+use crate::protocol::EngineId;
+
+/// The duration of a plugin call from which the driver checks for an exit.
+const SLOW_CALL: Duration = Duration::from_millis(500);
+
+/// Records the process behind `endpoints`. It skips one that the agent cannot see, which would
+/// otherwise count as exited.
+pub(super) async fn note_process(cx: &Context, endpoints: &BTreeSet<EndpointId>, pid: u32) {
+    let is_known =
+        cx.read(|state| endpoints.iter().all(|id| state.containers.processes.contains_key(id)));
+    if is_known || pid == 0 || !is_running(cx, pid).await {
+        return;
+    }
+
+    let snapshot = cx.snapshot();
+    cx.edit(|state| {
+        let processes = &mut state.containers.processes;
+        processes.retain(|id, _| snapshot.state.endpoints.by_id.contains_key(id));
+        processes.extend(endpoints.iter().map(|id| (*id, pid)));
+    });
+}
+
+/// Runs a `call` that dismantles the endpoint `id`, and checks for an exit if it fails or is slow.
+pub(super) async fn during_teardown(
+    cx: &Context,
+    id: &EngineId,
+    call: impl Future<Output = Result<(), Refusal>>,
+) -> Result<(), Refusal> {
+    let pid = process_of(cx, id);
+    let mut call = pin!(call);
+
+    let prompt_outcome = cx.timeout(SLOW_CALL, &mut call).await;
+    if let Some(pid) = pid
+        && !matches!(prompt_outcome, Some(Ok(())))
+    {
+        cx.spawn(|cx| report_exit(cx, pid));
+    }
+
+    match prompt_outcome {
+        Some(outcome) => outcome,
+        None => call.await,
+    }
+}
+
+fn process_of(cx: &Context, id: &EngineId) -> Option<u32> {
+    let endpoint = cx.registry().endpoints.get(id)?.joined.as_ref()?.endpoint;
+    cx.read(|state| state.containers.processes.get(&endpoint).copied())
+}
+
+/// Marks the endpoints of the process `pid` in all networks, if it has exited.
+async fn report_exit(cx: Context, pid: u32) {
+    if is_running(&cx, pid).await {
+        return;
+    }
+
+    let mut processes = cx.read(|state| state.containers.processes.clone());
+    processes.retain(|_, process| *process == pid);
+    for endpoint in processes.into_keys() {
+        if let Err(refusal) = cx.control(Request::Mark(endpoint, Mark::Exited)).await {
+            tracing::warn!(%endpoint, %refusal, "failed to report the exit of a container");
+        }
+    }
+}
+
+async fn is_running(cx: &Context, pid: u32) -> bool {
+    cx.find_sandbox(vec![format!("/proc/{pid}/ns/net").into()]).await
+}

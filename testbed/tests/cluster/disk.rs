@@ -1,9 +1,9 @@
-//! A disk that stalls, and state files that are corrupt.
+//! A disk that stalls or refuses writes, and state files that are corrupt.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Host, Lab, Stop, eventually};
+use weft_testbed::{Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GATE: &str = "/run/stalled";
@@ -81,6 +81,28 @@ fn stalled_disk_delays_only_changes() -> anyhow::Result<()> {
 }
 
 #[test]
+fn failed_backends_leave_despite_a_stalled_disk() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let repair = format!("rm {GATE}");
+    restart_stalled(lab.host(2), &compile_stall(lab.dir())?)?;
+    lab.host(2).sh(&repair)?;
+
+    check_failed_backends(&lab, &format!("touch {GATE}"), &repair)?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn failed_backends_leave_despite_a_read_only_disk() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let fault = "mount --bind -o ro /var/lib/weft /var/lib/weft";
+
+    check_failed_backends(&lab, fault, "umount --lazy /var/lib/weft")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn corrupt_file_stops_the_agent_unless_it_can_be_relearnt() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (h1, h2) = (lab.host(1), lab.host(2));
@@ -119,6 +141,59 @@ fn corrupt_file_stops_the_agent_unless_it_can_be_relearnt() -> anyhow::Result<()
         serde_json::from_slice::<serde_json::Value>(&fs::read(file)?).context(name.to_owned())?;
     }
     lab.finish();
+    Ok(())
+}
+
+/// Lets one Docker container on h2 fail its check and another exit, between the scripts `fault` and
+/// `repair`.
+fn check_failed_backends(lab: &Lab, fault: &str, repair: &str) -> anyhow::Result<()> {
+    let host = lab.host(2);
+    let docker = Docker::start(lab, 2)?;
+    docker.create_network("app")?;
+    host.weft("service create web --network app --check engine")?.ok()?;
+    host.weft("network update app --docker-api traefik.")?.ok()?;
+
+    for name in ["sick", "crashed", "well"] {
+        let options = format!("run -d --name {name} --network app --label weft.service=web");
+        let mut arguments = Vec::from_iter(options.split(' '));
+        arguments.extend(["--health-cmd", "test ! -e /sick", "--health-interval", "1s"]);
+        arguments.extend([IMAGE, "sleep", "1000"]);
+        docker.run_args(&arguments)?;
+    }
+    wait_until_used(lab, &["crashed", "sick", "well"])?;
+    let pid = docker.run("inspect -f {{.State.Pid}} crashed")?;
+
+    host.sh(fault)?;
+    docker.run("exec sick touch /sick")?;
+    host.sh(&format!("kill -KILL {pid}"))?;
+    wait_until_used(lab, &["well"])?;
+    docker.run("exec sick rm /sick")?;
+    wait_until_used(lab, &["sick", "well"])?;
+
+    host.sh(repair)?;
+    eventually(TIMEOUT, "the exited container is detached", || {
+        let endpoints = lab.host(1).weft("ps")?.ok()?;
+        ensure!(!endpoints.contains("crashed"), "{endpoints}");
+        Ok(())
+    })
+}
+
+/// Waits until every host has exactly the `expected` backends in `web` and in the Docker API.
+fn wait_until_used(lab: &Lab, expected: &[&str]) -> anyhow::Result<()> {
+    for host in lab.hosts() {
+        eventually(TIMEOUT, &format!("{} uses {expected:?}", host.name()), || {
+            let service = api_call(host, "GET", "/v1/services/web?network=app", "")?.body;
+            let backends = service["backends"].as_array().context("the service is missing")?;
+            let ready = backends.iter().filter(|backend| backend["state"] == "ready");
+            let mut names = Vec::from_iter(ready.filter_map(|backend| backend["name"].as_str()));
+            names.sort_unstable();
+            ensure!(names == expected, "{service}");
+
+            let listed = DockerApi::of(host, "app")?.names()?;
+            ensure!(listed == expected, "{listed:?}");
+            Ok(())
+        })?;
+    }
     Ok(())
 }
 

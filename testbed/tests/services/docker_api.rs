@@ -88,8 +88,18 @@ fn drains_by_traefik_service(lab: &Lab, api: &DockerApi) -> anyhow::Result<()> {
     two.weft("drain h2 --timeout 1ms")?.refused(4, &["keeps serving far@docker"])?;
     let heir = one.container("heir")?;
     let port = "traefik.http.services.far.loadbalancer.server.port=80";
-    heir.attach("app", &format!("--label traefik.enable=true --label {port}"))?;
+    let labels = format!("--label traefik.enable=true --label {port}");
+
+    // A replica that appears only for a moment withdraws nothing.
+    heir.attach("app", &labels)?;
+    lists(&DockerApi::of(two, "app")?, &["heir", "near"])?;
+    heir.detach("app")?;
+    lists(api, &["far", "near"])?;
+
+    heir.attach("app", &labels)?;
     lists(api, &["heir", "near"])?;
+    lists(&DockerApi::of(two, "app")?, &["heir", "near"])?;
+    two.weft("drain h2 --timeout 60s")?.ok()?;
     eventually(TIMEOUT, "h2 stores the withdrawal", || {
         two.sh("grep -q weft_withdrawn_ /var/lib/weft/state.json")
     })?;

@@ -197,6 +197,31 @@ fn drained_host_serves_until_another_replica_can() -> anyhow::Result<()> {
 }
 
 #[test]
+fn brief_replica_withdraws_only_a_former_primary() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app")?;
+    declare(&lab, &Value::Null)?;
+    let drained = lab.host(1);
+    let _only = backend(drained, "only")?;
+    drained.weft("drain h1 --timeout 60s")?.ok()?;
+
+    let brief = backend(lab.host(2), "brief")?;
+    all_see(&lab, "only", "draining")?;
+    brief.detach("app")?;
+    all_see(&lab, "only", "ready")?;
+
+    drained.weft("service update web --prefer standby")?.ok()?;
+    let standby = backend(lab.host(2), "standby")?;
+    all_see(&lab, "only", "draining")?;
+    standby.detach("app")?;
+    eventually(TIMEOUT, "the former primary stays withdrawn", || {
+        lab.host(2).finding("service-down", &["took over"])
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn rolling_replacement_fails_no_request() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.53.0.0/24")?;

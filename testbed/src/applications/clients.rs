@@ -66,9 +66,12 @@ impl Client {
     pub(super) fn start(from: Netns, to: SocketAddr, series: Series) -> Self {
         let requests = Arc::<Mutex<Vec<_>>>::default();
         let (log, target) = (Arc::clone(&requests), Target { from, to, series });
+        let mut count = 0_u32;
         let send = move |stop: &AtomicBool| {
+            count += 1;
+            let body_bytes = if count.is_multiple_of(LARGE_EVERY) { LARGE_BYTES } else { 0 };
             let start = Instant::now();
-            let answer = match target.request(stop) {
+            let answer = match target.request(body_bytes, stop) {
                 Ok(projects) if projects == [series.project.to_string()].into() => Answer::Own,
                 Ok(projects) => Answer::Foreign(format!("{projects:?}")),
                 Err(error) => Answer::Failed(format!("{error:#}")),
@@ -91,21 +94,26 @@ struct Target {
 }
 
 impl Target {
-    /// Returns the projects that took part in the response.
-    fn request(&self, stop: &AtomicBool) -> anyhow::Result<BTreeSet<String>> {
+    /// Returns the projects that took part in the response, which must echo the request's body.
+    fn request(&self, body_bytes: usize, stop: &AtomicBool) -> anyhow::Result<BTreeSet<String>> {
         let path = match self.series.route {
             Route::Nginx => "/",
             Route::Fresh => "/fresh",
             Route::Pooled | Route::Traefik => "/pooled",
             Route::Metrics => return self.await_scrapes(stop),
         };
-        Ok(self.get(path)?.split_whitespace().map(str::to_owned).collect())
+        let body = "0123456789".repeat(body_bytes / 10);
+        let response = self.send(path, &body)?;
+        let projects =
+            response.strip_suffix(body.as_str()).context("the response is incomplete")?;
+        Ok(projects.split_whitespace().map(str::to_owned).collect())
     }
 
     fn await_scrapes(&self, stop: &AtomicBool) -> anyhow::Result<BTreeSet<String>> {
         let (start, now) = (Instant::now(), SystemTime::UNIX_EPOCH.elapsed()?.as_secs_f64());
         loop {
-            let body = self.get(&format!("/api/v1/query?query=orders_time_seconds%3E{now}"))?;
+            let body =
+                self.send(&format!("/api/v1/query?query=orders_time_seconds%3E{now}"), "")?;
             let mut scraped = BTreeMap::<_, Vec<_>>::new();
             for sample in items(&serde_json::from_str::<Value>(&body)?["data"]["result"]) {
                 let label = |name: &str| text(&sample["metric"][name]);
@@ -120,11 +128,17 @@ impl Target {
         }
     }
 
-    fn get(&self, path: &str) -> anyhow::Result<String> {
+    fn send(&self, path: &str, body: &str) -> anyhow::Result<String> {
         let mut stream = self.from.enter(|| TcpStream::connect_timeout(&self.to, TIMEOUT))?;
         stream.set_read_timeout(Some(TIMEOUT))?;
-        let request = format!("GET {path} HTTP/1.0\r\nHost: {}.test\r\n\r\n", self.series.project);
-        stream.write_all(request.as_bytes())?;
+        stream.set_write_timeout(Some(TIMEOUT))?;
+
+        let method = if body.is_empty() { "GET" } else { "PUT" };
+        let headers =
+            format!("Host: {}.test\r\nContent-Length: {}", self.series.project, body.len());
+        stream
+            .write_all(format!("{method} {path} HTTP/1.0\r\n{headers}\r\n\r\n{body}").as_bytes())?;
+
         let mut response = String::new();
         stream.read_to_string(&mut response).context("no response")?;
         let (head, body) = response.split_once("\r\n\r\n").context("the connection was closed")?;
@@ -134,6 +148,9 @@ impl Target {
     }
 }
 
+/// One request in this many is large, so that every steady answer includes one.
+const LARGE_EVERY: u32 = 7;
+const LARGE_BYTES: usize = 100_000;
 /// The pause between two requests of a client.
 const PAUSE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(15);

@@ -7,12 +7,12 @@ use super::{
     project::{HOSTS, Part, Project, Service},
     step::{Script, Setup, Step},
 };
-use crate::randomised::Replayable as _;
+use crate::randomised::{Replayable as _, site_plan::SitePlan};
 
 /// Returns the names that `--without` accepts.
 pub(super) fn optional_features() -> Vec<String> {
     let kinds = events(Part::TRAEFIK, 1, 1).map(|(step, _)| step.kind());
-    kinds.into_iter().chain(["previous", "traefik"].map(String::from)).collect()
+    kinds.into_iter().chain(["previous", "site", "traefik"].map(String::from)).collect()
 }
 
 /// Deploys a project, then takes `count` events. Odd seeds deploy the second project too, and
@@ -20,12 +20,17 @@ pub(super) fn optional_features() -> Vec<String> {
 /// release, and upgrade a host before each of their first events.
 pub(super) fn script(seed: u64, count: usize, without: &[String]) -> Script {
     let has = |feature: &str| !without.iter().any(|it| it == feature);
-    let setup = Setup {
+    let mut setup = Setup {
         traefik: has("traefik"),
         previous: seed.is_multiple_of(4) && has("previous"),
         live_restore: seed.is_multiple_of(3),
+        site: if has("site") { SitePlan::draw(seed, HOSTS) } else { SitePlan::default() },
         ..Setup::default()
     };
+    if setup.previous {
+        setup.site.widen();
+    }
+
     let mut plan = Plan { model: Model::new(&setup), steps: Vec::new() };
     let mut rng = StdRng::seed_from_u64(seed);
     plan.take(Step::Deploy { project: Project::Shop });

@@ -205,6 +205,9 @@ impl Excuses<'_> {
             "agent-unreachable" | "node-silent" if self.step.is_some_and(Step::replaces_agent) => {
                 true
             }
+            "encrypted-node-unreachable" if self.step.is_some_and(Step::replaces_agent) => {
+                self.models[0].encrypted
+            }
             // Any part of a host can be missing while it boots, or while its containers restart.
             _ => {
                 matches!(self.step, Some(Step::Reboot { .. } | Step::RestartDocker { .. }))

@@ -16,6 +16,7 @@ pub(super) struct Model {
     has_rare: bool,
     live_restore: bool,
     pub(super) spread: bool,
+    pub(super) encrypted: bool,
     pub(super) drained: Option<u8>,
     /// During a lock-down, the projects whose traffic it was made from.
     pub(super) observed: Option<BTreeSet<Project>>,
@@ -43,6 +44,7 @@ impl Model {
             has_rare: false,
             live_restore: setup.live_restore,
             spread: setup.spread,
+            encrypted: setup.site.encrypted,
             drained: None,
             observed: None,
             previous: (1..=HOSTS).filter(|_| setup.previous).collect(),

@@ -5,7 +5,7 @@ use std::ops::Not;
 use serde::{Deserialize, Serialize};
 
 use super::project::{Part, Project};
-use crate::randomised::{self, Replayable};
+use crate::randomised::{self, Replayable, site_plan::SitePlan};
 
 pub(super) type Script = randomised::Script<Step>;
 
@@ -27,6 +27,7 @@ pub(super) struct Setup {
     /// The name of an expected failure that must occur.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reproduces: Option<String>,
+    pub(super) site: SitePlan,
 }
 
 /// An event. One that names a service affects all of its replicas, and one that names a host
@@ -101,6 +102,7 @@ impl Replayable for Step {
 
     fn simpler_setups(setup: &Setup) -> Vec<Setup> {
         vec![
+            Setup { site: SitePlan::default(), ..setup.clone() },
             Setup { traefik: false, ..setup.clone() },
             Setup { previous: false, ..setup.clone() },
             Setup { live_restore: false, ..setup.clone() },

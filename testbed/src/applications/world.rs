@@ -14,7 +14,9 @@ use std::{
 use anyhow::{Context as _, ensure};
 use rustix::process::setpriority_process;
 use serde::Deserialize as _;
-use weft_testbed::{Docker, Engine as _, Lab, Stop, Upstream, eventually, pace};
+use weft_testbed::{
+    Docker, Engine as _, Lab, Stop, Upstream, eventually, in_network_namespace, pace, use_cubic,
+};
 
 use super::{
     boot,
@@ -34,6 +36,7 @@ use crate::randomised::{
     netns::Netns,
     node::{Node, Power, items, text},
     outcome::{Failure, Outcome},
+    site_plan::SitePlan,
 };
 
 #[derive(Debug)]
@@ -44,6 +47,7 @@ pub(super) struct World {
     /// The weft hosts, followed by the bridge's.
     pub(super) nodes: Vec<Node>,
     pub(super) lab: Lab,
+    plan: SitePlan,
     files: PathBuf,
     docker_options: Vec<&'static str>,
 }
@@ -55,9 +59,8 @@ impl World {
             !setup.previous || previous.is_some(),
             "these steps need the previous release: set WEFT_PREVIOUS"
         );
-        let lab = Lab::builder().hosts(HOSTS + 1).build()?;
-        // Without a fixed MAC, the bridge's changes when a host reboots.
-        lab.underlay_sh("ip link set br0 address 02:99:00:00:00:ff")?;
+        let lab = setup.site.build_lab(HOSTS + 1)?;
+        in_network_namespace(&lab.underlay_namespace(), use_cubic)?;
         let underlay = Arc::new(File::open(lab.underlay_namespace())?);
         let outside = serve_outside(&lab, &Netns::of(&underlay))?;
         let files = write_files(lab.dir())?;
@@ -81,7 +84,8 @@ impl World {
         let nodes =
             in_parallel(&numbers, numbers.len(), boot).into_iter().collect::<Result<_, _>>()?;
         lab.form_cluster_of(HOSTS)?;
-        let world = Self { outside, underlay, nodes, lab, files, docker_options };
+        let world =
+            Self { outside, underlay, nodes, lab, plan: setup.site.clone(), files, docker_options };
         world.create_networks()?;
         if setup.traefik {
             world
@@ -162,7 +166,22 @@ impl World {
             }
             Ok(())
         })?;
+        if !self.plan.links.is_empty() {
+            // Try again if a container exits meanwhile.
+            eventually(TIMEOUT, "the containers use CUBIC", || self.use_cubic_in_containers())?;
+        }
         boot::check(&self.site(Side::Weft), step, after)
+    }
+
+    fn use_cubic_in_containers(&self) -> anyhow::Result<()> {
+        let list_pids = "docker ps -q | xargs -r docker inspect -f '{{.State.Pid}}'";
+        for node in self.cluster() {
+            let pids = docker(node).script(list_pids)?.ok()?;
+            for pid in pids.lines().filter(|pid| *pid != "0") {
+                in_network_namespace(&node.process(pid.parse()?)?.join("ns/net"), use_cubic)?;
+            }
+        }
+        Ok(())
     }
 
     /// Checks that a lock-down allows nothing that it has not observed.
@@ -184,7 +203,8 @@ impl World {
     fn create_networks(&self) -> anyhow::Result<()> {
         docker(self.site(Side::Bridge).node(1)).run(&format!("network create {NETWORK}"))?;
         let options = "--docker --label-ports 80 --docker-api traefik.,com.docker.compose.";
-        self.lab.host(1).weft(&format!("network create {NETWORK} {options}"))?.ok()?;
+        let transport = if self.plan.encrypted { "--encrypted" } else { "" };
+        self.lab.host(1).weft(&format!("network create {NETWORK} {options} {transport}"))?.ok()?;
         for node in self.cluster() {
             node.update(|state| state.power = Power::Up);
             eventually(TIMEOUT, "Docker has the network", || {

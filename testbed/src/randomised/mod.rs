@@ -7,6 +7,8 @@ pub(crate) mod netns;
 pub(crate) mod outcome;
 pub(crate) mod shrink;
 mod script;
+pub(crate) mod site_plan;
+pub(crate) mod filter;
 
 use std::{
     fs,

@@ -6,6 +6,7 @@
 mod connections;
 mod declarations;
 mod kernel;
+mod large;
 mod leftovers;
 mod names;
 mod status;
@@ -18,7 +19,7 @@ use std::{
 
 use rand::{SeedableRng as _, rngs::StdRng};
 
-use self::leftovers::Baseline;
+use self::{large::LargeRequests, leftovers::Baseline};
 use super::{
     journal::Journal,
     model::{Container, Model, NetworkId},
@@ -73,6 +74,11 @@ impl<'a> Checker<'a> {
         let model = world.model().clone();
         self.converge(|| kernel::default_routes(world, &model))?;
         let probes = self.check_traffic(&model)?;
+
+        let mut large = LargeRequests::sample(&probes, &mut self.rng);
+        self.journal.count("large requests", large.count());
+        self.converge(|| Ok(large.attempt()))?;
+
         self.converge(|| declarations::findings(world, &model))?;
         if world.dismiss_conflicts()? {
             let model = world.model().clone();

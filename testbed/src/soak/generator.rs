@@ -13,6 +13,7 @@ use super::{
     model::Model,
     step::{Setup, Step},
 };
+use crate::randomised::site_plan::SitePlan;
 
 /// The operations, with their relative frequencies.
 const OPERATIONS: Weights = &[
@@ -82,7 +83,9 @@ const OPENING: Weights = &[
 /// Returns the names that `--without` accepts.
 pub(super) fn optional_features() -> Vec<&'static str> {
     let steps = OPERATIONS.iter().chain(FAULTS).chain(SILENT_FAULTS).map(|(kind, _)| *kind);
-    steps.chain(["check-degraded", "check-status", "docker", "labels", "previous"]).collect()
+    steps
+        .chain(["check-degraded", "check-status", "docker", "labels", "previous", "site"])
+        .collect()
 }
 
 #[derive(Debug)]
@@ -108,7 +111,7 @@ impl Generator {
         let mut rng = StdRng::seed_from_u64(seed);
         let has = |feature| !without.iter().any(|it| it == feature);
         let previous = rng.random_range(1..=hosts);
-        let setup = Setup {
+        let mut setup = Setup {
             hosts,
             docker: if seed.is_multiple_of(2) && has("docker") { vec![1, 2] } else { Vec::new() },
             previous: Vec::from_iter(
@@ -119,7 +122,12 @@ impl Generator {
                 4 => vec![1],
                 _ => Vec::new(),
             },
+            site: if has("site") { SitePlan::draw(seed, hosts) } else { SitePlan::default() },
         };
+        if !setup.previous.is_empty() {
+            setup.site.widen();
+        }
+
         let faults = Slot::Among(MIXES[(seed % 5) as usize]);
         let mut plan = VecDeque::new();
         for entry in OPENING {

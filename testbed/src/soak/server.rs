@@ -15,9 +15,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::poll::PollTimeout;
+use nix::{
+    poll::PollTimeout,
+    sys::socket::{setsockopt, sockopt::SndBufForce},
+};
 use socket2::{Domain, SockAddr, Socket, Type};
-use weft_testbed::dns_response;
+use weft_testbed::{CONGESTION_CONTROL, dns_response};
 
 use super::{
     Netns,
@@ -173,6 +176,9 @@ fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
             socket.set_tcp_user_timeout(Some(TCP_TIMEOUT))?;
             // A closed connection that lingered for that long would keep the namespace alive.
             socket.set_linger(Some(Duration::ZERO))?;
+            socket.set_tcp_congestion(CONGESTION_CONTROL.as_bytes())?;
+            // Make room for a whole large response, because the server never waits to send.
+            setsockopt(&socket, SndBufForce, &(1 << 20))?;
             socket.listen(512)?;
         }
         Ok((role, socket))

@@ -12,6 +12,7 @@ use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
 };
 use socket2::{Domain, Socket, Type};
+use weft_testbed::CONGESTION_CONTROL;
 
 use super::{Netns, declarations::Protocol};
 
@@ -35,6 +36,9 @@ impl Dial {
         let socket = self.from.enter(open)?;
         // A socket that lingers would keep its namespace alive.
         socket.set_linger(Some(Duration::ZERO))?;
+        if self.protocol == Protocol::Tcp {
+            socket.set_tcp_congestion(CONGESTION_CONTROL.as_bytes())?;
+        }
         if let Some(address) = self.bind {
             socket.set_reuse_address(true)?;
             socket.bind(&address.into())?;

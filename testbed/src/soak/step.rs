@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::declarations::{Policy, Service, ServiceLabels, is_default};
-use crate::randomised::{self, Replayable};
+use crate::randomised::{self, Replayable, site_plan::SitePlan};
 
 pub(super) type Script = randomised::Script<Step>;
 
 /// The hosts of a lab, which are numbered from 1.
-#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Setup {
     pub(super) hosts: u8,
@@ -23,6 +23,8 @@ pub(super) struct Setup {
     /// The hosts that have the fast path turned off.
     #[serde(default)]
     pub(super) slow: Vec<u8>,
+    #[serde(default)]
+    pub(super) site: SitePlan,
 }
 
 /// An operation, a fault or a check.
@@ -87,6 +89,7 @@ impl Replayable for Step {
 
     fn simpler_setups(setup: &Setup) -> Vec<Setup> {
         vec![
+            Setup { site: SitePlan::default(), ..setup.clone() },
             Setup { docker: Vec::new(), ..setup.clone() },
             Setup { previous: Vec::new(), ..setup.clone() },
         ]
@@ -190,7 +193,7 @@ mod tests {
         let mut steps: Vec<_> = (0..40).map(pause).collect();
         steps[20] = Step::Together { steps: vec![pause(20), Step::Mend, pause(21)] };
         steps.push(Step::Check);
-        let setup = Setup { hosts: 3, docker: vec![1], previous: vec![2], slow: vec![] };
+        let setup = Setup { hosts: 3, docker: vec![1], previous: vec![2], ..Setup::default() };
         let fails = |script: &Script| {
             let needed = [r#""seconds":7}"#, "mend", r#""seconds":33}"#, r#""previous":[2]"#];
             needed.iter().all(|text| script.text().contains(text)).then(|| script.clone())
@@ -201,7 +204,7 @@ mod tests {
         assert_eq!(shrunk.steps, [pause(7), Step::Mend, pause(33), Step::Check]);
         assert_eq!(
             shrunk.setup,
-            Setup { hosts: 3, docker: vec![], previous: vec![2], slow: vec![] }
+            Setup { hosts: 3, docker: vec![], previous: vec![2], ..Setup::default() }
         );
     }
 }

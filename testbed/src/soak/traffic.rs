@@ -102,13 +102,15 @@ struct Stream {
 }
 
 impl Traffic {
-    pub(super) fn start() -> Self {
+    pub(super) fn start(round_trip: Duration) -> Self {
+        // Allow for a handshake and a greeting, or no sentinel could succeed on a long link.
+        let sentinel_timeout = Duration::from_millis(100) + 2 * round_trip;
         let state = Arc::<Mutex<State>>::default();
         let weak = Arc::downgrade(&state);
         thread::spawn(move || {
             for tick in 0_u64.. {
                 let Some(state) = weak.upgrade() else { return };
-                try_sentinels(&state);
+                try_sentinels(&state, sentinel_timeout);
                 pump_streams(&mut locked(&state));
                 if tick % 5 == 0 {
                     let flows = locked(&state).flows.clone();
@@ -277,9 +279,9 @@ fn pump_streams(State { streams, violations, .. }: &mut State) {
     });
 }
 
-fn try_sentinels(state: &Mutex<State>) {
+fn try_sentinels(state: &Mutex<State>, timeout: Duration) {
     let paths = locked(state).sentinels.clone();
-    let replies = exchange(paths.iter().map(|path| &path.dial), Duration::from_millis(100));
+    let replies = exchange(paths.iter().map(|path| &path.dial), timeout);
     let mut state = locked(state);
     for (path, reply) in paths.iter().zip(replies) {
         // A step may have excused the sentinel during the attempt.

@@ -31,6 +31,7 @@ use super::{
     step::{Setup, Step},
     traffic::Traffic,
 };
+use crate::randomised::{filter::Filter, site_plan::SitePlan};
 
 pub(super) const OUTSIDE_SERVER: &str = "outside";
 
@@ -43,6 +44,7 @@ pub(super) struct World {
     pub(super) lab: Lab,
     /// The hosts that have `fast_path = false`.
     pub(super) slow: Vec<u8>,
+    pub(super) site: SitePlan,
 
     model: Mutex<Model>,
     sandboxes: Mutex<BTreeMap<Uid, Sandbox>>,
@@ -56,15 +58,8 @@ impl World {
     /// Builds a lab and forms its cluster. `previous` is the binary of the previous release.
     pub(super) fn build(setup: &Setup, previous: Option<&Path>) -> anyhow::Result<Self> {
         anyhow::ensure!((2..=9).contains(&setup.hosts), "a lab needs 2 to 9 hosts");
-        let lab = Lab::builder().hosts(setup.hosts).build()?;
-        // Without a fixed MAC, the bridge's changes when a host reboots.
-        lab.underlay_sh(&format!(
-            "ip link set br0 address 02:99:00:00:00:ff
-             ip address add {}/24 dev br0
-             nft 'add table bridge cut
-                  add chain bridge cut cut {{ type filter hook forward priority 0; }}'",
-            OUTSIDE[1]
-        ))?;
+        let lab = setup.site.build_lab(setup.hosts)?;
+        lab.underlay_sh(&format!("ip address add {}/24 dev br0", OUTSIDE[1]))?;
         let node = |number| {
             let binary = setup.previous.contains(&number).then(|| {
                 previous.context("these steps need the previous release: set WEFT_PREVIOUS")
@@ -79,12 +74,13 @@ impl World {
         }
         lab.form_cluster()?;
         let world = Self {
-            traffic: Traffic::start(),
+            traffic: Traffic::start(setup.site.longest_round_trip()),
             outside: Server::start_with_dns(&lab.underlay_namespace(), OUTSIDE_SERVER)?,
             nodes,
             lab,
 
             slow: setup.slow.clone(),
+            site: setup.site.clone(),
             model: Mutex::default(),
             sandboxes: Mutex::default(),
             faults: Mutex::default(),
@@ -245,6 +241,8 @@ impl World {
     }
 }
 
+/// The faults of the underlay that the step `mend` ends.
+const CUTS: Filter = Filter("cuts");
 const BOOTED: [Power; 3] = [Power::Up, Power::AgentStopped, Power::AgentFrozen];
 const STARTABLE: [Power; 3] = [Power::AgentStopped, Power::AgentFrozen, Power::Off];
 

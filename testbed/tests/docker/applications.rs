@@ -7,7 +7,13 @@ use anyhow::ensure;
 #[test]
 fn fixed_seed_matches_the_bridge() -> anyhow::Result<()> {
     let output = Command::new(env!("CARGO_BIN_EXE_weft-testbed"))
-        .args(["applications", "2", "--events=1", "--without=pause,previous,traefik", "--verbose"])
+        .args([
+            "applications",
+            "2",
+            "--events=1",
+            "--without=pause,previous,site,traefik",
+            "--verbose",
+        ])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/applications")])
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout);

@@ -7,13 +7,13 @@ use anyhow::ensure;
 #[test]
 fn fixed_seed_matches_the_model() -> anyhow::Result<()> {
     let output = Command::new(env!("CARGO_BIN_EXE_weft-testbed"))
-        .args(["soak", "10", "--hosts=3", "--rounds=1", "--without=previous", "--verbose"])
+        .args(["soak", "10", "--hosts=3", "--rounds=1", "--without=previous,site", "--verbose"])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/soak")])
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     // A change to the generator changes the seed's steps.
-    for feature in ["Compose containers", "labelled containers", "streams"] {
+    for feature in ["Compose containers", "labelled containers", "large requests", "streams"] {
         ensure!(
             text.contains(feature),
             "the run has no {feature}, so choose another seed:\n{text}"

@@ -73,17 +73,21 @@ class Handler(http.server.BaseHTTPRequestHandler):
     disable_nagle_algorithm = True
 
     def do_GET(self) -> None:
+        echo = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         route = {"/pooled": pooled, "/fresh": fresh, "/metrics": metrics}.get(self.path, lambda: PROJECT)
         try:
             status, text = 200, route()
         except FAILURES as error:
             status, text = 500, str(error)
-        body = f"{text}\n".encode()
+        body = f"{text}\n".encode() + echo
         self.send_response(status)
         self.send_header("Content-Type", "text/plain")
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
+
+    def do_PUT(self) -> None:
+        self.do_GET()
 
     def log_message(self, *_: object) -> None:
         pass

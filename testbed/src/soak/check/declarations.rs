@@ -166,7 +166,8 @@ fn choose_active(
 pub(super) fn findings(world: &World, model: &Model) -> Differences {
     let mut differences = Vec::new();
     for node in world.running() {
-        let (status, expected) = (node.get("status")?, model.findings(node.number).0);
+        let status = node.get("status")?;
+        let expected = model.findings(node.number, &world.site).0;
         let unknown = &node.get("findings")?["unknown_nodes"];
         let gap = |it| Violation::new("status-unknown-node", format!("h{}: {it}", node.number));
         differences.extend(items(unknown).iter().map(gap));

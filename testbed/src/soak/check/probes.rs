@@ -39,6 +39,13 @@ impl Probe {
         Self { path, allowed, required, client: None }
     }
 
+    /// Returns whether this is a TCP connection through a service that must succeed.
+    pub(super) fn is_served(&self) -> bool {
+        matches!(self.path.route, Route::Vip | Route::Published | Route::LabelPort)
+            && self.path.dial.protocol == Protocol::Tcp
+            && !self.allowed.contains(&None)
+    }
+
     /// Returns the probe for the same UDP connection from a fixed source port.
     fn flow(&self, source: SocketAddr) -> Self {
         let dial = Dial { bind: Some(source), ..self.path.dial.clone() };

@@ -216,10 +216,11 @@ impl Draw<'_> {
         let free: Vec<_> =
             choices.iter().filter(|it| self.model.network_id(it.0).is_none()).collect();
         let (name, subnet) = **free.choose(self.rng)?;
+        let has_encrypted = self.model.networks().any(|(_, network)| network.encrypted);
         let network = NewNetwork {
             name: name.to_owned(),
             subnet: subnet.or_else(|| self.pick(&[None, Some(80), Some(80), Some(81)])),
-            encrypted: self.chance(35),
+            encrypted: self.chance(35) || self.setup.site.encrypted && !has_encrypted,
             ipv6: self.chance(40),
             docker: docker && !(self.has("add-to-docker") && self.chance(50)),
         };

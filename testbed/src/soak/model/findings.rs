@@ -3,7 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::{Container, Model, services::Group};
-use crate::soak::declarations::{LABEL_PORTS, Prefer, SERVICES, ServiceLabels, is_default};
+use crate::{
+    randomised::site_plan::SitePlan,
+    soak::declarations::{LABEL_PORTS, Prefer, SERVICES, ServiceLabels, is_default},
+};
 
 /// The least and the greatest number of findings with each ID. Other IDs must not appear.
 #[derive(Debug, Default)]
@@ -24,10 +27,13 @@ impl Findings {
 }
 
 impl Model {
-    pub(in crate::soak) fn findings(&self, host: u8) -> Findings {
+    pub(in crate::soak) fn findings(&self, host: u8, site: &SitePlan) -> Findings {
         let mut findings = Findings::default();
         // This one depends on the machine.
         findings.permit("encryption-slow");
+        if site.has_narrow_link() {
+            findings.permit("vxlan-narrow");
+        }
         // The checks keep trying the connections that policies deny.
         findings.permit("policy-denied");
         findings.permit("name-refused");

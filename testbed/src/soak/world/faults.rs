@@ -10,7 +10,7 @@ use std::{
 
 use weft_testbed::{Stop, pace};
 
-use super::{STARTABLE, World};
+use super::{CUTS, STARTABLE, World};
 use crate::soak::{
     locked,
     model::{Container, Fact, Key},
@@ -139,24 +139,18 @@ impl World {
     }
 
     pub(super) fn cut(&self, pairs: &[(u8, u8)]) -> Outcome {
-        let rule = |(from, to): &(u8, u8)| {
-            format!("add rule bridge cut cut iifname p{from} oifname p{to} drop")
-        };
         for node in &self.nodes {
             if pairs.iter().any(|&(from, to)| node.number == from || node.number == to) {
                 self.fault(Outage::Underlay, node);
             }
         }
         self.faults().is_cut = true;
-        let rules: Vec<_> = pairs.iter().map(rule).collect();
-        self.lab.underlay_sh(&format!("nft '{}'", rules.join("; ")))?;
-        Ok(())
+        Ok(CUTS.block(&self.lab, pairs, "")?)
     }
 
     pub(super) fn mend(&self) -> Outcome {
         need(std::mem::take(&mut self.faults().is_cut))?;
-        self.lab.underlay_sh("nft flush chain bridge cut cut")?;
-        Ok(())
+        Ok(CUTS.clear(&self.lab)?)
     }
 
     /// Removes the host's nftables rules, as a firewall reload does.

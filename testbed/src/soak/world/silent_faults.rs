@@ -6,12 +6,15 @@ use std::{
     net::{Ipv4Addr, TcpListener},
 };
 
-use super::World;
-use crate::soak::{
-    locked,
-    node::{Node, Power},
-    outcome::{Outcome, need},
-    traffic::Outage,
+use super::{CUTS, World};
+use crate::{
+    randomised::filter::both_ways,
+    soak::{
+        locked,
+        node::{Node, Power},
+        outcome::{Outcome, need},
+        traffic::Outage,
+    },
 };
 
 #[derive(Debug, Default)]
@@ -25,17 +28,12 @@ impl World {
     pub(super) fn drop_tcp(&self, node: &Node) -> Outcome {
         self.fault(Outage::Underlay, node);
         self.faults().is_cut = true;
+
+        let pairs = both_ways(node.number, self.nodes.iter().map(|other| other.number));
         // The offsets count from the outer UDP header: the inner EtherType, then the protocol.
-        let inner = ["0x0800 @th,312,8", "0x86dd @th,288,8"];
-        let rules = ["iifname", "oifname"].map(|side| {
-            let port = node.number;
-            inner.map(|tcp| {
-                format!(
-                    "add rule bridge cut cut {side} p{port} udp dport 4789 @th,224,16 {tcp} 6 drop"
-                )
-            })
-        });
-        self.lab.underlay_sh(&format!("nft '{}'", rules.as_flattened().join("; ")))?;
+        for inner in ["0x0800 @th,312,8", "0x86dd @th,288,8"] {
+            CUTS.block(&self.lab, &pairs, &format!("udp dport 4789 @th,224,16 {inner} 6"))?;
+        }
         Ok(())
     }
 

@@ -4,6 +4,7 @@
 //! a run slow but not wrong.
 
 mod connections;
+mod withdrawals;
 mod declarations;
 mod kernel;
 mod large;
@@ -70,7 +71,7 @@ impl<'a> Checker<'a> {
         }
         world.heal()?;
         self.converge(|| declarations::settle(world))?;
-        self.converge(|| declarations::withdrawals(world))?;
+        self.check_withdrawals()?;
         let model = world.model().clone();
         self.converge(|| kernel::default_routes(world, &model))?;
         let probes = self.check_traffic(&model)?;
@@ -105,7 +106,7 @@ impl<'a> Checker<'a> {
         let [.., Step::Check, fault] = taken else { return Err(Failure::Skipped) };
         let (world, (model, probes)) = (self.world, &self.checked);
         match fault {
-            Step::Sicken { .. } => self.converge(|| declarations::withdrawals(world))?,
+            Step::Sicken { .. } => self.check_withdrawals()?,
             Step::Kill { .. }
             | Step::Freeze { .. }
             | Step::PowerOff { .. }
@@ -141,7 +142,7 @@ impl<'a> Checker<'a> {
         need(model.doubts.is_empty())?;
         self.converge(|| declarations::outage_findings(world))?;
         if down == [Power::Off] && model.services().count() == model.vips.len() {
-            self.converge(|| declarations::withdrawals(world))?;
+            self.check_withdrawals()?;
             let model = world.model().clone();
             self.check_traffic(&model)?;
         }

@@ -5,13 +5,18 @@ mod domains;
 mod doubt;
 mod findings;
 mod services;
+mod withdrawals;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-pub(super) use self::{doubt::Doubt, services::Listener};
+pub(super) use self::{
+    doubt::Doubt,
+    services::Listener,
+    withdrawals::{Backend, Withdrawal, Withdrawals},
+};
 use super::{
     declarations::{Action, Policy, PolicyPort, Protocol, Selector, Service},
     step::{NewContainer, Runtime},
@@ -40,9 +45,7 @@ pub(super) struct Model {
     pub(super) writes: BTreeMap<Key, Vec<Write>>,
     /// The endpoints that were drained themselves, not through their host.
     drained: BTreeSet<Key>,
-    /// The names of the backends that their drained hosts have withdrawn, with their networks. That
-    /// depends on states too brief to model, so each check adopts it.
-    pub(super) withdrawn: BTreeSet<(NetworkId, String)>,
+    pub(super) withdrawals: Withdrawals,
     ages: BTreeMap<Key, Age>,
     checks: u32,
 }

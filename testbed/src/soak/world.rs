@@ -14,7 +14,7 @@ use std::{
         atomic::{AtomicUsize, Ordering},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
@@ -120,7 +120,17 @@ impl World {
     /// Performs an operation or a fault.
     pub(super) fn take(&self, step: &Step) -> Outcome {
         self.step.fetch_add(1, Ordering::Relaxed);
-        self.perform(step)
+        let start = Instant::now();
+        let outcome = self.perform(step);
+
+        let mut model = self.model();
+        model.withdrawals.has_previous_release = self.has_previous_release();
+        model.track_successors(start);
+        outcome
+    }
+
+    pub(super) fn has_previous_release(&self) -> bool {
+        self.nodes.iter().any(Node::is_previous)
     }
 
     fn perform(&self, step: &Step) -> Outcome {

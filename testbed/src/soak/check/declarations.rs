@@ -90,27 +90,6 @@ fn duplicate_addresses(listing: &Listing) -> Vec<Violation> {
     differences
 }
 
-/// Adopts the withdrawals, and checks that they include each drained backend beside a ready one.
-pub(super) fn withdrawals(world: &World) -> Differences {
-    let (mut withdrawn, mut differences) = (BTreeSet::new(), Vec::new());
-    for node in world.running().take(1) {
-        for service in items(&node.get("services")?) {
-            let all = items(&service["backends"]).iter();
-            let own = all.filter(|it| text(&it["reason"]).contains("took over"));
-            withdrawn.extend(own.map(|it| (text(&service["network_id"]), text(&it["name"]))));
-        }
-    }
-    world.model().withdrawn = withdrawn;
-    let model = world.model().clone();
-    for (network, name) in model.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name))) {
-        let unused = model.groups(network, name).into_iter().flat_map(|group| group.fallbacks);
-        let violation = |it: &Container| Violation::new("not-withdrawn", it.spec.name.clone());
-        differences.extend(unused.map(violation));
-    }
-    differences.extend(backends(world, &model, &mut Active::new())?);
-    Ok(differences)
-}
-
 /// Checks that all hosts list the same ready backends, and stores those in `active`.
 pub(super) fn backends(world: &World, model: &Model, active: &mut Active) -> Differences {
     active.clear();

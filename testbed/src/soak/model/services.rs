@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Age, Container, Fact, Key, Model, NetworkId};
+use super::{Age, Backend, Container, Fact, Key, Model, NetworkId};
 use crate::soak::declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Service};
 
 /// Backends that share a preference: those of a declared service, or else those of one project.
@@ -68,7 +68,6 @@ impl Model {
 
     pub(in crate::soak) fn groups(&self, network: &str, name: &str) -> Vec<Group<'_>> {
         let declared = self.service(network, name);
-        let follows_labels = self.follows_labels(network, name);
         let mut groups = BTreeMap::new();
         for backend in self.backends(network, name) {
             let project = backend.spec.project.as_ref().filter(|_| declared.is_none());
@@ -79,17 +78,16 @@ impl Model {
                 sick: 0,
                 fallbacks: Vec::new(),
             });
-            let is_checked = declared.is_some_and(|service| service.check)
-                || follows_labels && backend.spec.labels.check;
+            let fails_check = self.fails_check(network, name, backend);
             let endpoint = self.facts.get(&backend.endpoint(network));
             let is_draining = matches!(endpoint, Some(Fact::Endpoint { draining: true, .. }));
-            if !(is_draining || is_checked && backend.sick) {
+            if !(is_draining || fails_check) {
                 group.ready.push(backend);
             } else if !is_draining {
                 group.sick += 1;
             } else if !(self.drained.contains(&backend.endpoint(network))
-                || self.withdrawn.contains(&(network.to_owned(), backend.spec.name.clone()))
-                || is_checked && backend.sick)
+                || self.withdrawals.confirmed.contains(&Backend::new(network, name, backend))
+                || fails_check)
             {
                 group.fallbacks.push(backend);
             }
@@ -98,6 +96,12 @@ impl Model {
             group.ready.append(&mut group.fallbacks);
         }
         groups.into_values().collect()
+    }
+
+    pub(super) fn fails_check(&self, network: &str, name: &str, backend: &Container) -> bool {
+        let is_checked = self.service(network, name).is_some_and(|service| service.check)
+            || self.follows_labels(network, name) && backend.spec.labels.check;
+        is_checked && backend.sick
     }
 
     /// Returns the preference that applies to `backend`.

@@ -1,6 +1,9 @@
 //! Operations on containers.
 
-use std::{net::IpAddr, time::Duration};
+use std::{
+    net::IpAddr,
+    time::{Duration, Instant},
+};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -260,6 +263,7 @@ impl World {
 
     pub(super) fn drain_host(&self, node: &Node, draining: bool) -> Outcome {
         self.send_drain(node, &node.state().name, draining)?;
+        self.model().withdrawals.drains.insert(node.number, Instant::now());
         self.model().update_drains(node.number, draining);
         Ok(())
     }

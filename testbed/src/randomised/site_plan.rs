@@ -73,6 +73,11 @@ impl SitePlan {
         Ok(lab)
     }
 
+    /// Returns whether the relayed pair has no other relay than `host`, in a cluster of `hosts`.
+    pub(crate) fn is_only_relay(&self, host: u8, hosts: usize) -> bool {
+        hosts == 3 && self.relayed.is_some_and(|pair| !pair.contains(&host))
+    }
+
     pub(crate) fn has_narrow_link(&self) -> bool {
         self.links.iter().any(|link| link.mtu < FULL_MTU)
     }

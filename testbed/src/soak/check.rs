@@ -132,18 +132,27 @@ impl<'a> Checker<'a> {
     }
 
     /// Checks that the other hosts report the one host that is off or has no agent, and that they
-    /// stop using a host that is off.
+    /// use exactly the backends that they can still reach.
     pub(super) fn check_degraded(&self) -> Outcome {
         let world = self.world;
-        let powers = world.nodes.iter().map(|node| node.power());
-        let down: Vec<_> = powers.filter(|power| *power != Power::Up).collect();
-        need(down.len() == 1 && down != [Power::Evicted] && world.count_faults() == 1)?;
-        let model = world.model().clone();
+        let down: Vec<_> = world.nodes.iter().filter(|node| node.power() != Power::Up).collect();
+        let [node] = down[..] else { return Err(Failure::Skipped) };
+        need(node.power() != Power::Evicted && world.count_faults() == 1)?;
+        let mut model = world.model().clone();
         need(model.doubts.is_empty())?;
+
         self.converge(|| declarations::outage_findings(world))?;
-        if down == [Power::Off] && model.services().count() == model.vips.len() {
+        let has_all_vips = model.services().count() == model.vips.len();
+        if !has_all_vips || world.site.is_only_relay(node.number, world.nodes.len()) {
+            return Ok(());
+        }
+
+        if node.power() == Power::Off {
             self.check_withdrawals()?;
-            let model = world.model().clone();
+            model = world.model().clone();
+            self.check_traffic(&model)?;
+        } else if model.writes.is_empty() && !world.has_previous_release() {
+            model.stopped_agent = Some(node.number);
             self.check_traffic(&model)?;
         }
         Ok(())

@@ -46,6 +46,8 @@ pub(super) struct Model {
     /// The endpoints that were drained themselves, not through their host.
     drained: BTreeSet<Key>,
     pub(super) withdrawals: Withdrawals,
+    /// The host whose agent has been stopped or frozen for a long time, while the host runs.
+    pub(super) stopped_agent: Option<u8>,
     ages: BTreeMap<Key, Age>,
     checks: u32,
 }
@@ -359,6 +361,12 @@ impl Model {
                 _ => {}
             }
         }
+    }
+
+    /// Returns whether a stopped agent separates `host` from the other hosts of `network`.
+    pub(super) fn is_cut_off(&self, network: &str, host: u8) -> bool {
+        self.stopped_agent == Some(host)
+            && self.network(network).is_some_and(|network| network.encrypted)
     }
 
     pub(super) fn is_host_drained(&self, host: u8) -> bool {

@@ -18,9 +18,10 @@ use crate::soak::{
 };
 
 pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differences {
+    let has_agent = |client: &&Container| model.stopped_agent != Some(client.host);
     let mut differences = Vec::new();
     for (id, network) in model.networks() {
-        for client in model.clients(id) {
+        for client in model.clients(id).into_iter().filter(has_agent) {
             for (name, addresses) in answers(model, active, id, client) {
                 let full = format!("{name}.{}.weft.internal", network.name);
                 let found = resolve(world, client, [(full.clone(), addresses)])?;
@@ -35,7 +36,7 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
             }
         }
         // Every container has its own DNS sockets.
-        for client in model.members(id) {
+        for client in model.members(id).into_iter().filter(has_agent) {
             let name = format!("{}.{}", client.spec.name, network.name);
             differences.extend(resolve(
                 world,
@@ -44,7 +45,7 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
             )?);
         }
     }
-    for client in model.containers.values() {
+    for client in model.containers.values().filter(has_agent) {
         if let Some(resolves) = model.resolves_domain(client) {
             // Docker forwards permitted names to the host's servers, and lab hosts have none.
             if resolves && client.is_docker() {
@@ -82,6 +83,10 @@ fn answers(
     let own =
         |name: &str| (name.to_owned(), model.container(name).map(addresses).unwrap_or_default());
     let mut answers = CONTAINERS.map(own).to_vec();
+    // No answer lets the client reach a container that is cut off, so accept any.
+    answers.retain(|(name, _)| {
+        model.container(name).is_none_or(|target| !model.is_cut_off(network, target.host))
+    });
     for name in SERVICES {
         // A client gets only the backends of its own project, unless the service is declared.
         let is_fellow =

@@ -73,6 +73,13 @@ pub(super) fn plan(world: &World, model: &Model, active: &Active) -> Vec<Probe> 
         plan.add_container_ports(node);
     }
     model.containers.values().for_each(|container| plan.add_egress(container));
+
+    // Without its agent, a host has no tunnel, and cannot follow changes or admit egress by domain.
+    if let Some(host) = model.stopped_agent {
+        plan.probes.retain(|Probe { path, .. }| {
+            !path.hosts.contains(&host) || !path.encrypted && path.route != Route::Egress
+        });
+    }
     plan.probes
 }
 

@@ -70,6 +70,9 @@ impl Model {
         let declared = self.service(network, name);
         let mut groups = BTreeMap::new();
         for backend in self.backends(network, name) {
+            if self.is_cut_off(network, backend.host) {
+                continue;
+            }
             let project = backend.spec.project.as_ref().filter(|_| declared.is_none());
             let prefer = self.preference(network, name, backend);
             let group = groups.entry(project).or_insert_with(|| Group {

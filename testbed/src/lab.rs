@@ -3,6 +3,7 @@
 //! Every end-to-end test and benchmark starts here, then uses [`traffic`](crate::traffic) and
 //! [`inspect`](crate::inspect).
 
+pub(crate) mod disk;
 pub(crate) mod agent;
 pub(crate) mod clock;
 pub(crate) mod lan;

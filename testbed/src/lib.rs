@@ -57,6 +57,8 @@ pub use inspect::{
 #[doc(hidden)]
 pub use lab::clock::{Clock, set_clock};
 #[doc(hidden)]
+pub use lab::disk::Disk;
+#[doc(hidden)]
 pub use lab::link::{Link, LinkCounters, Oversize};
 pub use lab::{
     Builder, Lab,

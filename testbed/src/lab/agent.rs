@@ -26,6 +26,9 @@ pub enum Stop {
     Killed,
 }
 
+/// The library in the lab's directory that agents preload, if it exists.
+pub(crate) const PRELOAD: &str = "agent-preload.so";
+
 /// A running `weft agent`.
 #[derive(Debug)]
 pub(crate) struct Agent {
@@ -44,6 +47,7 @@ impl Agent {
         let ready = UnixDatagram::bind(&notify)?;
         ready.set_read_timeout(Some(Duration::from_millis(50)))?;
         let log = OpenOptions::new().create(true).append(true).open(host.log_path())?;
+        let preload = Some(host.dir().with_file_name(PRELOAD)).filter(|path| path.exists());
 
         let mut entered = host
             .enter()?
@@ -55,6 +59,7 @@ impl Agent {
                     .flat_map(|path| ["--config".as_ref(), path.as_os_str()]),
             )
             .env("NOTIFY_SOCKET", &notify)
+            .envs(preload.map(|library| ("LD_PRELOAD", library)))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

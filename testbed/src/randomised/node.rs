@@ -57,6 +57,7 @@ impl Node {
         previous: Option<&Path>,
     ) -> anyhow::Result<Self> {
         let host = Arc::clone(lab.host(number));
+        host.sh(FIREWALL)?;
         let state = State {
             name: host.name().to_owned(),
             address: host.address(),
@@ -204,6 +205,7 @@ impl Node {
     /// Boots the host with its original address, and without its agent and Docker.
     pub(crate) fn power_on(&self, lab: &Lab) -> anyhow::Result<()> {
         lab.power_on(self.number)?;
+        self.host.sh(FIREWALL)?;
         let namespace = Arc::new(File::open(self.host.namespace()?)?);
         self.update(|state| {
             state.power = Power::AgentStopped;
@@ -213,6 +215,21 @@ impl Node {
         Ok(())
     }
 }
+
+/// Loads a server's firewall, which admits only replies, ICMP and the ports of `--open-firewall`.
+///
+/// As `weft status` advises, it also admits the ports on which the soak test may use the PROXY
+/// protocol, because the agent itself accepts those connections.
+pub(crate) const FIREWALL: &str = "nft 'table inet server {
+  chain input {
+    type filter hook input priority 0; policy drop;
+    iif lo accept
+    ct state established,related accept
+    meta l4proto { icmp, ipv6-icmp } accept
+    udp dport { 4789, 6790-6794 } accept
+    tcp dport 8000-8004 accept
+  }
+}'";
 
 /// Returns the elements of a JSON array.
 pub(crate) fn items(list: &Value) -> &[Value] {

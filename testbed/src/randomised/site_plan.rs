@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::ensure;
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde::{Deserialize, Serialize};
-use weft_testbed::{Lab, Link, Oversize};
+use weft_testbed::{Disk, Lab, Link, Oversize};
 
 use super::filter::{Filter, both_ways};
 
@@ -63,6 +63,7 @@ impl SitePlan {
         let lab = Lab::builder().hosts(hosts).link_seed(self.seed).build()?;
         // Without a fixed MAC, the bridge's changes when a host reboots.
         lab.underlay_sh("ip link set br0 address 02:99:00:00:00:ff")?;
+        Disk::install(&lab)?;
 
         for link in &self.links {
             link.apply(&lab)?;

@@ -3,6 +3,7 @@
 //! Each phase repeats until it finds no difference or the timeout expires, so a busy machine makes
 //! a run slow but not wrong.
 
+mod incidents;
 mod connections;
 mod withdrawals;
 mod declarations;

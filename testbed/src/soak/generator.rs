@@ -3,6 +3,7 @@
 //! A seed fixes the choices, given the model. It does not fix timing, node IDs or addresses.
 
 mod draw;
+mod incidents;
 
 use std::collections::VecDeque;
 
@@ -83,9 +84,8 @@ const OPENING: Weights = &[
 /// Returns the names that `--without` accepts.
 pub(super) fn optional_features() -> Vec<&'static str> {
     let steps = OPERATIONS.iter().chain(FAULTS).chain(SILENT_FAULTS).map(|(kind, _)| *kind);
-    steps
-        .chain(["check-degraded", "check-status", "docker", "labels", "previous", "site"])
-        .collect()
+    let checks = ["check-degraded", "check-status", "incidents"];
+    steps.chain(checks).chain(["docker", "labels", "previous", "site"]).collect()
 }
 
 #[derive(Debug)]
@@ -152,6 +152,9 @@ impl Generator {
             }
             plan.push_back(Slot::Fixed(Step::Check));
         }
+        if has("incidents") {
+            plan.extend(incidents::plan(seed, &setup, &without).into_iter().map(Slot::Fixed));
+        }
         plan.push_back(Slot::Fixed(Step::CheckEmpty));
         Self { setup, rng, without, plan }
     }
@@ -206,6 +209,14 @@ mod tests {
             {
                 assert!(!script.text().contains(word), "{word} in {}", script.text());
             }
+        }
+    }
+
+    #[test]
+    fn four_seeds_have_every_incident() {
+        let text: String = (5..9).map(|seed| script(seed, &[]).text()).collect();
+        for word in ["link-away", "agent-down", "route-lost", "full", "hanging", "slow", "late"] {
+            assert!(text.contains(&format!(r#":"{word}""#)), "{word}");
         }
     }
 

@@ -35,11 +35,12 @@ fn take_all(
     let journal = &run.journal;
     let mut checker = Checker::new(world, journal, run.timeout)?;
     while let Some(step) = next(world) {
-        let outcome = match step {
+        let outcome = match &step {
             Step::Check => checker.check(),
             Step::CheckDegraded => checker.check_degraded(),
             Step::CheckStatus => checker.check_status(taken),
             Step::CheckEmpty => checker.check_empty(),
+            Step::Incident { incident } => checker.check_incident(incident, taken),
             _ => world.take(&step),
         };
         if matches!(outcome, Err(Failure::Skipped)) {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use weft_testbed::Disk;
 
 use super::declarations::{Policy, Service, ServiceLabels, is_default};
 use crate::randomised::{self, Replayable, site_plan::SitePlan};
@@ -78,10 +79,21 @@ pub(super) enum Step {
     Sicken { service: String },
     KillUpstream,
 
+    Incident { incident: Incident },
     Check,
     CheckDegraded,
     CheckStatus,
     CheckEmpty,
+}
+
+/// An everyday failure, which is checked under steady requests while it lasts.
+#[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(tag = "kind", rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) enum Incident {
+    LinkAway { host: u8, seconds: u64 },
+    AgentDown { host: u8, frozen: bool },
+    RouteLost { hosts: [u8; 2] },
+    BadDisk { host: u8, disk: Disk, operation: Box<Step> },
 }
 
 impl Replayable for Step {

@@ -205,9 +205,11 @@ impl World {
                 self.outside.set_sick(true);
                 Ok(())
             }
-            Step::Check | Step::CheckDegraded | Step::CheckStatus | Step::CheckEmpty => {
-                Err(Failure::Skipped)
-            }
+            Step::Incident { .. }
+            | Step::Check
+            | Step::CheckDegraded
+            | Step::CheckStatus
+            | Step::CheckEmpty => Err(Failure::Skipped),
         }
     }
 
@@ -233,7 +235,7 @@ impl World {
         }
     }
 
-    fn node(&self, number: u8, states: &[Power]) -> Outcome<&Node> {
+    pub(super) fn node(&self, number: u8, states: &[Power]) -> Outcome<&Node> {
         let node = self.nodes.iter().find(|node| node.number == number).ok_or(Failure::Skipped)?;
         need(states.contains(&node.power())).map(|()| node)
     }

@@ -7,7 +7,14 @@ use anyhow::ensure;
 #[test]
 fn fixed_seed_matches_the_model() -> anyhow::Result<()> {
     let output = Command::new(env!("CARGO_BIN_EXE_weft-testbed"))
-        .args(["soak", "10", "--hosts=3", "--rounds=1", "--without=previous,site", "--verbose"])
+        .args([
+            "soak",
+            "10",
+            "--hosts=3",
+            "--rounds=1",
+            "--without=incidents,previous,site",
+            "--verbose",
+        ])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/soak")])
         .output()?;
     let text = String::from_utf8_lossy(&output.stdout);

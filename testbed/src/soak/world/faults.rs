@@ -8,13 +8,13 @@ use std::{
     time::Duration,
 };
 
-use weft_testbed::{Stop, pace};
+use weft_testbed::{Disk, Stop, pace};
 
 use super::{CUTS, STARTABLE, World};
 use crate::soak::{
     locked,
     model::{Container, Fact, Key},
-    node::{Node, Power, text},
+    node::{FIREWALL, Node, Power, text},
     outcome::{Failure, Outcome, need, optional, wait_until},
     sockets::OUTSIDE,
     step::{Part, Step},
@@ -139,13 +139,22 @@ impl World {
     }
 
     pub(super) fn cut(&self, pairs: &[(u8, u8)]) -> Outcome {
+        self.drop_frames(pairs, "")
+    }
+
+    /// Like [`cut`](Self::cut), but beyond a router, so that ARP still works.
+    pub(in crate::soak) fn cut_routes(&self, pairs: &[(u8, u8)]) -> Outcome {
+        self.drop_frames(pairs, "ether type ip")
+    }
+
+    fn drop_frames(&self, pairs: &[(u8, u8)], condition: &str) -> Outcome {
         for node in &self.nodes {
             if pairs.iter().any(|&(from, to)| node.number == from || node.number == to) {
                 self.fault(Outage::Underlay, node);
             }
         }
         self.faults().is_cut = true;
-        Ok(CUTS.block(&self.lab, pairs, "")?)
+        Ok(CUTS.block(&self.lab, pairs, condition)?)
     }
 
     pub(super) fn mend(&self) -> Outcome {
@@ -153,10 +162,16 @@ impl World {
         Ok(CUTS.clear(&self.lab)?)
     }
 
+    pub(in crate::soak) fn set_disk(&self, node: &Node, disk: Disk) -> Outcome {
+        self.faults().count += 1;
+        Ok(disk.set_on(&node.host)?)
+    }
+
     /// Removes the host's nftables rules, as a firewall reload does.
     pub(super) fn flush(&self, node: &Node) -> Outcome {
         self.fault(Outage::HostRules, node);
         node.host.sh("nft flush ruleset")?;
+        node.host.sh(FIREWALL)?;
         Ok(())
     }
 

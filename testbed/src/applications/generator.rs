@@ -1,8 +1,10 @@
 //! Chooses the events of a run.
 
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use weft_testbed::Disk;
 
 use super::{
+    incident::Incident,
     model::{MAX_REPLICAS, Model},
     project::{HOSTS, Part, Project, Service},
     step::{Script, Setup, Step},
@@ -12,7 +14,10 @@ use crate::randomised::{Replayable as _, site_plan::SitePlan};
 /// Returns the names that `--without` accepts.
 pub(super) fn optional_features() -> Vec<String> {
     let kinds = events(Part::TRAEFIK, 1, 1).map(|(step, _)| step.kind());
-    kinds.into_iter().chain(["previous", "site", "traefik"].map(String::from)).collect()
+    kinds
+        .into_iter()
+        .chain(["incidents", "previous", "site", "traefik"].map(String::from))
+        .collect()
 }
 
 /// Deploys a project, then takes `count` events. Odd seeds deploy the second project too, and
@@ -57,7 +62,35 @@ pub(super) fn script(seed: u64, count: usize, without: &[String]) -> Script {
     if let Some(repair) = plan.model.repair() {
         plan.take(repair);
     }
+
+    if has("incidents") {
+        plan.take(Step::Unlock);
+        plan.take(Step::Scale { project: Project::Shop, replicas: 2 });
+        for incident in incidents(seed, &setup.site, &mut rng) {
+            plan.take(Step::BeginIncident { incident });
+            plan.take(Step::EndIncident);
+        }
+    }
     Script { setup, steps: plan.steps }
+}
+
+/// Returns the incidents that end a run. Three consecutive seeds have every kind.
+fn incidents(seed: u64, site: &SitePlan, rng: &mut StdRng) -> Vec<Incident> {
+    // Stop an agent that the shop can do without: that of its database on a plain network, and that
+    // of a spare replica on an encrypted one.
+    let host = if site.encrypted { 3 } else { 1 };
+    let kinds = [
+        Incident::LinkAway { host: rng.random_range(1..=HOSTS) },
+        Incident::AgentDown { host, frozen: false },
+        Incident::AgentDown { host, frozen: true },
+        // This separates Traefik from one of its replicas.
+        Incident::RouteLost { hosts: [1, 3] },
+        Incident::ReplicaDies { disk: Disk::Full },
+        Incident::ReplicaDies { disk: Disk::Hanging },
+        Incident::SlowDisk,
+        Incident::BriefReplica,
+    ];
+    kinds.into_iter().skip((seed % 3) as usize).step_by(3).collect()
 }
 
 struct Plan {
@@ -142,7 +175,8 @@ mod tests {
             kinds.extend(script.steps.iter().map(Step::kind));
         }
         let drawn = events(Part::TRAEFIK, 1, 1).map(|(step, _)| step.kind());
-        let others = ["start", "undo-drain", "upgrade-agent"].map(String::from);
+        let others = ["begin-incident", "end-incident", "start", "undo-drain", "upgrade-agent"]
+            .map(String::from);
         assert_eq!(kinds, drawn.into_iter().chain(others).collect());
     }
 }

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, time::Instant};
 
 use super::{
     accepted,
+    incident::{Effect, Incident, Transport},
     model::{Condition, Model},
     observation::{Answer, Finding, Observation, Side},
     power_off,
@@ -41,6 +42,9 @@ pub(super) enum Kind {
 pub(super) fn unsettled(seen: &Observation) -> Vec<Fault> {
     let (model, mut faults) = (&seen.after, Vec::new());
     for series in model.series() {
+        if model.effect(series) == Some(Effect::Broken) {
+            continue;
+        }
         let mut add = |kind, what: String| faults.push(Fault::of(kind, series, what));
         let answers =
             (seen.steady_answer(Side::Bridge, series), seen.steady_answer(Side::Weft, series));
@@ -73,7 +77,8 @@ pub(super) fn unsettled(seen: &Observation) -> Vec<Fault> {
     let failing =
         parts(model, |series| seen.steady_answer(Side::Weft, series) != Some(&Answer::Own));
     let excuses = Excuses { models: [model; 2], step: None, failing };
-    for host in 1..=HOSTS {
+    let stopped_agent = model.incident.and_then(Incident::stopped_agent);
+    for host in (1..=HOSTS).filter(|host| Some(*host) != stopped_agent) {
         match seen.last_reports(host, 1) {
             Some(reports) => faults.extend(excuses.false_errors(host, &reports[0].findings)),
             None => faults.push(Fault {
@@ -98,6 +103,11 @@ pub(super) fn transient(seen: &Observation) -> Vec<Fault> {
             && let Some(answer) = seen.first_failure(Side::Weft, series)
         {
             faults.push(Fault::of(Kind::RequestLost, series, format!("{answer:?}")));
+        } else if seen.after.effect(series) == Some(Effect::Delayed)
+            && let Some(request) =
+                seen.requests(Side::Weft, series).iter().find(|request| request.answer.is_refusal())
+        {
+            faults.push(Fault::of(Kind::RequestLost, series, format!("{:?}", request.answer)));
         }
     }
     let failing = parts(&seen.after, |series| seen.first_failure(Side::Weft, series).is_some());
@@ -112,7 +122,11 @@ pub(super) fn transient(seen: &Observation) -> Vec<Fault> {
 /// Returns whether each request of `series` had to succeed on weft. The requests of the two sites
 /// are not simultaneous, so one site can miss a short outage of a service that the event interrupts.
 pub(super) fn is_comparable(seen: &Observation, series: Series) -> bool {
-    let works = |model: &Model| model.serves(series) && accepted::reason(model, series).is_none();
+    let works = |model: &Model| {
+        model.serves(series)
+            && accepted::reason(model, series).is_none()
+            && model.effect(series).is_none_or(|effect| effect == Effect::Spared)
+    };
     works(&seen.before)
         && works(&seen.after)
         && !series.path().into_iter().any(|part| seen.before.is_interrupted(part, seen.step))
@@ -192,7 +206,14 @@ impl Excuses<'_> {
     }
 
     fn justifies(&self, error: &Finding) -> bool {
+        let [before, after] = self.models;
+        let incident = before.incident.or(after.incident);
         match error.id.as_str() {
+            id if incident.is_some_and(|incident| incident.explains(id, after.transport)) => true,
+            // A returning agent suspects the others until it has reached them.
+            "node-silent" if self.step == Some(Step::EndIncident) => {
+                incident.and_then(Incident::stopped_agent).is_some()
+            }
             _ if self.step == Some(Step::PowerOff) => power_off::explains(error),
             // The services with rare connections have no steady requests that could fail.
             "service-down" if error.subject.ends_with("network rarenet") => {
@@ -206,7 +227,7 @@ impl Excuses<'_> {
                 true
             }
             "encrypted-node-unreachable" if self.step.is_some_and(Step::replaces_agent) => {
-                self.models[0].encrypted
+                self.models[0].transport != Transport::Plain
             }
             // Any part of a host can be missing while it boots, or while its containers restart.
             _ => {

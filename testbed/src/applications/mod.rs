@@ -13,6 +13,7 @@ mod expected;
 mod judge;
 mod accepted;
 mod world;
+mod injection;
 mod boot;
 mod power_off;
 mod store;
@@ -23,6 +24,7 @@ mod site;
 mod observation;
 mod model;
 mod step;
+mod incident;
 mod project;
 
 use self::step::{Script, Step};
@@ -36,7 +38,7 @@ use crate::randomised::{self, Report, Run, Suite};
 /// checks that each expected failure still occurs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Number of events in each seed, without the first deployment and the repairs
+    /// Number of events in each seed, without the first deployment, the repairs and the incidents
     #[arg(long, default_value_t = 6)]
     events: usize,
     /// Kinds of event and features to leave out of seeds

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
+    incident::{API, Effect, Incident, Transport},
     project::{HOSTS, Part, Project, Route, Series, Service},
     step::{Setup, Step},
 };
@@ -16,7 +17,8 @@ pub(super) struct Model {
     has_rare: bool,
     live_restore: bool,
     pub(super) spread: bool,
-    pub(super) encrypted: bool,
+    pub(super) transport: Transport,
+    pub(super) incident: Option<Incident>,
     pub(super) drained: Option<u8>,
     /// During a lock-down, the projects whose traffic it was made from.
     pub(super) observed: Option<BTreeSet<Project>>,
@@ -44,7 +46,12 @@ impl Model {
             has_rare: false,
             live_restore: setup.live_restore,
             spread: setup.spread,
-            encrypted: setup.site.encrypted,
+            transport: if setup.site.encrypted {
+                Transport::Encrypted { relayed: setup.site.relayed }
+            } else {
+                Transport::Plain
+            },
+            incident: None,
             drained: None,
             observed: None,
             previous: (1..=HOSTS).filter(|_| setup.previous).collect(),
@@ -57,6 +64,12 @@ impl Model {
         let is_running = |part| self.condition(part) == Some(Condition::Running);
         let mut set = |part, condition| next.services.insert(part, condition).is_some();
         let applies = match step {
+            Step::EndIncident => next.incident.take().is_some(),
+            _ if self.incident.is_some() => false,
+            Step::BeginIncident { incident } => {
+                next.incident = Some(incident);
+                self.is_ready_for(incident)
+            }
             Step::Deploy { project } => {
                 let parts = project.services().iter().map(|service| service.of(project));
                 next.services.extend(parts.map(|part| (part, Condition::Running)));
@@ -117,6 +130,28 @@ impl Model {
             replicas == 1 && self.is_withdrawn(api) && self.drained == Some(api.host())
         };
         (applies && !next.replicas.iter().any(is_emptied)).then_some(next)
+    }
+
+    fn is_ready_for(&self, incident: Incident) -> bool {
+        let has_subject = match incident {
+            Incident::LinkAway { host } | Incident::AgentDown { host, .. } => is_host(host),
+            Incident::RouteLost { hosts } => hosts.into_iter().all(is_host),
+            Incident::ReplicaDies { .. } => self.is_on(API, API.second_host()),
+            Incident::SlowDisk | Incident::BriefReplica => true,
+        };
+        let is_healthy = self.repair().is_none() && self.previous.is_empty();
+        has_subject
+            && is_healthy
+            && self.has(Project::Shop)
+            && !self.spread
+            && self.observed.is_none()
+    }
+
+    /// Returns the effect of the present incident on `series`, if there is an incident.
+    pub(super) fn effect(&self, series: Series) -> Option<Effect> {
+        let api = Service::Api.of(series.project);
+        let api_hosts: Vec<_> = (1..=HOSTS).filter(|host| self.is_on(api, *host)).collect();
+        Some(self.incident?.effect(series, &api_hosts, self.transport))
     }
 
     /// Returns whether `part` has a replica on the drained host, and another that has taken over.
@@ -201,7 +236,9 @@ impl Model {
             Step::Scale { project, .. } => part == Service::Api.of(project),
             Step::RestartDocker { host } => !self.live_restore && self.is_on(part, host),
             Step::Reboot { host } => self.is_on(part, host),
-            Step::Drain { .. }
+            Step::BeginIncident { .. }
+            | Step::EndIncident
+            | Step::Drain { .. }
             | Step::Pause { .. }
             | Step::PowerOff
             | Step::RunJob { .. }

@@ -41,6 +41,15 @@ pub(super) enum Answer {
     Failed(String),
 }
 
+impl Answer {
+    /// Returns whether a name, a route or a backend was missing, as opposed to slow.
+    pub(super) fn is_refusal(&self) -> bool {
+        const SIGNS: [&str; 5] =
+            ["status 404", "status 503", "refused", "translate host name", "Error -"];
+        matches!(self, Self::Failed(error) if SIGNS.iter().any(|sign| error.contains(sign)))
+    }
+}
+
 #[derive(Clone, Debug)]
 pub(super) struct StatusReport {
     pub(super) start: Instant,

@@ -84,7 +84,11 @@ impl Runner<'_> {
             };
             // Otherwise a late error appears during the next event.
             let lingers = step.retires_containers() || at + 1 == script.steps.len();
-            let linger = if lingers { DETECTION_TIME } else { Duration::ZERO };
+            let linger = match step {
+                Step::BeginIncident { .. } => INCIDENT_TIME,
+                _ if lingers => DETECTION_TIME,
+                _ => Duration::ZERO,
+            };
             let outcome = self.perform(&mut seen).and_then(|()| self.judge(&mut seen, linger));
             self.history += &seen.text();
             outcome?;
@@ -225,5 +229,7 @@ fn violated(faults: impl Iterator<Item = Fault>) -> Outcome {
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time within which weft reports a service as down, and so within which a false error appears.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
+/// The least duration of an incident. It outlasts the 15 s for which a host keeps its last backend.
+const INCIDENT_TIME: Duration = Duration::from_secs(25);
 /// The time for which requests may fail without a finding.
 const MAX_UNEXPLAINED: Duration = Duration::from_secs(30);

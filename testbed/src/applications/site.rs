@@ -111,6 +111,11 @@ impl Site<'_> {
         self.script(web.host(), web, "signal HUP").map(drop)
     }
 
+    pub(super) fn drain_host(&self, host: u8) -> anyhow::Result<()> {
+        // A timeout is no failed request.
+        self.node(host).host.sh(&format!("weft drain h{host} --timeout 3s || [ $? = 4 ]")).map(drop)
+    }
+
     fn drain(&self, api: Part) -> anyhow::Result<()> {
         let stop = match self.side {
             Side::Bridge => "docker stop $last",
@@ -139,7 +144,7 @@ impl Site<'_> {
     }
 
     /// Runs `script` with the variables of the Compose file and the functions in [`FUNCTIONS`].
-    fn script(&self, host: u8, part: Part, script: &str) -> anyhow::Result<String> {
+    pub(super) fn script(&self, host: u8, part: Part, script: &str) -> anyhow::Result<String> {
         let port = |service: Service| service.of(part.project).port().to_string();
         let traefik = match part.project {
             Project::Edge => current_program("bin/traefik")?,

@@ -4,7 +4,10 @@ use std::ops::Not;
 
 use serde::{Deserialize, Serialize};
 
-use super::project::{Part, Project};
+use super::{
+    incident::Incident,
+    project::{Part, Project},
+};
 use crate::randomised::{self, Replayable, site_plan::SitePlan};
 
 pub(super) type Script = randomised::Script<Step>;
@@ -73,6 +76,9 @@ pub(super) enum Step {
     RestartAgent { host: u8 },
     CrashAgent { host: u8 },
     UpgradeAgent { host: u8 },
+    // No other event applies until the incident ends.
+    BeginIncident { incident: Incident },
+    EndIncident,
 }
 
 impl Step {

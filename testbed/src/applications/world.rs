@@ -21,7 +21,7 @@ use weft_testbed::{
 use super::{
     boot,
     clients::{Client, Repeater},
-    lock_down,
+    injection, lock_down,
     model::Model,
     observation::{Finding, Side, StatusReport},
     power_off,
@@ -117,6 +117,9 @@ impl World {
 
     /// Returns the output of `weft status` on a host, if its agent responds.
     pub(super) fn status(&self, host: u8) -> Option<StatusReport> {
+        if self.site(Side::Weft).node(host).power() == Power::AgentFrozen {
+            return None;
+        }
         let (start, status) = (Instant::now(), self.lab.host(host).status().ok()?);
         let findings = ["findings", "other_findings"].into_iter().flat_map(|it| items(&status[it]));
         let findings = findings.map(Finding::deserialize).collect::<Result<_, _>>().ok()?;
@@ -136,12 +139,14 @@ impl World {
                     self.boot(site.node(host), side)?;
                 }
                 (Step::PowerOff, side) => power_off::run(&site, |node| self.boot(node, side))?,
-                (Step::DrainHost { host }, Side::Weft) => {
-                    // A timeout is no failed request.
-                    site.node(host)
-                        .host
-                        .sh(&format!("weft drain h{host} --timeout 3s || [ $? = 4 ]"))?;
+                (Step::BeginIncident { incident }, Side::Weft) => {
+                    injection::begin(incident, &site, &self.lab)?
                 }
+                (Step::EndIncident, Side::Weft) => {
+                    let incident = before.incident.context("no incident has begun")?;
+                    injection::end(incident, &site, &self.lab)?;
+                }
+                (Step::DrainHost { host }, Side::Weft) => site.drain_host(host)?,
                 (Step::UndoDrain { host }, Side::Weft) => {
                     site.node(host).cli(&format!("drain h{host} --undo"))?;
                 }
@@ -166,7 +171,8 @@ impl World {
             }
             Ok(())
         })?;
-        if !self.plan.links.is_empty() {
+        // Docker cannot inspect a container while its exit waits for the agent.
+        if !self.plan.links.is_empty() && after.incident.is_none() {
             // Try again if a container exits meanwhile.
             eventually(TIMEOUT, "the containers use CUBIC", || self.use_cubic_in_containers())?;
         }

@@ -11,7 +11,7 @@ fn fixed_seed_matches_the_bridge() -> anyhow::Result<()> {
             "applications",
             "2",
             "--events=1",
-            "--without=pause,previous,site,traefik",
+            "--without=incidents,pause,previous,site,traefik",
             "--verbose",
         ])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/applications")])

@@ -19,7 +19,7 @@ use crate::{
             CONTAINER_PORTS, Mode, Prefer, Protocol, Publication, SERVICE_PORTS, SERVICES, Service,
             Source,
         },
-        step::{Incident, NewContainer, NewNetwork, Setup, Step},
+        step::{Incident, NewContainer, NewNetwork, Runtime, Setup, Step},
     },
 };
 
@@ -27,9 +27,17 @@ use crate::{
 pub(super) fn plan(seed: u64, setup: &Setup, without: &[String]) -> Vec<Step> {
     let mut rng = StdRng::seed_from_u64(seed);
     let victim = rng.random_range(1..=setup.hosts);
-    let stage = Stage { victim, other: victim % setup.hosts + 1, encrypted: setup.site.encrypted };
+    let stage = Stage {
+        victim,
+        other: victim % setup.hosts + 1,
+        encrypted: setup.site.encrypted,
+        docker_host: setup.docker.first().copied(),
+    };
 
-    let mut steps: Vec<_> = setup.previous.iter().map(|&host| Step::Upgrade { host }).collect();
+    let mut steps = Vec::new();
+    for &host in &setup.previous {
+        steps.extend([Step::Upgrade { host }, Step::Check]);
+    }
     steps.extend(stage.declarations());
     for incident in stage.incidents(&mut rng).into_iter().skip((seed % 4) as usize).step_by(4) {
         steps.extend(stage.backends());
@@ -51,15 +59,17 @@ struct Stage {
     victim: u8,
     other: u8,
     encrypted: bool,
+    docker_host: Option<u8>,
 }
 
 impl Stage {
     fn declarations(&self) -> Vec<Step> {
-        let host = self.other;
+        let host = self.docker_host.unwrap_or(self.other);
         let network = NewNetwork {
             name: NETWORK.into(),
             subnet: Some(91),
             encrypted: self.encrypted,
+            docker: self.docker_host.is_some(),
             ..NewNetwork::default()
         };
 
@@ -98,22 +108,32 @@ impl Stage {
 
     fn incidents(&self, rng: &mut StdRng) -> [Vec<Step>; 10] {
         let host = self.victim;
-        let published =
-            NewContainer { port: Some(CONTAINER_PORTS[0]), ..backend("slow", BALANCED) };
-        let slow_start = Box::new(run(host, published));
         [
             alone(Incident::LinkAway { host, seconds: rng.random_range(3..=10) }),
             alone(Incident::AgentDown { host, frozen: false }),
             alone(Incident::AgentDown { host, frozen: true }),
             alone(Incident::RouteLost { hosts: [host, self.other] }),
+            // This position falls to even seeds, which have Docker.
+            alone(self.slow_start()),
             alone(self.replica_fails(Disk::Full, rng)),
-            alone(Incident::BadDisk { host, disk: Disk::Slow, operation: slow_start }),
             alone(self.replica_fails(Disk::Hanging, rng)),
             self.late_replica(Step::Pause { seconds: 4 }),
             self.returning_host(),
             // The check waits until the replica has taken over.
             self.late_replica(Step::Check),
         ]
+    }
+
+    /// Prefers Docker, which publishes the port in a request of its own.
+    fn slow_start(&self) -> Incident {
+        let host = self.docker_host.unwrap_or(self.victim);
+        let container = NewContainer {
+            runtime: if self.docker_host.is_some() { Runtime::Docker } else { Runtime::WeftRun },
+            port: Some(CONTAINER_PORTS[0]),
+            service: None,
+            ..backend("slow", BALANCED)
+        };
+        Incident::BadDisk { host, disk: Disk::Slow, operation: Box::new(run(host, container)) }
     }
 
     fn replica_fails(&self, disk: Disk, rng: &mut StdRng) -> Incident {

@@ -3,7 +3,7 @@
 use std::{net::TcpListener, time::Duration};
 
 use anyhow::ensure;
-use weft_testbed::{Lab, Pair, Upstream, eventually};
+use weft_testbed::{Lab, Link, Pair, Upstream, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,6 +39,22 @@ fn lasting_loss_is_shown() -> anyhow::Result<()> {
         ensure!(!host.weft("node ls")?.ok()?.contains("loss"), "a script gets other columns");
         lab.finish();
     }
+    Ok(())
+}
+
+#[test]
+#[ignore = "waits for many slow round trips: run `make test-paths`"]
+fn trace_passes_a_slow_path_from_either_host() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --ipv6")?;
+    let _pair = Pair::attach(&lab, "app", "web")?;
+
+    lab.set_link(1, 2, Link::default().delay(Duration::from_millis(850)))?;
+
+    for host in lab.hosts() {
+        eventually(2 * TIMEOUT, "the trace passes", || host.weft("trace web-one web-two")?.ok())?;
+    }
+    lab.finish();
     Ok(())
 }
 

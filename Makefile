@@ -113,6 +113,7 @@ test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts
 .PHONY: test-paths
 test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths
 	RUST_BACKTRACE=0 $(TEST) --workspace --test encryption large_packets:: -- --ignored
+	RUST_BACKTRACE=0 $(TEST) --workspace --test operator bad_links:: -- --ignored
 
 test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls

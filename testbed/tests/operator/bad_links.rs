@@ -3,7 +3,7 @@
 use std::{net::TcpListener, time::Duration};
 
 use anyhow::ensure;
-use weft_testbed::{Lab, Link, Pair, Upstream, eventually};
+use weft_testbed::{Lab, Link, Oversize, Pair, Upstream, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -64,7 +64,7 @@ fn trace_passes_a_narrow_encrypted_path() -> anyhow::Result<()> {
     lab.create_network("app --encrypted")?;
     let pair = Pair::attach(&lab, "app", "web")?;
 
-    lab.narrow(2, Some(1400))?;
+    lab.set_link(1, 2, Link::default().mtu(1400, Oversize::Dropped))?;
 
     let command = format!("trace {} {}", pair.near, pair.far);
     let trace = eventually(TIMEOUT, "the trace passes", || lab.host(1).weft(&command)?.ok())?;

@@ -189,12 +189,25 @@ fn wait_until_used(lab: &Lab, expected: &[&str]) -> anyhow::Result<()> {
             names.sort_unstable();
             ensure!(names == expected, "{service}");
 
-            let listed = DockerApi::of(host, "app")?.names()?;
-            ensure!(listed == expected, "{listed:?}");
+            let healthy = healthy_in_docker_api(host)?;
+            ensure!(healthy == expected, "{healthy:?}");
             Ok(())
         })?;
     }
     Ok(())
+}
+
+/// Returns the containers that a proxy would use. Like Docker, the API also lists unhealthy ones.
+fn healthy_in_docker_api(host: &Host) -> anyhow::Result<Vec<String>> {
+    let api = DockerApi::of(host, "app")?;
+
+    let mut healthy = Vec::new();
+    for name in api.names()? {
+        if api.get(&format!("/containers/{name}/json"))?["State"]["Health"]["Status"] == "healthy" {
+            healthy.push(name);
+        }
+    }
+    Ok(healthy)
 }
 
 fn compile_stall(dir: &Path) -> anyhow::Result<String> {

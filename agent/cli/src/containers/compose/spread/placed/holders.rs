@@ -129,12 +129,17 @@ impl<'a> Group<'a> {
         self.services.iter().any(|name| self.placement.was_on(name, host))
     }
 
-    /// Returns the hosts that need a copy. Only a request replaces content that they already have.
+    /// Returns the hosts that need a copy. Only a request replaces a volume with content. A path's
+    /// content is no obstacle, because it may have come with the project's directory.
     fn targets(self) -> Vec<&'a Host> {
         let holders = self.holders();
         self.placement.hosts_where(|host| {
             let is_holder = holders.iter().any(|holder| holder.id == host.id);
-            let is_empty = host.part.docker && !self.has_content(host);
+            let has_volume = self
+                .services
+                .iter()
+                .any(|name| volumes::is_filled(self.placement.layout, name, host));
+            let is_empty = host.part.docker && !has_volume;
             self.is_placed_on(host) && !is_holder && (is_empty || self.is_named())
         })
     }

@@ -331,6 +331,18 @@ fn duplicate_of_an_unnamed_service_is_reported() {
     assert!(!text.contains("did not name"), "{text}");
 }
 
+#[test]
+fn pending_copy_replaces_files_that_came_with_the_directory() {
+    let mut site = Site::with_path("/p/data", "/data", [true, true, false]);
+    let mut containers = cluster(["weft -db", "", ""]).hosts.remove(0).part.containers;
+    containers[0].mounts = [("/data".into(), "/p/data".into())].into();
+    site.state.hosts[0].part.containers = containers;
+
+    for requests in ["db=h2", ""] {
+        site.expect(requests, &["./ | ssh h2 "]);
+    }
+}
+
 fn binding(source: &str, target: &str) -> Value {
     json!({"volumes": [{"type": "bind", "source": source, "target": target}]})
 }

@@ -132,6 +132,7 @@ release-check: deps ## Run every slow test target that has not passed with the c
 	@testbed/release-check $(TARGETS)
 
 test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
+	@deploy/deps.sh ssh
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(TEST) --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check spread:: lost_networks:: differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \

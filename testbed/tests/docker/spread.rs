@@ -2,6 +2,7 @@
 //! unedited project on a bridge. The project then goes through random [`habits`].
 //! `WEFT_SPREAD_SEEDS="3 4"` selects the projects.
 
+mod copies;
 mod encryption;
 mod guide;
 mod habits;

@@ -226,7 +226,8 @@ impl Excuses<'_> {
             "agent-unreachable" | "node-silent" if self.step.is_some_and(Step::replaces_agent) => {
                 true
             }
-            "encrypted-node-unreachable" if self.step.is_some_and(Step::replaces_agent) => {
+            // The tunnel or its relay is really gone, even if all requests wait long enough.
+            "encrypted-node-unreachable" if self.step.is_some_and(Step::stops_tunnel) => {
                 self.models[0].transport != Transport::Plain
             }
             // Any part of a host can be missing while it boots, or while its containers restart.

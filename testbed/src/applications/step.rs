@@ -90,6 +90,10 @@ impl Step {
         )
     }
 
+    pub(super) fn stops_tunnel(self) -> bool {
+        self.replaces_agent() || matches!(self, Self::Reboot { .. })
+    }
+
     /// Returns whether the operator leaves containers out of service on purpose.
     pub(super) fn retires_containers(self) -> bool {
         matches!(

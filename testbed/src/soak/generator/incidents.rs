@@ -39,6 +39,9 @@ pub(super) fn plan(seed: u64, setup: &Setup, without: &[String]) -> Vec<Step> {
         steps.extend([Step::Upgrade { host }, Step::Check]);
     }
     steps.extend(stage.declarations());
+    if stage.encrypted {
+        steps.extend(plain_network(setup.hosts));
+    }
     for incident in stage.incidents(&mut rng).into_iter().skip((seed % 4) as usize).step_by(4) {
         steps.extend(stage.backends());
         steps.push(Step::Check);
@@ -165,6 +168,18 @@ impl Stage {
             Step::Start { host: self.other },
         ]
     }
+}
+
+/// Puts every host on a plain network too. Behind a firewall, only that network's probes show that
+/// a host without an agent is up. Otherwise the incident would look like a power failure.
+fn plain_network(hosts: u8) -> Vec<Step> {
+    let network = NewNetwork { name: "plain".into(), subnet: Some(92), ..NewNetwork::default() };
+    let mut steps = vec![Step::CreateNetwork { host: 1, network }];
+    for host in 1..=hosts {
+        let container = NewContainer { service: None, ..backend(&format!("idle{host}"), BALANCED) };
+        steps.push(Step::Run { host, network: "plain".into(), container });
+    }
+    steps
 }
 
 fn alone(incident: Incident) -> Vec<Step> {

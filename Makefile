@@ -183,6 +183,7 @@ test-applications: deps application-deps current-programs lab-build ## Compare r
 	$(call WITH_RELEASES) WEFT_PROGRAMS=$(PROGRAMS) \
 	RUST_BACKTRACE=0 $(TESTBED) applications $(SOAK_OPTIONS) $(SEEDS)
 	[ -n "$(SEEDS)" ] || $(TEST) --workspace --test cluster dead_hosts:: -- --ignored
+	[ -n "$(SEEDS)" ] || $(TEST) --workspace --test services reachability:: -- --ignored
 
 openapi: ## Regenerate docs/openapi.json after an API change
 	WEFT_WRITE_OPENAPI=1 $(TEST) --workspace --lib openapi

@@ -9,6 +9,7 @@ mod docker;
 mod identity;
 mod listings;
 mod lost_changes;
+mod reach;
 #[doc(hidden)]
 pub mod lookup;
 pub(crate) mod reference;
@@ -28,14 +29,16 @@ use self::{changes::Changes, reference::Reference};
 use crate::{
     addresses::floating_claim::ASSIGNED,
     policies::view::{Policies, merge_policies},
+    reachability::{Impaired, Reachability},
     services::view::{Services, derive_services},
 };
 #[doc(hidden)]
 pub use crate::{
     cluster::{listings::Standing, lost_changes::LostChange},
+    reachability::Reach,
     records::listing::{ContainerListing, RunState},
     services::marks::{DrainCause, Marks, Successors},
-    services::view::{Readiness, Tier, is_withdrawn},
+    services::view::{Precedence, Readiness, Tier, is_withdrawn},
 };
 pub use crate::{
     records::listing::Listing,
@@ -60,11 +63,12 @@ pub struct Cluster {
 /// The derived state of one network.
 ///
 /// Successive [`Cluster`] snapshots share this value until a record of the network or of a node
-/// changes, so pointer equality detects changes.
+/// changes, or the reach to one of its hosts, so pointer equality detects changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
     /// The endpoints, sorted by id, each with its node and whether that is alive.
     endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
+    impaired: Impaired,
     has_floating: bool,
     pub(crate) services: Services,
     pub(crate) policies: Arc<Policies>,
@@ -121,6 +125,17 @@ impl Cluster {
         known: &BTreeMap<NetworkId, Network>,
         ended: &BTreeSet<NetworkId>,
     ) -> Self {
+        self.renew_reaching(view, known, ended, &Reachability::default())
+    }
+
+    /// Like [`renew`](Self::renew), with this host's reach to the members of `view`.
+    pub(crate) fn renew_reaching(
+        &self,
+        view: Arc<ClusterView>,
+        known: &BTreeMap<NetworkId, Network>,
+        ended: &BTreeSet<NetworkId>,
+        reachability: &Reachability,
+    ) -> Self {
         let (mut removed, unused) = removed(&view);
         removed.extend(ended);
         let networks = networks(&view, known, &removed);
@@ -128,13 +143,15 @@ impl Cluster {
         let changes = Changes::between(&self.view, &view);
         let part = |network: &Arc<Network>| {
             let before = self.parts.get(&network.id);
-            let same = before.filter(|_| {
-                self.network(network.id) == Some(network)
+            let impaired = reachability.impaired_in(&view, network);
+            let same = before.filter(|before| {
+                before.impaired == impaired
+                    && self.network(network.id) == Some(network)
                     && self.conflict(network.id)
                         == conflicts.get(&network.id).map(|id| &networks[id])
                     && !changes.affect(network.id)
             });
-            let derive = || part(&view, network, before.map(AsRef::as_ref), &changes);
+            let derive = || part(&view, network, impaired, before.map(AsRef::as_ref), &changes);
             same.map_or_else(|| Arc::new(derive()), Arc::clone)
         };
         let parts = networks.values().map(|network| (network.id, part(network))).collect_tree();
@@ -369,6 +386,7 @@ impl Cluster {
 fn part(
     view: &ClusterView,
     network: &Network,
+    impaired: Impaired,
     before: Option<&NetworkState>,
     changes: &Changes<'_>,
 ) -> NetworkState {
@@ -378,8 +396,12 @@ fn part(
     let places = Vec::from_iter(places);
     let has_floating = endpoints.iter().any(|(.., it)| it.may_take(network).next().is_some());
     let same = before.filter(|_| changes.keep(network.id, |member| &member.services));
-    let services =
-        derive_services(view, network, &ipam_records, &places, same.map(|it| &it.services));
+    let merged = same.map(|before| &before.services);
+    let mut services = derive_services(view, network, &ipam_records, &places, &impaired, merged);
+    if let Some(before) = before {
+        services.keep_last(&before.services, view, network.id);
+    }
+
     let policies = match before.filter(|_| changes.keep(network.id, |member| &member.policies)) {
         Some(same) => Arc::clone(&same.policies),
         None => Arc::new(merge_policies(view, network.id)),
@@ -387,7 +409,7 @@ fn part(
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
     let refused = OnceLock::new();
-    NetworkState { endpoints, has_floating, services, policies, has_draining, refused }
+    NetworkState { endpoints, impaired, has_floating, services, policies, has_draining, refused }
 }
 
 /// Returns all removed networks, and the subset that was removed as unused.

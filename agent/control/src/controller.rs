@@ -289,6 +289,7 @@ impl Controller {
                     return Scope::Names;
                 }
             }
+            Event::Paths(paths) => self.cache.set_paths(paths, self.now.uptime),
             Event::Kernel(result) => self.finish(result),
             Event::PortGone(endpoint) => self.port_gone(endpoint),
             Event::Tick => {
@@ -436,6 +437,7 @@ impl Controller {
     fn is_due(&self) -> bool {
         let (at, in_warm_up) = self.outputs.settled();
         in_warm_up
+            || self.cache.has_reach_timeout(self.now.uptime)
             || self.store.is_lagging(self.now.uptime)
             || self.probation.is_due(self.now.uptime)
             || self.requests.is_waiting()

@@ -40,6 +40,7 @@ pub mod records;
 pub mod state;
 pub mod capabilities;
 pub mod cluster;
+mod reachability;
 pub mod request;
 pub mod syntax;
 pub mod limits;
@@ -55,3 +56,5 @@ pub use compat::root::*;
 pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
 #[doc(hidden)]
 pub use controller::{DryRun, Fork, event::CheckResults};
+#[doc(hidden)]
+pub use reachability::{PathState, Paths};

@@ -9,6 +9,7 @@ mod dry_run;
 pub(crate) mod floating;
 mod task;
 mod kernel;
+mod paths;
 mod state_file;
 
 use std::{

@@ -240,6 +240,7 @@ impl Agent {
             forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
         });
         let tunnel = encryption.tunnel().ok().map(weft_seal::Tunnel::status);
+        task.set_tunnel(tunnel.clone());
         env.spawn(|stop| dead_hosts::refuse(plane.clone(), gossip.view(), tunnel, stop));
 
         let decisions =

@@ -13,6 +13,7 @@ mod events;
 mod filters;
 mod json;
 mod catalogue;
+mod reach;
 mod reserves;
 mod socket;
 mod traefik;

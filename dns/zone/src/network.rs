@@ -45,6 +45,8 @@ pub struct NetworkNames {
     /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
     spanning: SpanningServices,
+    /// The ranks of the addresses that answer only for names without a better one.
+    demoted: BTreeMap<IpAddr, usize>,
     /// Whether any entry has a project.
     has_projects: bool,
 }
@@ -113,6 +115,7 @@ impl NetworkNames {
             pointers,
             services,
             spanning: SpanningServices::new(),
+            demoted: BTreeMap::new(),
         }
     }
 
@@ -133,6 +136,23 @@ impl NetworkNames {
     #[must_use]
     pub fn with_spanning(self, spanning: SpanningServices) -> Self {
         Self { spanning, ..self }
+    }
+
+    /// Ranks the addresses that traffic may not reach. An answer includes one of them only if it has
+    /// no unranked address, and none of a lower rank.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_demoted(self, demoted: BTreeMap<IpAddr, usize>) -> Self {
+        Self { demoted, ..self }
+    }
+
+    /// Keeps those of `ips` that have the best [rank](Self::with_demoted).
+    pub(crate) fn retain_best(&self, ips: &mut Vec<IpAddr>) {
+        if self.demoted.is_empty() {
+            return;
+        }
+        let best = ips.iter().map(|ip| self.demoted.get(ip)).min().flatten();
+        ips.retain(|ip| self.demoted.get(ip) == best);
     }
 
     /// Returns the projects of the backends of `name`, if that service answers for every project.

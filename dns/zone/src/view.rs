@@ -297,6 +297,7 @@ impl<'a> View<'a> {
             let pending = pending || self.directory.incomplete;
             return Some(if pending { Lookup::Pending } else { Lookup::Empty { zone } });
         }
+        selection.network.retain_best(&mut ips);
         ips.sort_unstable();
         ips.dedup();
         ips.shuffle(rng);

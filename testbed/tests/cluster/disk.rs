@@ -15,7 +15,7 @@ fn stalled_disk_delays_only_changes() -> anyhow::Result<()> {
     lab.create_network("app")?;
     let (client, far, brief) = (h1.container("c1")?, h3.container("far")?, h3.container("brief")?);
     for container in [&client, &far, &brief] {
-        container.attach("app", "")?;
+        container.attach("app", "--alias any")?;
     }
     let library = compile_stall(lab.dir())?;
     for host in [h1, h2] {
@@ -54,12 +54,13 @@ fn stalled_disk_delays_only_changes() -> anyhow::Result<()> {
         // Exit code 5 means that there are findings.
         host.sh("timeout 30 weft status || [ $? = 5 ]")?;
     }
-    client.resolve("far")?;
+    let far_ip = client.resolve("far")?[0];
+    ensure!(client.resolve("any")?.contains(&far_ip));
     lab.cut(3)?;
     eventually(TIMEOUT, "h1 detects the failure of h3, and of no other node", || {
         let states = lab.node_states(1)?;
         ensure!(states["h2"] == "alive" && states["h3"] == "suspect", "{states:?}");
-        ensure!(client.resolve("far").is_err(), "a name on h3 still resolves");
+        ensure!(!client.resolve("any")?.contains(&far_ip), "a shared name still leads to h3");
         Ok(())
     })?;
     ensure!(!h1.weft("node members")?.ok()?.contains("blocked"), "a change precedes its write");

@@ -138,6 +138,10 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
         ensure!(listed.lines().any(|l| l.contains(" db ") && l.contains("hidden")), "{listed}");
         Ok::<_, anyhow::Error>(())
     })?;
+    eventually(TIMEOUT, "the grace for db ends", || {
+        ensure!(own.resolve("db").is_err(), "db still resolves");
+        Ok(())
+    })?;
     for name in ["db", "db.app", "db.weft.internal"] {
         let ran = one.weft(&format!("run --network app --name q -- getent ahostsv4 {name}"))?;
         ensure!(ran.code != 0, "{name} resolved although its host is down: {ran}");

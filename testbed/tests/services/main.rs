@@ -10,6 +10,7 @@ mod ingress;
 mod labels;
 mod profiles;
 mod ranges;
+mod reachability;
 mod recipes;
 mod replica_names;
 mod soak;

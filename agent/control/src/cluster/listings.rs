@@ -34,7 +34,7 @@ impl Cluster {
         ready.map(|(placed, _, parts)| (placed, parts))
     }
 
-    /// Returns the containers of `network` on live nodes, each with the parts of its listing that have
+    /// Returns the containers of `network` on hosts that are up, each with the parts of its listing that have
     /// arrived.
     #[doc(hidden)]
     pub fn listed_containers(
@@ -60,7 +60,10 @@ impl Cluster {
                 *is_spare &= !service.is_used(&backend);
             }
         }
-        let is_known = |it: &Placed<'_>| it.alive && Pending::of(&it.endpoint.labels).is_none();
+        let is_known = move |placed: &Placed<'_>| {
+            self.reach(network, placed.node).is_up()
+                && Pending::of(&placed.endpoint.labels).is_none()
+        };
         self.endpoints(network).filter(is_known).filter_map(move |placed| {
             let (all, id) = (self.member(placed.node)?.listings.get(&network)?, placed.endpoint.id);
             let parts = all.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| Arc::clone(part));

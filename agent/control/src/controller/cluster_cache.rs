@@ -12,10 +12,11 @@ use weft_model::{
     Record, Revised,
 };
 
-use super::{Controller, future_revisions::without_future};
+use super::{Controller, event::Now, future_revisions::without_future};
 use crate::{
     cluster::Cluster,
     projection::OwnRecords,
+    reachability::{Paths, Reachability},
     records::{peer_cache::PeerCache, projection::RecordGroup},
     state::{LocalState, stale::Stale},
 };
@@ -45,6 +46,7 @@ pub(crate) struct ClusterCache {
     own: OwnRecords,
     /// The member that has the records in `own`. `None` after they have changed.
     member: Option<Arc<Member>>,
+    reachability: Reachability,
     pub(crate) cluster: Arc<Cluster>,
     /// Whether the records or this node's networks have changed since `cluster` was derived.
     stale: bool,
@@ -55,11 +57,51 @@ pub(crate) struct ClusterCache {
 impl ClusterCache {
     pub(crate) fn new(me: NodeId, mut peers: PeerCache, state: &LocalState, now: u64) -> Self {
         peers.restore_drains(&state.services.drained);
-        let (view, own) = (Arc::default(), OwnRecords::default());
-        let cluster =
-            derive_cluster(&Cluster::default(), &view, &peers, own.member(me).into(), state, now);
-        let (awaited, cluster) = (peers.last_alive(), Arc::new(cluster));
-        Self { view, peers, awaited, own, member: None, cluster, stale: true, has_future: false }
+        let mut cache = Self {
+            view: Arc::default(),
+            awaited: peers.last_alive(),
+            peers,
+            own: OwnRecords::default(),
+            member: None,
+            reachability: Reachability::default(),
+            cluster: Arc::default(),
+            stale: true,
+            has_future: false,
+        };
+        cache.cluster = cache.derive(me, state, Now { uptime: Duration::ZERO, unix: now });
+        cache
+    }
+
+    /// Derives the next cluster from the latest records and paths.
+    fn derive(&mut self, me: NodeId, state: &LocalState, now: Now) -> Arc<Cluster> {
+        let mut own = Arc::clone(self.member.get_or_insert_with(|| Arc::new(self.own.member(me))));
+        // Include recent removals that have not been published yet.
+        for id in &state.networks.unused {
+            if own.networks.get(id) != Some(&NetworkRecord::Unused) {
+                Arc::make_mut(&mut own).networks.insert(*id, NetworkRecord::Unused);
+            }
+        }
+
+        let accepted = without_future(&self.view, now.unix);
+        self.has_future = accepted.is_some();
+        let mut view = self.peers.complete(accepted.as_ref().unwrap_or(&self.view));
+        Arc::make_mut(&mut view).members.insert(me, own);
+        let view = without_unused_tombstones(view, state, now.unix);
+
+        self.reachability.update(&view, &state.services.lost, now.uptime);
+        let known = &state.networks.by_id;
+        let ended = state.networks.gone();
+        Arc::new(self.cluster.renew_reaching(view, known, &ended, &self.reachability))
+    }
+
+    pub(crate) fn set_paths(&mut self, paths: Paths, uptime: Duration) {
+        self.reachability.set_paths(paths, uptime);
+        self.stale = true;
+    }
+
+    /// Returns whether time alone may have changed the reach to a peer.
+    pub(crate) fn has_reach_timeout(&self, uptime: Duration) -> bool {
+        self.reachability.is_due(uptime)
     }
 
     /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
@@ -189,41 +231,16 @@ fn has_recent<T>(records: Option<&BTreeMap<Label, Revised<T>>>, now: u64) -> boo
     records.any(|one| one.defined().is_some() && one.revision.abs_diff(now) < RECENT_SECONDS)
 }
 
-fn derive_cluster(
-    before: &Cluster,
-    view: &Arc<ClusterView>,
-    peers: &PeerCache,
-    mut own: Arc<Member>,
-    state: &LocalState,
-    now: u64,
-) -> Cluster {
-    // Include recent removals that have not been published yet.
-    for id in &state.networks.unused {
-        if own.networks.get(id) != Some(&NetworkRecord::Unused) {
-            Arc::make_mut(&mut own).networks.insert(*id, NetworkRecord::Unused);
-        }
-    }
-    let mut view = peers.complete(view);
-    Arc::make_mut(&mut view).members.insert(own.id, own);
-    let view = without_unused_tombstones(view, state, now);
-    before.renew(view, &state.networks.by_id, &state.networks.gone())
-}
-
 impl Controller {
     /// Derives the cluster again if it is stale, and updates the networks, services and policies
     /// that this node replicates.
     pub(super) fn refresh_cluster(&mut self) {
-        if !mem::take(&mut self.cache.stale) {
+        if !mem::take(&mut self.cache.stale) && !self.cache.has_reach_timeout(self.now.uptime) {
             return;
         }
         let me = self.config.host.me;
-        let ClusterCache { view, peers, own, member, cluster, .. } = &mut self.cache;
-        let own = Arc::clone(member.get_or_insert_with(|| Arc::new(own.member(me))));
-        let accepted = without_future(view, self.now.unix);
-        let view = accepted.as_ref().unwrap_or(view);
-        let cluster =
-            Arc::new(derive_cluster(cluster, view, peers, own, self.store.state(), self.now.unix));
-        self.cache.has_future = accepted.is_some();
+        let cluster = self.cache.derive(me, self.store.state(), self.now);
+
         let state = self.store.state();
         if state.networks.by_id.keys().any(|id| cluster.is_removed(*id)) {
             let networks = &mut self.store.state_mut().networks;

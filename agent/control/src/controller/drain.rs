@@ -66,12 +66,13 @@ impl Controller {
         }
     }
 
-    /// Stores the nodes that active/standby services have failed over from.
+    /// Stores the nodes and tunnels that services have failed over from.
     pub(super) fn record_failovers(&mut self) {
         if self.is_warming_up() {
             return;
         }
-        let lost = self.cache.cluster.lost_standby_nodes();
+        let mut lost = self.cache.cluster.lost_standby_nodes();
+        lost.extend(self.cache.cluster.lost_tunnels());
         if self.state().services.lost != lost {
             self.store.state_mut().services.lost = lost;
         }

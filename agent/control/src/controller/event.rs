@@ -19,6 +19,7 @@ use weft_zone::Directory;
 
 use crate::{
     cluster::Cluster,
+    reachability::Paths,
     refusal::Refusal,
     request::{Answer, Request, RequestId, Sandbox},
     state::{LocalEndpoint, LocalState},
@@ -61,6 +62,9 @@ pub enum Event {
     PortGone(EndpointId),
     /// A timer tick. Must be sent at least every 500 ms.
     Tick,
+    /// A path to a peer has failed or recovered.
+    #[doc(hidden)]
+    Paths(Paths),
 }
 
 /// An action for the agent to execute. Effects must be started in order, but may complete

@@ -10,6 +10,7 @@ mod hosts;
 mod incremental;
 mod previous_addresses;
 mod publication;
+mod reachability;
 mod sandboxes;
 mod settings;
 mod stopped_agents;

@@ -22,9 +22,9 @@ use weft_zone::{
 
 use self::owned::OwnedProjection;
 use crate::{
-    cluster::{self, Cluster, NetworkState, ServiceView},
+    cluster::{self, Cluster, NetworkState, Precedence, Reach, ServiceView, Tier},
     request::Sandbox,
-    services::weight::weight,
+    services::{view::choice::Replicas, weight::weight},
     state::{LocalEndpoint, LocalState, Orphan, stale::Stale},
 };
 
@@ -75,6 +75,7 @@ struct Contents {
     entries: Vec<Arc<Entry>>,
     services: Vec<Service>,
     spanning: SpanningServices,
+    demoted: BTreeMap<IpAddr, usize>,
 }
 
 impl NamesProjection {
@@ -88,8 +89,9 @@ impl NamesProjection {
     ///
     /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
     /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
-    /// keep their names but have no addresses. After a restart, the kernel counts as current until
-    /// the network's first pass, which may take seconds on a host with many networks.
+    /// keep their names but lose their addresses after a grace period. After a restart, the kernel
+    /// counts as current until the network's first pass, which
+    /// may take seconds on a host with many networks.
     ///
     /// During warm-up all nodes count as reachable, and queries wait for names that have no address
     /// yet. Queries for unknown names also wait, unless this node has no peers.
@@ -251,9 +253,9 @@ impl PartialEq for AppliedNetwork {
     }
 }
 
-/// Selects the addresses that DNS may return for one network. An endpoint's node must be alive (or
-/// assumed alive during warm-up). If the network has local endpoints, the kernel must also have a
-/// path to the address.
+/// Selects the addresses that DNS may return for one network. An endpoint's node must be up, in its
+/// grace period, or assumed up during warm-up. If the network has local endpoints, the kernel must
+/// also have a path to the address.
 struct DnsBuilder<'a> {
     me: NodeId,
     cluster: &'a Cluster,
@@ -269,6 +271,7 @@ impl DnsBuilder<'_> {
     /// Reuses the `known` entries of unchanged endpoints, and replaces them with the current ones.
     fn contents(&self, network: NetworkId, known: &mut EndpointEntries) -> Contents {
         let hidden = self.hidden_names(network);
+        let is_impaired = self.cluster.is_impaired(network);
         let (mut entries, mut current) = (Vec::new(), Vec::new());
         for (placed, record) in self.cluster.endpoint_records(network) {
             let key = (record.id, placed.node);
@@ -283,7 +286,7 @@ impl DnsBuilder<'_> {
             if entry.names.iter().any(is_hidden) {
                 Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
             }
-            let is_seen = placed.alive || self.warming_up;
+            let is_seen = (placed.alive && !is_impaired) || self.may_reach(network, placed.node);
             if !is_seen || !self.has_endpoint(placed.node, record) {
                 let entry = Arc::make_mut(&mut entry);
                 (entry.addresses, entry.pending) = (Vec::new(), is_seen);
@@ -311,20 +314,49 @@ impl DnsBuilder<'_> {
             name: name.clone(),
             backends: backends.into_values().collect(),
         });
-        Contents { entries, services: services.collect(), spanning }
+        Contents { entries, services: services.collect(), spanning, demoted: self.demoted(network) }
+    }
+
+    fn may_reach(&self, network: NetworkId, node: NodeId) -> bool {
+        match self.cluster.reach(network, node) {
+            Reach::Works | Reach::PathFailed | Reach::Lost { .. } => true,
+            Reach::Unreachable | Reach::Unseen => self.warming_up,
+            Reach::AgentStopped => false,
+        }
+    }
+
+    /// Ranks the addresses behind failed paths and on lost hosts. The containers that share a name
+    /// depend on the client's project, so the DNS server applies the ranks to each answer.
+    fn demoted(&self, network: NetworkId) -> BTreeMap<IpAddr, usize> {
+        if !self.cluster.is_impaired(network) {
+            return BTreeMap::new();
+        }
+
+        let mut classes: BTreeMap<Precedence, Vec<IpAddr>> = BTreeMap::new();
+        for placed in self.cluster.endpoints(network) {
+            let reach = self.cluster.reach(network, placed.node);
+            let precedence = Precedence::new(Tier::Regular, reach);
+            if precedence != Precedence::default() {
+                classes.entry(precedence).or_default().extend(placed.endpoint.ips());
+            }
+        }
+
+        let ranked = classes.into_values().enumerate();
+        ranked.flat_map(|(rank, ips)| ips.into_iter().map(move |ip| (ip, rank))).collect_tree()
     }
 
     /// Returns a test for the backends that the service's own name may resolve to. A service from
     /// labels has no VIP, so DNS applies its preference for local backends, in each project.
     fn named_backends(&self, service: ServiceView<'_>) -> impl Fn(&cluster::Backend<'_>) -> bool {
+        let is_used = self.used_backends(service, Replicas::SameProject);
         let mut served_here = BTreeSet::new();
         if service.is_from_labels() {
             let local = service.backends().filter(|it| service.is_preferred_on(self.me, it));
-            let ready = local.filter(|backend| self.is_ready(service, backend));
+            let ready = local.filter(|backend| is_used(backend));
             served_here.extend(ready.map(|backend| backend.endpoint.project()));
         }
         move |backend| {
-            self.is_ready(service, backend)
+            is_used(backend)
                 && (backend.node == self.me
                     || served_here.is_empty()
                     || !served_here.contains(&backend.endpoint.project()))
@@ -332,10 +364,7 @@ impl DnsBuilder<'_> {
     }
 
     fn backends(&self, service: ServiceView<'_>) -> Vec<Backend> {
-        let ready = service.backends().filter(|backend| {
-            self.is_ready(service, backend) && self.has_endpoint(backend.node, backend.endpoint)
-        });
-        ready
+        self.answering(service, Replicas::SameProject)
             .filter_map(|backend| {
                 Some(Backend {
                     target: backend.endpoint.id.short().parse().ok()?,
@@ -347,17 +376,33 @@ impl DnsBuilder<'_> {
             .collect()
     }
 
-    /// Returns whether `backend` receives new connections, by the same rule as the load balancer.
-    fn is_ready(&self, service: ServiceView<'_>, backend: &cluster::Backend<'_>) -> bool {
-        let is_used = |one: &cluster::Backend<'_>| {
-            self.state.services.sends_to(&service, one, self.warming_up)
+    /// Returns the used backends to which the kernel can forward.
+    fn answering<'s>(
+        &self,
+        service: ServiceView<'s>,
+        replicas: Replicas,
+    ) -> impl Iterator<Item = cluster::Backend<'s>> {
+        let is_used = self.used_backends(service, replicas);
+        service.backends().filter(move |backend| {
+            is_used(backend) && self.has_endpoint(backend.node, backend.endpoint)
+        })
+    }
+
+    /// Returns a test for the backends that receive new connections, as in the load balancer.
+    fn used_backends(
+        &self,
+        service: ServiceView<'_>,
+        replicas: Replicas,
+    ) -> impl Fn(&cluster::Backend<'_>) -> bool {
+        let is_candidate = move |backend: &cluster::Backend<'_>| {
+            self.state.services.sends_to(&service, backend, self.warming_up)
         };
-        is_used(backend)
-            && !service.is_replaced(backend, |other| {
-                other.endpoint.project() == backend.endpoint.project()
-                    && is_used(other)
-                    && self.has_endpoint(other.node, other.endpoint)
-            })
+        let usable = service.backends().filter(|backend| {
+            is_candidate(backend) && self.has_endpoint(backend.node, backend.endpoint)
+        });
+
+        let choice = service.choose(replicas, usable);
+        move |backend| is_candidate(backend) && choice.includes(backend)
     }
 
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
@@ -411,6 +456,7 @@ fn index(network: &Network, contents: &Contents) -> NetworkNames {
     NetworkNames::sharing(name, network.internal, subnets, entries)
         .with_services(contents.services.iter().cloned())
         .with_spanning(contents.spanning.clone())
+        .with_demoted(contents.demoted.clone())
 }
 
 /// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched

@@ -22,6 +22,7 @@ use super::{
     host_port::host_ports,
     port_index::PortIndex,
     port_targets::{Addresses, PublishedTarget, frontend},
+    view::choice::Replicas,
     weight::weight,
 };
 use crate::{
@@ -502,13 +503,13 @@ impl View<'_> {
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
         let has_family =
             |one: &cluster::Backend<'_>| one.endpoint.ips().any(|ip| Family::of(ip) == family);
-        if ready.iter().any(|(backend, _)| service.replaces_paused(backend) && has_family(backend))
-        {
-            ready.retain(|(backend, _)| !service.is_paused(backend));
-        }
+        let usable = ready.iter().map(|(backend, _)| *backend).filter(has_family);
+        let choice = service.choose(Replicas::All, usable);
+        ready.retain(|(backend, _)| choice.includes(backend));
         if ready.iter().any(|(backend, _)| service.is_preferred_on(me, backend)) {
             ready.retain(|(backend, _)| backend.node == me);
         }
+
         let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
         let found = ready.into_iter().filter_map(|(backend, share)| {
             let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;

@@ -1,5 +1,6 @@
 //! Derives each network's services, backends and VIPs from the records of all members.
 
+pub(crate) mod choice;
 mod closed_ports;
 mod declared_ports;
 mod label_definition;
@@ -39,12 +40,14 @@ use self::{
 };
 #[doc(hidden)]
 pub use self::{
+    choice::Precedence,
     fallback::{Tier, is_withdrawn},
     readiness::Readiness,
 };
 use super::{labels::ServiceLabels, options::Options, weight::weight};
 use crate::{
     cluster::{Cluster, EndpointKey, Placed},
+    reachability::{Impaired, Reach},
     records::merge::merge,
 };
 
@@ -173,6 +176,8 @@ impl<'a> ServiceView<'a> {
         backend: &Backend<'_>,
         is_remembered: impl Fn(&Backend<'_>) -> bool,
     ) -> bool {
+        let is_remembered =
+            |one: &Backend<'_>| one.derived.reach != Reach::AgentStopped && is_remembered(one);
         let is_regular = |one: &Backend<'_>| match one.state {
             _ if one.derived.is_fallback => false,
             BackendState::Ready | BackendState::Standby => true,
@@ -299,6 +304,9 @@ impl Latest {
 #[derive(Clone, Debug)]
 struct DerivedBackend {
     key: EndpointKey,
+    reach: Reach,
+    /// Whether the backend was ready until its host was lost, and no replica has been ready since.
+    is_kept: bool,
     state: BackendState,
     /// The health check in the container's labels.
     check: Option<Box<Check>>,
@@ -441,6 +449,7 @@ pub(crate) fn derive_services(
     network: &Network,
     ipam_records: &weft_ipam::View<'_>,
     places: &[EndpointKey],
+    impaired: &Impaired,
     merged: Option<&Services>,
 ) -> Services {
     let mut services = Services::default();
@@ -467,6 +476,7 @@ pub(crate) fn derive_services(
     }
     add_backends(view, network, places, &mut services);
     for (name, derived) in &mut services.current {
+        choice::apply_reach(&mut derived.backends, impaired);
         let is_declared = definition(view, network.id, name, derived).is_some();
         let short = derived.scope.as_ref().map_or(name, |scope| &scope.service);
         fallback::restore(view, (network.id, short), &mut derived.backends, is_declared);
@@ -613,6 +623,8 @@ fn add_backends(
                 tier.filter(|_| health(condition, former.unwrap_or(name), checked).is_ready());
             derived.backends.push(DerivedBackend {
                 key,
+                reach: Reach::Works,
+                is_kept: false,
                 state,
                 check: check.map(Box::new),
                 prefer,

@@ -32,6 +32,8 @@ pub struct Services {
     pub claimed: BTreeSet<HostPort>,
     /// The unreachable nodes that have backends of active/standby services. A restarted agent
     /// assumes that its other cached peers are up, but must not fail back to these.
+    ///
+    /// A node that is unreachable only on encrypted networks has an ID derived from its own.
     #[serde(default, rename = "lost_standby_nodes", skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<NodeId>,
 }
@@ -44,14 +46,17 @@ pub struct VipReservation {
 }
 
 impl Services {
-    /// Returns whether this host sends new connections to `backend`. While `warming_up`, backends
-    /// on peers that have not been seen yet keep their cached state.
+    /// Returns whether this host sends new connections to `backend`, unless it has a better replica.
+    /// While `warming_up`, backends on peers that have not been seen yet keep their cached state.
     pub fn sends_to(
         &self,
         service: &ServiceView<'_>,
         backend: &Backend<'_>,
         warming_up: bool,
     ) -> bool {
+        if service.is_kept(backend) {
+            return true;
+        }
         if !warming_up {
             return backend.state.is_ready();
         }

@@ -15,10 +15,13 @@ use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
 use weft_gossip::{ClusterView, Gossip, PublishError};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
+use weft_seal::TunnelStatus;
 use weft_storage::off_worker;
 use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
-use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel};
+use super::{
+    Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel, paths::PathWatcher,
+};
 use crate::{
     dns::{Listeners, sandboxes::SandboxListeners},
     findings::Findings,
@@ -68,6 +71,7 @@ pub struct Task {
     kernel: Kernel,
     view: watch::Receiver<Arc<ClusterView>>,
     data_plane: watch::Receiver<Arc<Status>>,
+    paths: PathWatcher,
     requests: mpsc::Receiver<(Request, Reply)>,
     forks: mpsc::Receiver<oneshot::Sender<Fork>>,
     underlay: Option<mpsc::Sender<Refresh>>,
@@ -144,6 +148,7 @@ impl Task {
             started: Instant::now(),
             view: outputs.gossip.view(),
             data_plane: outputs.plane.status(),
+            paths: PathWatcher::default(),
             inputs,
             outputs,
             kernel,
@@ -165,6 +170,11 @@ impl Task {
     /// Sets the channel on which the underlay watcher takes requests.
     pub(crate) fn set_underlay(&mut self, underlay: mpsc::Sender<Refresh>) {
         self.underlay = Some(underlay);
+    }
+
+    /// Sets the status of the encrypted tunnel, if this host has one.
+    pub(crate) fn set_tunnel(&mut self, tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>) {
+        self.paths.tunnel = tunnel;
     }
 
     /// Passes the stored names to the DNS server, and listens on the gateways that already exist.
@@ -264,9 +274,18 @@ impl Task {
                     if !listening {
                         listening = self.listen();
                     }
+                    self.report_paths().await;
                     self.step(Event::Tick).await;
                 }
             }
+        }
+    }
+
+    async fn report_paths(&mut self) {
+        let snapshot = self.snapshots.latest();
+        let uptime = self.started.elapsed();
+        if let Some(paths) = self.paths.poll(&self.outputs.plane, &snapshot, uptime) {
+            self.step(Event::Paths(paths)).await;
         }
     }
 

@@ -8,10 +8,15 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use weft_control::cluster::{Cluster, ContainerListing, Listing, Marks, RunState, Standing, Tier};
-use weft_model::{Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId};
+use weft_control::cluster::{
+    Cluster, ContainerListing, Listing, Marks, Reach, RunState, Standing, Tier,
+};
+use weft_model::{
+    CollectTree as _, Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId,
+};
 
 use super::{
+    reach::{self, Replica},
     reserves::{Reserves, Server},
     traefik::{self, Candidate, Conflict, Definitions},
 };
@@ -23,7 +28,7 @@ const MAX_EVENT_AGE: Duration = Duration::from_secs(60);
 const INSPECTION_GRACE: Duration = Duration::from_secs(5);
 
 /// A container with an endpoint, or one that shares the network namespace of such a container.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Container {
     /// The endpoint's ID, or for a member an ID derived from that.
     pub(super) id: EndpointId,
@@ -35,6 +40,19 @@ pub(super) struct Container {
     pub(super) state: RunState,
     pub(super) details: Arc<Details>,
     seq: u64,
+}
+
+impl Container {
+    /// `tiers` lacks the containers of lost hosts, which follow every tier anyway.
+    fn as_replica(&self, tiers: &BTreeMap<EndpointId, Tier>, reach: Reach) -> Replica<'_> {
+        Replica {
+            id: self.id,
+            endpoint: self.endpoint,
+            definitions: &self.details.definitions,
+            tier: tiers.get(&self.id).copied().unwrap_or_default(),
+            reach,
+        }
+    }
 }
 
 /// The part of a container that comes from its endpoint's name and listing.
@@ -157,9 +175,26 @@ impl Catalogue {
             standing,
             successor,
         });
-        let reserves = Reserves::choose(&Vec::from_iter(servers));
-        let is_running =
-            |it: &Container| it.state != RunState::Stopped && !reserves.omitted.contains(&it.id);
+        let servers = Vec::from_iter(servers);
+        let reserves = Reserves::choose(&servers);
+
+        // Apply this host's reach only now, so that it affects no withdrawal.
+        let mut omitted = reserves.omitted.clone();
+        if cluster.is_impaired(id) {
+            let tiers =
+                servers.iter().map(|server| (server.id, server.standing.tier)).collect_tree();
+            all.extend(before.into_iter().flat_map(|before| before.lost_containers(cluster)));
+            let replicas: Vec<_> = all
+                .iter()
+                .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
+                .map(|container| container.as_replica(&tiers, cluster.reach(id, container.node)))
+                .collect();
+            omitted.extend(reach::replaced(cluster, id, &replicas));
+        }
+
+        let is_running = |container: &Container| {
+            container.state != RunState::Stopped && !omitted.contains(&container.id)
+        };
         let candidates = all.iter().filter(|it| is_running(it)).map(|it| {
             let (definitions, is_ready) = (&it.details.definitions, it.state.is_ready());
             Candidate { id: it.id, definitions, is_ready, seq: it.seq }
@@ -171,6 +206,23 @@ impl Catalogue {
             all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
         conflicts.extend(remaining);
         Some(Self { network, prefixes, containers, unlisted, conflicts, reserves, decoded })
+    }
+
+    /// Returns the listed, ready containers whose host is in its grace period in `cluster`.
+    fn lost_containers(&self, cluster: &Cluster) -> Vec<Container> {
+        let network = self.network.id;
+        let lost: BTreeSet<_> = cluster
+            .endpoints(network)
+            .filter(|placed| cluster.reach(network, placed.node).is_in_grace())
+            .map(|placed| (placed.node, placed.endpoint.id))
+            .collect_tree();
+
+        self.containers
+            .values()
+            .filter(|container| container.state.is_ready())
+            .filter(|container| lost.contains(&(container.node, container.endpoint)))
+            .map(|container| Container::clone(container))
+            .collect()
     }
 
     /// Returns the listed containers, the newest first.

@@ -48,7 +48,8 @@ impl Sessions {
         loop {
             let cluster = Arc::clone(&self.snapshots.borrow_and_update().cluster);
             if !last_cluster.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
-                self.carrier.keep(tunnel_peers(self.me, &cluster));
+                // Keep these connections open even when gossip is idle, because the keys need them.
+                self.carrier.keep(cluster.tunnel_peers(self.me));
                 self.reassembling.send_replace(nodes_with(Capability::SplitDatagrams, &cluster));
                 self.tunnel.set_piece_receivers(nodes_with(Capability::FramePieces, &cluster));
             }
@@ -136,20 +137,6 @@ fn nodes_with(capability: Capability, cluster: &Cluster) -> BTreeSet<NodeId> {
         .collect_tree()
 }
 
-/// Returns the nodes that share an encrypted network with this node. QUIC connections to them stay
-/// open even when gossip is idle.
-fn tunnel_peers(me: NodeId, cluster: &Cluster) -> BTreeSet<NodeId> {
-    let mut tunnel_peers = BTreeSet::new();
-    for network in cluster.networks().filter(|network| network.encrypted) {
-        let nodes = cluster.carriers(network.id);
-        if nodes.contains(&me) {
-            tunnel_peers.extend(nodes);
-        }
-    }
-    tunnel_peers.remove(&me);
-    tunnel_peers
-}
-
 /// Derives a root key for `session` if it has never had one, and returns the session's ID.
 fn ensure_root(
     keyring: &mut Keyring,
@@ -210,8 +197,8 @@ mod tests {
             .endpoint(3, &foreign, "e", "10.3.0.8")
             .endpoint(4, &foreign, "f", "10.3.0.9")
             .build();
-        assert_eq!(tunnel_peers(node_id(1), &cluster), BTreeSet::from([node_id(3)]));
-        assert!(tunnel_peers(node_id(2), &cluster).is_empty());
+        assert_eq!(cluster.tunnel_peers(node_id(1)), BTreeSet::from([node_id(3)]));
+        assert!(cluster.tunnel_peers(node_id(2)).is_empty());
     }
 
     #[test]

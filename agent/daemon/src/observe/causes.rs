@@ -58,6 +58,9 @@ pub(super) fn network_name(cluster: &Cluster, id: NetworkId) -> String {
     cluster.network(id).map_or_else(|| id.short(), |network| network.name.to_string())
 }
 
+/// The reason why a container is unreachable although its host is up.
+pub(super) const AGENT_STOPPED: &str = "its host's agent is stopped, and the network is encrypted";
+
 /// Returns the reason why a backend cannot serve.
 pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
     Some(match readiness {

@@ -65,8 +65,10 @@ impl<'a> View<'a> {
         // The service is the last label of the key, after the network and the project.
         let network = selection.network;
         let service = network.services(owner.rsplit('.').next()?).next()?;
-        let closest = selection.entries(&tasks);
-        let visible: BTreeSet<&IpAddr> = closest.flat_map(|entry| &entry.addresses).collect_tree();
+        let mut ips: Vec<IpAddr> =
+            selection.entries(&tasks).flat_map(|entry| &entry.addresses).copied().collect();
+        network.retain_best(&mut ips);
+        let visible: BTreeSet<&IpAddr> = ips.iter().collect_tree();
         let is_visible =
             |backend: &&Backend| backend.addresses.iter().any(|ip| visible.contains(ip));
         Some((network, service.backends.iter().filter(is_visible).collect()))

@@ -9,7 +9,7 @@ use weft_model::{DnsName, Endpoint, EndpointId, Label, NetworkId, NodeId, Qualif
 use weft_zone::Entry;
 
 use super::DnsBuilder;
-use crate::cluster::ServiceView;
+use crate::{cluster::ServiceView, services::view::choice::Replicas};
 
 /// The endpoint names for which a service answers instead.
 #[derive(Default)]
@@ -32,9 +32,6 @@ struct Addresses {
     /// Those that the service's own name may resolve to.
     named: Vec<IpAddr>,
     all: Vec<IpAddr>,
-    has_paused: bool,
-    /// Whether a backend can take the connections of paused ones.
-    has_working: bool,
 }
 
 impl<'a> DnsBuilder<'a> {
@@ -65,16 +62,15 @@ impl<'a> DnsBuilder<'a> {
         let is_spanning = service.definition().is_some() && service.scope().is_none();
         let mut entries = Vec::new();
         if is_spanning {
-            let has_working = projects.values().any(|it| it.has_working);
-            let used = projects.values().filter(|it| !(it.has_paused && has_working));
-            let all: Vec<_> = used.flat_map(|it| it.all.iter().copied()).collect();
+            let used = self.answering(service, Replicas::All);
+            let all: Vec<_> = used.flat_map(|backend| backend.endpoint.ips()).collect();
             let named = if has_vip { vips() } else { all.clone() };
             entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
             projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
         } else if let Some(scope) = service.scope().filter(|_| projects.is_empty()) {
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
-        for (project, Addresses { named, all, .. }) in projects {
+        for (project, Addresses { named, all }) in projects {
             let mut names = qualified(name, project.as_deref());
             names.extend((!is_spanning).then(|| name.clone().into()));
             let tasks = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
@@ -90,15 +86,13 @@ impl<'a> DnsBuilder<'a> {
         service: ServiceView<'_>,
     ) -> BTreeMap<Option<String>, Addresses> {
         let mut projects: BTreeMap<_, Addresses> = BTreeMap::new();
+        let is_used = self.used_backends(service, Replicas::SameProject);
         let is_named = self.named_backends(service);
         for backend in service.backends() {
             let own = projects.entry(backend.endpoint.project()).or_default();
-            if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
-            {
+            if is_used(&backend) && self.has_endpoint(backend.node, backend.endpoint) {
                 own.all.extend(backend.endpoint.ips());
                 own.named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
-                own.has_paused |= service.is_paused(&backend);
-                own.has_working |= service.replaces_paused(&backend);
             }
         }
         projects

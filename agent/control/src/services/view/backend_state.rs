@@ -12,7 +12,8 @@ pub enum BackendState {
     /// The health check failed, with a human-readable reason.
     Unhealthy(String),
     Draining,
-    /// The backend's node is unreachable or has left the cluster.
+    /// The backend's node is unreachable or has left the cluster, or its network is encrypted and the
+    /// node's agent stays stopped.
     Unreachable,
     /// The backend is healthy, but another backend of its active/standby service is active.
     Standby,

@@ -16,7 +16,7 @@ use crate::services::weight::weight;
 /// A backend's place among those that can replace each other.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rank {
-    group: usize,
+    pub(super) group: usize,
     /// The greatest is active: the highest weight, then the oldest endpoint. A new replica
     /// therefore never takes over from a healthy one of equal weight.
     order: (u16, Reverse<(u64, EndpointId, NodeId)>),
@@ -73,6 +73,6 @@ impl Cluster {
         let backends = services.flat_map(|service| &service.backends);
         let lost =
             backends.filter(|one| one.rank.is_some() && one.state == BackendState::Unreachable);
-        lost.map(|backend| backend.key.node).collect_tree()
+        lost.map(|backend| backend.key.node).filter(|node| !self.is_alive(*node)).collect_tree()
     }
 }

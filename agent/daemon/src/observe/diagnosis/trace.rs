@@ -285,9 +285,10 @@ impl Trace<'_> {
         }
         let pools = applied.into_iter().flat_map(|applied| &applied.frontends);
         let pools = pools.filter(|(at, _)| at.ip == ip).map(|(_, pool)| pool);
+        let chosen = service.chosen();
         // With `--prefer local`, this host may use only some of the ready backends.
         let backends = || {
-            let ready = service.backends().filter(|backend| service.is_used(backend));
+            let ready = chosen.iter().copied().filter(|backend| backend.state.is_ready());
             ready.filter(|backend| {
                 backend.prefer() != weft_model::Prefer::Local
                     || pools.clone().any(|pool| pool.backends.contains_key(&backend.endpoint.id))

@@ -48,7 +48,10 @@ impl Report {
         pool: &Pool,
     ) -> Result<(), &'static str> {
         let ready = pool.backends.values().filter(|backend| backend.weight > 0);
-        let nodes: Vec<NodeId> = ready.map(|backend| backend.node).collect();
+        let mut nodes: Vec<NodeId> = ready.map(|backend| backend.node).collect();
+        // Ignore the backends that are only kept, so that the load balancer tries another host.
+        nodes.retain(|node| snapshot.warming_up || snapshot.cluster.reach(network, *node).is_up());
+
         if nodes.is_empty() {
             Err("has no ready backend")
         } else if nodes.contains(&snapshot.me) || self.reaches_any(snapshot, network, &nodes) {

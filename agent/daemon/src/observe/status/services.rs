@@ -9,7 +9,7 @@ use weft_api::types::{
 };
 use weft_control::{
     Snapshot,
-    cluster::{Backend, Readiness, ServiceView, lookup::Reference},
+    cluster::{Backend, Reach, Readiness, ServiceView, lookup::Reference},
     projection::{host_ports, is_local_only, places, source_in_force, weight},
     refusal::Refusal,
     request::ServiceKey,
@@ -20,7 +20,7 @@ use weft_model::{Label, Network, PortRange, Publication, QualifiedName};
 use self::part::Part;
 use super::{Report, find};
 use crate::observe::{
-    causes::{PortHolder, explain},
+    causes::{AGENT_STOPPED, PortHolder, explain},
     label,
 };
 
@@ -242,6 +242,8 @@ impl Reading<'_> {
         let endpoint = backend.endpoint;
         let (readiness, share) = (service.readiness(backend), service.share(backend));
         let is_used = service.is_used(backend);
+        let cluster = &self.snapshot.cluster;
+        let has_failed_path = cluster.reach(service.network, backend.node) == Reach::PathFailed;
         BackendStatus {
             id: endpoint.id,
             name: endpoint.name.clone(),
@@ -250,6 +252,12 @@ impl Reading<'_> {
             addresses: endpoint.ips().collect(),
             state: readiness.state().into(),
             reason: match (readiness, explain(readiness)) {
+                (Readiness::Ready, _) if has_failed_path => Some(
+                    "the path from this host has failed, so it prefers other ready backends".into(),
+                ),
+                (Readiness::HostUnreachable, _) if cluster.is_alive(backend.node) => {
+                    Some(AGENT_STOPPED.into())
+                }
                 (Readiness::Ready, _) if share < 100 => {
                     Some(format!("slow start, at {share}% of its weight"))
                 }

@@ -1,12 +1,15 @@
 //! `weft why`: lists the records of a DNS name, the reason why any is hidden, and the answer on
 //! each network.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use weft_api::types::{NameRecord, NetworkAnswer, Why};
 use weft_control::{
     Snapshot,
-    cluster::{Backend, BackendState, ServiceView},
+    cluster::{Backend, BackendState, Reach, ServiceView},
     refusal::Refusal,
 };
 use weft_dns::{Directory, Entry, Resolution, would_answer};
@@ -15,7 +18,7 @@ use weft_model::{
 };
 
 use super::{Report, relative_name};
-use crate::observe::label;
+use crate::observe::{causes::AGENT_STOPPED, label};
 
 impl Report {
     /// Explains how `name` resolves on each network.
@@ -88,7 +91,10 @@ fn records(
             }),
         });
     }
+
+    let used = used_addresses(directory, network, name, service);
     for member in cluster.members() {
+        let reach = cluster.reach(network.id, member.id);
         let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
         for endpoint in endpoints {
             let entry = Entry::replica(endpoint, member.node.as_ref().map(|node| &node.name));
@@ -111,6 +117,15 @@ fn records(
                     })
                 })
                 .or_else(|| unreachable(directory, network, endpoint));
+            let is_used = endpoint.ips().any(|ip| used.contains(&ip));
+            let hidden = match reach {
+                Reach::Lost { .. } if is_used => None,
+                Reach::PathFailed if !is_used && hidden.is_none() => {
+                    Some("the path to its host has failed, and a replica is reachable".into())
+                }
+                _ => hidden,
+            };
+
             found.push(NameRecord {
                 network: network.name.clone(),
                 kind: "container".into(),
@@ -122,6 +137,19 @@ fn records(
         }
     }
     found
+}
+
+/// Returns the addresses that `name` leads to, directly or through its `service`.
+fn used_addresses(
+    directory: &Directory,
+    network: &Network,
+    name: &str,
+    service: Option<ServiceView<'_>>,
+) -> BTreeSet<IpAddr> {
+    let answer = would_answer(directory, network.id, name);
+    let answered = answer.into_iter().flat_map(|answer| answer.addresses);
+    let backends = service.into_iter().flat_map(|service| service.chosen());
+    answered.chain(backends.flat_map(|backend| backend.endpoint.ips())).collect_tree()
 }
 
 /// Returns the reason why an endpoint is excluded from the cluster view: a network conflict, an
@@ -141,7 +169,8 @@ fn excluded(
         ));
     }
     match member.liveness {
-        Liveness::Alive => {}
+        Liveness::Alive if cluster.reach(network.id, member.id).is_up() => {}
+        Liveness::Alive => return Some(AGENT_STOPPED.into()),
         Liveness::Suspect => return Some(format!("node {node} is unreachable")),
         Liveness::Left => return Some(format!("node {node} has left the cluster")),
     }

@@ -25,9 +25,9 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     // The host's file stays, so Compose keeps following the placement.
     (Capability::ComposePlacement, V0_6, |_| Vec::new()),
     (Capability::LastingDrain, V0_6, services::withdrawn),
-    // These affect no stored object, only the traffic on a narrow path or during a failure.
+    // This affects no stored object, only the traffic on a narrow path.
     (Capability::FramePieces, V0_7, |_| Vec::new()),
-    (Capability::EncryptedFailover, V0_7, |_| Vec::new()),
+    (Capability::EncryptedFailover, V0_7, services::behind_stopped_agents),
 ];
 
 /// The changes that have no capability, because hosts need not agree on them.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_api::types::{NodeStatus, ServiceDetails};
+use weft_api::types::{NodeLiveness, NodeStatus, ServiceDetails};
 use weft_control::{apply::of_service, services::labels::ServiceLabels};
 use weft_model::{
     Capability, CollectTree as _, DeclaredServices as _, Endpoint, Label, PortRange, QualifiedName,
@@ -188,6 +188,34 @@ pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> 
         (!names.is_empty()).then(|| Impact::stops(object(service), problem, remedy))
     };
     network.services.iter().filter_map(impact).collect()
+}
+
+/// Before 0.7.0, a stopped agent's backends stay ready on an encrypted network. Only those can be
+/// unreachable on a host that is alive.
+pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
+    let mut impacts = Vec::new();
+    for service in &rollback.network.services {
+        let unreachable = service.backends.iter().filter(|backend| backend.state == "unreachable");
+        let hosts: Vec<_> = rollback
+            .nodes
+            .iter()
+            .filter(|node| node.state == NodeLiveness::Alive)
+            .filter(|node| unreachable.clone().any(|backend| backend.node_id == node.id))
+            .map(|node| &node.name)
+            .collect();
+        if hosts.is_empty() {
+            continue;
+        }
+
+        let hosts = output::list(&hosts);
+        let problem = format!("connections would return to {hosts}, where no agent receives them");
+        impacts.push(Impact::stops(
+            object(service),
+            problem,
+            format!("start the agent on {hosts}"),
+        ));
+    }
+    impacts
 }
 
 /// Before 0.5.0, `db.shop` on the network `shop` means `db`, which a client's own project may have.

@@ -16,7 +16,7 @@ use crate::{
     engines::podman::unit,
     findings::{Found, found},
     observe::{
-        causes::explain,
+        causes::{AGENT_STOPPED, explain},
         exits::{Crash, Engine},
         findings::Readings,
     },
@@ -253,9 +253,11 @@ fn outage<'a>(
     let (name, node) = (&backend.endpoint.name, cluster.node_name(backend.node));
     let others =
         if failed.len() > 1 { format!(", and {} more", failed.len() - 1) } else { String::new() };
-    let problem =
-        format!("no backend is ready ({name} on {node}: {}{others})", explain(readiness)?);
+    let lacks_agent = readiness == Readiness::HostUnreachable && cluster.is_alive(backend.node);
+    let reason = if lacks_agent { AGENT_STOPPED } else { explain(readiness)? };
+    let problem = format!("no backend is ready ({name} on {node}: {reason}{others})");
     let remedy = match readiness {
+        _ if lacks_agent => format!("start the agent on {node}, or a replica on another host"),
         Readiness::Withdrawn => format!(
             "restore the backend that took over, or send its clients back with `{}`",
             command!("weft drain {} --undo", node)

@@ -1,0 +1,51 @@
+//! This host's reach to the peers of each network.
+
+use std::collections::BTreeSet;
+
+use weft_model::{NetworkId, NodeId};
+
+use super::Cluster;
+use crate::reachability::{Reach, tunnel_id};
+
+impl Cluster {
+    /// Returns whether this host's traffic arrives at the containers that `node` has in `network`.
+    #[doc(hidden)]
+    pub fn reach(&self, network: NetworkId, node: NodeId) -> Reach {
+        match self.part(network).and_then(|part| part.impaired.get(&node)) {
+            Some(reach) => *reach,
+            None if self.is_alive(node) => Reach::Works,
+            None => Reach::Unreachable,
+        }
+    }
+
+    /// Returns whether this host's traffic may not arrive at some containers of `network`.
+    #[doc(hidden)]
+    pub fn is_impaired(&self, network: NetworkId) -> bool {
+        self.part(network).is_some_and(|part| !part.impaired.is_empty())
+    }
+
+    /// Returns the nodes that share an encrypted network with `me`.
+    #[doc(hidden)]
+    pub fn tunnel_peers(&self, me: NodeId) -> BTreeSet<NodeId> {
+        let mut peers = BTreeSet::new();
+        for network in self.networks().filter(|network| network.encrypted) {
+            let nodes = self.carriers(network.id);
+            if nodes.contains(&me) {
+                peers.extend(nodes);
+            }
+        }
+        peers.remove(&me);
+        peers
+    }
+
+    /// Returns the [IDs](tunnel_id) of the tunnels whose stopped agent makes containers unreachable.
+    pub(crate) fn lost_tunnels(&self) -> impl Iterator<Item = NodeId> {
+        self.parts
+            .values()
+            .flat_map(|part| &part.impaired)
+            .filter(|(node, reach)| {
+                **reach == Reach::AgentStopped || reach.is_in_grace() && self.is_alive(**node)
+            })
+            .map(|(node, _)| tunnel_id(*node))
+    }
+}

@@ -1,0 +1,182 @@
+//! Chooses the backends that this host uses, for DNS, VIPs, published ports and the Docker API.
+//!
+//! The backends' states, on which all hosts agree, give the candidates: the ready backends, and the
+//! *kept* ones, which were ready until their host became suspect a moment ago. This host then uses
+//! the candidates of the best [`Precedence`]. The choice changes no state, so it affects no election,
+//! withdrawal or finding.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use weft_model::{ClusterView, CollectTree as _, NetworkId};
+
+use super::{
+    Backend, DerivedBackend, DerivedService, ServiceView, Services, backend_state::BackendState,
+    endpoint_at, fallback::Tier,
+};
+use crate::{
+    reachability::{Impaired, Reach},
+    services::weight::weight,
+};
+
+/// The order in which this host uses replicas, the least first. The fields are compared in order.
+#[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+#[doc(hidden)]
+pub struct Precedence {
+    /// Lost hosts follow every reachable tier. The latest comes first, because it was the last in use.
+    lost_since: Option<Reverse<Duration>>,
+    tier: Tier,
+    has_failed_path: bool,
+}
+
+impl Precedence {
+    pub fn new(tier: Tier, reach: Reach) -> Self {
+        let lost_since =
+            if let Reach::Lost { since } = reach { Some(Reverse(since)) } else { None };
+        Self { lost_since, tier, has_failed_path: reach == Reach::PathFailed }
+    }
+}
+
+/// The backends that can replace each other.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Replicas {
+    All,
+    SameProject,
+}
+
+impl Replicas {
+    fn group(self, backend: &Backend<'_>) -> Option<String> {
+        match self {
+            Self::All => None,
+            Self::SameProject => backend.endpoint.project(),
+        }
+    }
+}
+
+/// The result of [`ServiceView::choose`].
+pub(crate) struct Choice<'a> {
+    service: ServiceView<'a>,
+    replicas: Replicas,
+    /// The best precedence in each group of replicas.
+    best: BTreeMap<Option<String>, Precedence>,
+}
+
+impl Choice<'_> {
+    /// Returns whether no other candidate replaces `candidate`.
+    pub(crate) fn includes(&self, candidate: &Backend<'_>) -> bool {
+        if self.best.is_empty() {
+            return true;
+        }
+        let best = self.best.get(&self.replicas.group(candidate));
+        best.is_none_or(|best| self.service.precedence(candidate) <= *best)
+    }
+}
+
+impl<'a> ServiceView<'a> {
+    /// Chooses the best of `candidates` in each group of `replicas`. A backend of weight 0 takes no
+    /// connections, so it replaces no other.
+    pub(crate) fn choose(
+        &self,
+        replicas: Replicas,
+        candidates: impl Iterator<Item = Backend<'a>>,
+    ) -> Choice<'a> {
+        let mut choice = Choice { service: *self, replicas, best: BTreeMap::new() };
+        if self.backends().all(|backend| self.precedence(&backend) == Precedence::default()) {
+            return choice;
+        }
+
+        for candidate in candidates.filter(|candidate| weight(candidate.endpoint) > 0) {
+            let precedence = self.precedence(&candidate);
+            let best = choice.best.entry(replicas.group(&candidate)).or_insert(precedence);
+            *best = precedence.min(*best);
+        }
+        choice
+    }
+
+    /// Returns the backends that this host uses after its warm-up, apart from `--prefer local`.
+    #[doc(hidden)]
+    pub fn chosen(&self) -> Vec<Backend<'a>> {
+        let replicas =
+            if self.definition().is_some() { Replicas::All } else { Replicas::SameProject };
+        let mut candidates: Vec<_> = self
+            .backends()
+            .filter(|backend| backend.state.is_ready() || self.is_kept(backend))
+            .collect();
+
+        let choice = self.choose(replicas, candidates.iter().copied());
+        candidates.retain(|candidate| choice.includes(candidate));
+        candidates
+    }
+
+    /// Returns whether the unreachable `backend` is still a candidate. A drain or a failed check that
+    /// another peer relays ends that.
+    pub(crate) fn is_kept(&self, backend: &Backend<'_>) -> bool {
+        backend.derived.is_kept
+            && (backend.derived.is_fallback || self.is_ready_if_reachable(backend))
+    }
+
+    fn precedence(&self, backend: &Backend<'_>) -> Precedence {
+        // The states have already decided between the other tiers.
+        let tier = if self.is_paused(backend) { Tier::Paused } else { Tier::Regular };
+        Precedence::new(tier, backend.derived.reach)
+    }
+}
+
+/// Records the reach of each backend, and makes those on peers that are down unreachable.
+pub(super) fn apply_reach(backends: &mut [DerivedBackend], impaired: &Impaired) {
+    for backend in backends {
+        backend.reach = impaired.get(&backend.key.node).copied().unwrap_or_default();
+        if !backend.reach.is_up() {
+            backend.state = BackendState::Unreachable;
+        }
+    }
+}
+
+impl Services {
+    /// Keeps the backends on lost hosts that were candidates `before`, until a replica is ready.
+    pub(crate) fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
+        for (name, service) in &mut self.current {
+            if service.backends.iter().any(|backend| backend.reach.is_in_grace())
+                && let Some(before) = before.current.get(name)
+            {
+                service.keep_last(before, view, network);
+            }
+        }
+    }
+}
+
+impl DerivedService {
+    fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
+        let were_candidates: BTreeSet<_> = before
+            .backends
+            .iter()
+            .filter(|backend| backend.state.is_ready() || backend.is_kept)
+            .map(|backend| (backend.key.node, backend.key.endpoint))
+            .collect_tree();
+
+        // Each project has its own name for the service, so only its own replicas replace a backend.
+        // A new active backend does so in any project, because two must never be in use.
+        let mut served_projects = BTreeSet::new();
+        let mut elected_groups = BTreeSet::new();
+        for ready in self.backends.iter().filter(|backend| backend.state.is_ready()) {
+            let endpoint = endpoint_at(view, network, ready.key);
+            if let Some(rank) = ready.rank {
+                elected_groups.insert(rank.group);
+            } else if weight(endpoint) > 0 {
+                served_projects.insert(endpoint.project());
+            }
+        }
+
+        for lost in self.backends.iter_mut().filter(|backend| backend.reach.is_in_grace()) {
+            let is_replaced = match lost.rank {
+                Some(rank) => elected_groups.contains(&rank.group),
+                None => served_projects.contains(&endpoint_at(view, network, lost.key).project()),
+            };
+            lost.is_kept =
+                !is_replaced && were_candidates.contains(&(lost.key.node, lost.key.endpoint));
+        }
+    }
+}

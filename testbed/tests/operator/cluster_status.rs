@@ -99,6 +99,34 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
 }
 
 #[test]
+fn terminal_shows_a_dead_host_above_its_consequences() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let host = lab.host(1);
+    lab.create_network("app --encrypted")?;
+    let database = lab.host(2).container("db-1")?;
+    database.attach("app", "--service db")?;
+    let client = host.container("client")?;
+    client.attach("app", "")?;
+    client.reaches("db", TIMEOUT)?;
+
+    lab.host(2).power_off()?;
+
+    eventually(TIMEOUT, "the host is the only cause", || {
+        let text = host.weft_on_terminal("status", "")?.stdout;
+        let (cause, consequences) = text.split_once("As a result:").context(text.clone())?;
+        ensure!(cause.contains("[node-silent]") && text.matches("\n! ").count() == 1, "{text}");
+        ensure!(consequences.contains("[service-down]"), "{text}");
+        ensure!(consequences.contains("[encrypted-node-unreachable]"), "{text}");
+        Ok(())
+    })?;
+
+    let piped = host.weft("status")?.stdout;
+    ensure!(piped.matches("\n! error on h1").count() == 3, "{piped}");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn host_is_ready_only_while_it_can_serve() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));

@@ -75,6 +75,15 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     browser.click_selects(".findings code", "weft drain h2 --undo")?;
     browser.shows(".findings code span", &["weft"])?;
     browser.wait_until(CODE_WRAPS_AT_SPACES)?;
+
+    // A lost host comes first, with its services below it.
+    lab.host(2).weft("drain h2 --undo")?.ok()?;
+    lab.host(2).weft("drain web-on-h2 --undo")?.ok()?;
+    browser.shows("body", &["No problems"])?;
+    lab.host(2).power_off()?;
+    browser.shows(".findings > li:first-child > p", &["node h2", "is unreachable"])?;
+    browser.shows(".consequences", &["As a result", "service storefront", "start a replica"])?;
+    browser.shows("header", &["2 errors"])?;
     drop((browser, dashboard));
     lab.finish();
     Ok(())

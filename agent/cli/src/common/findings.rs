@@ -63,10 +63,15 @@ pub(crate) fn headline(all: &ClusterFindings) -> String {
 }
 
 /// Formats a finding with its ID, and its remedy, on two lines.
-pub(crate) fn describe(SharedFinding { text, nodes }: &SharedFinding) -> String {
-    let (problem, remedy) = (escape::line(&text.problem), escape::line(&text.remedy));
+pub(crate) fn describe(finding: &SharedFinding) -> String {
+    format!("{}\n  → {}", describe_problem(finding), escape::line(&finding.text.remedy))
+}
+
+/// Formats a finding without its remedy.
+pub(crate) fn describe_problem(SharedFinding { text, nodes }: &SharedFinding) -> String {
+    let problem = escape::line(&text.problem);
     let id = escape::line(&text.id);
-    format!("{} on {}: {problem} [{id}]\n  → {remedy}", text.severity.as_str(), names(nodes))
+    format!("{} on {}: {problem} [{id}]", text.severity.as_str(), names(nodes))
 }
 
 /// Lists the first few of `nodes`.

@@ -16,8 +16,10 @@ use axum::{
 use clap::Args;
 use serde::Deserialize;
 use tokio::{net::TcpListener, signal};
+use weft_api::types::ClusterFindings;
 
-use crate::{Client, common::output::Output};
+use super::causes;
+use crate::{Client, client::ClientError, common::output::Output};
 
 /// Serve a read-only web dashboard
 ///
@@ -81,6 +83,7 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .route("/policies.js", file(script, include_str!("dashboard/policies.js")))
         .route("/preact.js", file(script, include_str!("dashboard/preact.js")))
         .route("/projects.js", file(script, include_str!("dashboard/projects.js")))
+        .route("/findings.json", get(grouped_findings))
         .route("/metrics", get(proxy))
         .route("/v1/{*path}", get(proxy))
         .with_state(Arc::new(agent))
@@ -92,11 +95,27 @@ async fn proxy(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     match agent.forward(path).await {
         Ok((status, kind, body)) => (status, [(header::CONTENT_TYPE, kind)], body).into_response(),
-        Err(error) => {
-            let problem = serde_json::json!({"error": error.to_string()});
-            (StatusCode::BAD_GATEWAY, axum::Json(problem)).into_response()
-        }
+        Err(error) => bad_gateway(&error),
     }
+}
+
+/// Returns the findings of all hosts, grouped as `weft status` shows them.
+async fn grouped_findings(State(agent): State<Arc<Client>>) -> Response {
+    match agent.get::<ClusterFindings>("/v1/findings").await {
+        Ok(cluster) => {
+            let grouped = serde_json::json!({
+                "findings": causes::group(&cluster),
+                "unknown_nodes": cluster.unknown_nodes,
+            });
+            axum::Json(grouped).into_response()
+        }
+        Err(error) => bad_gateway(&error),
+    }
+}
+
+fn bad_gateway(error: &ClientError) -> Response {
+    let problem = serde_json::json!({"error": error.to_string()});
+    (StatusCode::BAD_GATEWAY, axum::Json(problem)).into_response()
 }
 
 #[derive(Deserialize)]

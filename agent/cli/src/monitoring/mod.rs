@@ -5,3 +5,4 @@ pub(crate) mod events;
 pub(crate) mod flows;
 pub(crate) mod status;
 pub(crate) mod top;
+mod causes;

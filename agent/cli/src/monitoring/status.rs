@@ -13,6 +13,7 @@ use weft_api::{
 };
 use weft_model::Label;
 
+use super::causes;
 use crate::{
     Client,
     cluster::nodes,
@@ -123,9 +124,7 @@ impl Status {
 fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()> {
     let Reading { status, cluster, notes, nodes } = reading;
     writeln!(out, "{}", findings::headline(cluster))?;
-    for finding in &cluster.findings {
-        writeln!(out, "\n! {}", findings::describe(finding))?;
-    }
+    show_findings(cluster, out)?;
     let mut unknown: BTreeMap<&str, BTreeSet<Label>> = BTreeMap::new();
     for one in &cluster.unknown_nodes {
         unknown.entry(&one.reason).or_default().insert(one.node.clone());
@@ -175,6 +174,20 @@ fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()
         }),
     )?;
     encryption(&status.encryption, out)
+}
+
+/// Groups the findings by cause on a terminal. Scripts get a flat list.
+fn show_findings(cluster: &ClusterFindings, out: &mut Output<'_>) -> io::Result<()> {
+    if io::stdout().is_terminal() {
+        for group in causes::group(cluster) {
+            writeln!(out, "\n! {group}")?;
+        }
+    } else {
+        for finding in &cluster.findings {
+            writeln!(out, "\n! {}", findings::describe(finding))?;
+        }
+    }
+    Ok(())
 }
 
 fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result<()> {

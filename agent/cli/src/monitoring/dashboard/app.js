@@ -43,7 +43,7 @@ function useFindings(hosts) {
   useEffect(() => {
     let timer, isStopped;
     const refresh = async () => {
-      const [findings, notes] = await Promise.all(["/v1/findings", "/v1/notes"].map((path) => get(path).catch(() => undefined)));
+      const [findings, notes] = await Promise.all(["/findings.json", "/v1/notes"].map((path) => get(path).catch(() => undefined)));
       setAll(findings && { ...findings, notes });
       if (!isStopped) timer = setTimeout(refresh, Math.max(POLL_INTERVAL_MS, hosts * 50));
     };
@@ -55,7 +55,7 @@ function useFindings(hosts) {
 
 /** Returns this host's findings, for as long as those of the others are unavailable. */
 const localFindings = ({ status, nodes }) => ({
-  findings: status.findings.map((finding) => ({ ...finding, nodes: [finding.node] })),
+  findings: status.findings.map((finding) => ({ ...finding, nodes: [finding.node], consequences: [] })),
   unknown_nodes: nodes.filter((node) => !node.this).map((node) => ({ node: node.name, reason: "this host has not read them yet" })),
 });
 
@@ -101,14 +101,31 @@ function health(service) {
   return html`<span class=${ready === all ? "good" : ready ? "warn" : "bad"}>${ready} of ${all} ready</span>`;
 }
 
+function Problem({ severity, nodes, problem }) {
+  return html`<p><strong class=${severity === "error" ? "bad" : "warn"}>${severity}</strong> on ${names(nodes)}: ${prose(problem)}</p>`;
+}
+
+function Consequences({ consequences }) {
+  return consequences.length > 0 && html`<div class="consequences">
+    <p>As a result:</p>
+    <ul>
+      ${consequences.map((finding) => html`<li>
+        <${Problem} ...${finding} />
+        ${finding.shows_remedy && html`<p class="soft">${prose(finding.remedy)}</p>`}
+      </li>`)}
+    </ul>
+  </div>`;
+}
+
 function Findings({ findings, unknown_nodes: unknown }) {
   if (!findings.length && !unknown.length) return null;
   const reasons = [...new Set(unknown.map((one) => one.reason))];
   return html`<section aria-label="Findings">
     <ul class="findings">
       ${findings.map((finding) => html`<li class=${finding.severity}>
-        <p><strong class=${finding.severity === "error" ? "bad" : "warn"}>${finding.severity}</strong> on ${names(finding.nodes)}: ${prose(finding.problem)}</p>
+        <${Problem} ...${finding} />
         <p class="soft">${prose(finding.remedy)}</p>
+        <${Consequences} ...${finding} />
       </li>`)}
       ${reasons.map((reason) => html`<li>
         <p>The findings of ${names(unknown.filter((one) => one.reason === reason).map((one) => one.node))} are unknown: ${prose(reason)}</p>
@@ -309,7 +326,8 @@ function Details({ state, traffic, at, home, opener }) {
 }
 
 function Summary({ findings, unknown_nodes: unknown }) {
-  const count = (severity) => findings.filter((finding) => finding.severity === severity).length;
+  const ungrouped = findings.flatMap((finding) => [finding, ...finding.consequences]);
+  const count = (severity) => ungrouped.filter((finding) => finding.severity === severity).length;
   const [errors, warnings] = [count("error"), count("warning")];
   if (!findings.length && unknown.length) return html`<strong class="warn">No findings, but ${plural(unknown.length, "host")} did not report</strong>`;
   if (!findings.length) return html`<strong class="good">No problems found</strong>`;

@@ -18,6 +18,7 @@ use super::{
 use crate::{
     cluster::nodes,
     common::{escape, findings},
+    monitoring::causes::{self, Group},
 };
 
 /// The sort order and scroll position of the screen.
@@ -49,7 +50,8 @@ impl Screen {
         hosts: &[NodeStatus],
         rates: &[Rate],
     ) {
-        let lines = cluster.findings.iter().map(|finding| {
+        let groups = causes::group(cluster);
+        let lines = groups.iter().flat_map(Group::findings).map(|finding| {
             let colour = match finding.text.severity {
                 Severity::Error => Color::Red,
                 Severity::Warning => Color::Yellow,

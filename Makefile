@@ -257,12 +257,18 @@ bench-docker: deps engine-deps bench-build ## Compare weft with Docker Swarm's o
 bench-docker-api: deps bench-build ## Measure the cluster-wide Docker API with 1,000 containers
 	$(BENCH) bench-docker-api $(BENCH_OPTIONS)
 
+bench-goodput: deps bench-deps bench-build ## Compare encrypted goodput with the bare link and wireguard-go, on wide, narrow and relayed paths
+	$(BENCH) bench-goodput $(BENCH_OPTIONS)
+
 bench-ingress: deps engine-deps web-deps bench-build ## Compare VIPs and published ports with HAProxy and docker-proxy
 	$(BENCH) bench-ingress $(BENCH_OPTIONS)
 
 bench-latency: deps bench-deps bench-build ## Compare the time and CPU time of an encrypted round trip with the previous release and other tunnels
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE) --release) && WEFT_PREVIOUS=$$previous \
 		$(BENCH) bench-latency $(BENCH_OPTIONS)
+
+bench-outages: deps engine-deps bench-build ## Compare the requests that fail in a link outage or a power loss with Swarm's overlay
+	$(BENCH) bench-outages $(BENCH_OPTIONS)
 
 bench-paths: deps engine-deps bench-deps bench-build ## Compare the cost of packets and connections with hand-made networks and Swarm
 	$(BENCH) bench-paths $(BENCH_OPTIONS)

@@ -33,8 +33,10 @@ enum Command {
     /// Compare weft with Docker Swarm's overlay network
     BenchDocker,
     BenchDockerApi(benches::docker_api::Options),
+    BenchGoodput(benches::goodput::Options),
     BenchIngress(benches::ingress::Options),
     BenchLatency(benches::sealed::latency::Options),
+    BenchOutages(benches::outages::Options),
     BenchPaths(benches::paths::Options),
     /// Compare throughput with a hand-configured VXLAN overlay
     BenchPlain,
@@ -63,8 +65,10 @@ fn main() -> ExitCode {
         Command::BenchConverge => benches::converge::run(),
         Command::BenchDocker => benches::docker::run(),
         Command::BenchDockerApi(options) => benches::docker_api::run(&options),
+        Command::BenchGoodput(options) => benches::goodput::run(&options),
         Command::BenchIngress(options) => benches::ingress::run(&options),
         Command::BenchLatency(options) => benches::sealed::latency::run(&options),
+        Command::BenchOutages(options) => benches::outages::run(&options),
         Command::BenchPaths(options) => benches::paths::run(&options),
         Command::BenchPlain => benches::plain::run(),
         Command::BenchPolicy(options) => benches::policy::run(&options),

@@ -5,7 +5,9 @@ pub(crate) mod changes;
 pub(crate) mod converge;
 pub(crate) mod docker_api;
 pub(crate) mod agent;
+pub(crate) mod goodput;
 pub(crate) mod ingress;
+pub(crate) mod outages;
 pub(crate) mod paths;
 pub(crate) mod docker;
 pub(crate) mod plain;
@@ -14,6 +16,8 @@ mod domains;
 pub(crate) mod sealed;
 mod chart;
 mod path_cost;
+
+use std::thread::{self, ScopedJoinHandle};
 
 use anyhow::ensure;
 use serde_json::Value;
@@ -34,4 +38,20 @@ fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<V
     let answer = api_call(host, method, &format!("/v1/{path}"), &body)?;
     ensure!(answer.status < 300, "{method} {path} failed: {answer:?}");
     Ok(answer.body)
+}
+
+/// Runs `work` for all `items` at once, and returns the results in their order.
+fn in_parallel<T: Sync, R: Send>(
+    items: &[T],
+    work: impl Fn(&T) -> anyhow::Result<R> + Sync,
+) -> anyhow::Result<Vec<R>> {
+    thread::scope(|scope| {
+        let threads = Vec::from_iter(items.iter().map(|item| scope.spawn(|| work(item))));
+        threads.into_iter().map(join).collect()
+    })
+}
+
+/// Waits for a thread, and passes on its panic.
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }

@@ -267,8 +267,8 @@ bench-latency: deps bench-deps bench-build ## Compare the time and CPU time of a
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE) --release) && WEFT_PREVIOUS=$$previous \
 		$(BENCH) bench-latency $(BENCH_OPTIONS)
 
-bench-outages: deps engine-deps bench-build ## Compare the requests that fail in a link outage or a power loss with Swarm's overlay
-	$(BENCH) bench-outages $(BENCH_OPTIONS)
+bench-outages: deps engine-deps current-programs bench-build ## Compare the requests that fail in a link outage or a power loss with Swarm's overlay
+	WEFT_PROGRAMS=$(PROGRAMS) $(BENCH) bench-outages $(BENCH_OPTIONS)
 
 bench-paths: deps engine-deps bench-deps bench-build ## Compare the cost of packets and connections with hand-made networks and Swarm
 	$(BENCH) bench-paths $(BENCH_OPTIONS)

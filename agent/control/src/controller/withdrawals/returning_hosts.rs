@@ -22,6 +22,9 @@ pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
 struct Outage {
     /// The host's records while it was unreachable.
     records: Arc<Member>,
+    /// Its records at the last update. Acks are compared with these, because a drain that is undone and
+    /// repeated brings back the same acks as before the outage.
+    latest: Arc<Member>,
     /// The uptime at which the host returned.
     ended: Option<Duration>,
 }
@@ -32,11 +35,15 @@ impl ReturningHosts {
 
         for (node, member) in &cluster.view.members {
             if member.liveness != Liveness::Alive {
-                self.0.insert(*node, Outage { records: Arc::clone(member), ended: None });
+                let outage =
+                    Outage { records: Arc::clone(member), latest: Arc::clone(member), ended: None };
+                self.0.insert(*node, outage);
             } else if let Some(outage) = self.0.get_mut(node) {
                 outage.ended.get_or_insert(now);
-                if outage.has_timed_out(now) || has_new_ack(&outage.records, member) {
+                if outage.has_timed_out(now) || has_new_ack(&outage.latest, member) {
                     self.0.remove(node);
+                } else {
+                    outage.latest = Arc::clone(member);
                 }
             }
         }

@@ -181,7 +181,7 @@ impl Site {
 
     fn has_state(&self, name: &str, state: &str) -> anyhow::Result<()> {
         let service = self.lab.host(1).weft_json("service inspect web")?;
-        let mut backends = service["backends"].as_array().into_iter().flatten();
+        let mut backends = service[0]["backends"].as_array().into_iter().flatten();
         ensure!(
             backends.any(|backend| backend["name"] == name && backend["state"] == state),
             "{service}"

@@ -166,13 +166,14 @@ test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-
 test-properties: deps ## Run the property tests from a new seed; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver) | binary(projects)'
 
-sim: rust ## Simulate 500 hosts, then 10,000 Docker daemons and 1,020 clusters from a new seed, and check that planted bugs are found; SEED=n repeats a run
+sim: rust ## Simulate 500 hosts, then 10,000 Docker daemons and 2,020 clusters from a new seed, and check that planted bugs are found; SEED=n repeats a run
 	$(CARGO) build $(SIM_TESTS) --bin weft-sim
 	$(TEST) $(SIM_TESTS) default_subnet_takes_a_container_on_500_nodes -- --ignored
 	$(TEST) $(SIM_TESTS) default_network_takes_500_hosts -- --ignored
 	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --profile speed -p weft-docker --lib model::seeds_pass
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
+	$(SIM) --from $(SEED) --seeds 1000 --balancing
 	$(SIM) --seeds 1000 --mutants
 
 soak: deps engine-deps lab-build ## Run random operations and faults on real clusters; SEEDS=... selects seeds or step files

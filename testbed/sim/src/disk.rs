@@ -31,6 +31,8 @@ pub(crate) struct Disk {
 pub(crate) enum Condition {
     Fine,
     Slow,
+    /// A write does not finish until the condition changes.
+    Hanging,
     Full,
     ReadOnly,
     /// Writes reach the disk, but the final sync reports an error.
@@ -66,7 +68,7 @@ impl Disk {
         Duration::from_micros(match self.condition {
             Condition::Slow => random.random_range(200_000..2_000_000),
             Condition::Fine | Condition::FailsLate => random.random_range(500..8_000),
-            Condition::Full | Condition::ReadOnly => 200,
+            Condition::Full | Condition::ReadOnly | Condition::Hanging => 200,
         })
     }
 
@@ -75,6 +77,7 @@ impl Disk {
         let state = self.writing.take();
         let refusal = match self.condition {
             Condition::Fine | Condition::Slow => None,
+            Condition::Hanging => unreachable!("the host postpones the end of a hanging write"),
             Condition::FailsLate => Some("input/output error"),
             Condition::Full => return Err("no space left on device".into()),
             Condition::ReadOnly => return Err("read-only file system".into()),

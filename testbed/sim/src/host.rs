@@ -22,8 +22,7 @@ use weft_replication::{Effect as Sending, Replicator, Statements};
 use weft_zone::Directory;
 
 use crate::{
-    disk::Disk,
-    episodes::FORGET_AFTER,
+    disk::{Condition, Disk},
     faults::INITIAL_UNIX_TIME,
     identity::{Identity, NodeSigner},
     kernel::Kernel,
@@ -48,6 +47,8 @@ pub(crate) struct Host {
     pub(crate) disk: Disk,
     pub(crate) kernel: Kernel,
     pub(crate) agent: Option<Agent>,
+    /// The agent while it gets no CPU time. Its timers wait, and its packets are lost.
+    stalled: Option<Agent>,
     /// This host's wall-clock time at the start of the simulation, in Unix seconds.
     pub(crate) clock: u64,
     /// An earlier copy of the host's disk.
@@ -114,6 +115,7 @@ impl Host {
             disk: Disk::new(Identity::joined(node_id(index), None, INITIAL_UNIX_TIME)),
             kernel: Kernel::default(),
             agent: None,
+            stalled: None,
             clock: INITIAL_UNIX_TIME,
             copy: None,
             is_restored: false,
@@ -182,7 +184,7 @@ impl Host {
         settings.mark = found.mark;
         settings.seeds = (0..SEEDS).map(crate::host::address).collect();
         settings.statements.clone_from(&self.disk.identity.statements);
-        settings.timing.forget_after = FORGET_AFTER;
+        settings.timing.forget_after = world.forget_after;
         let signer = Arc::new(NodeSigner::new(&self.disk.identity));
         settings.signer = signer.clone();
         settings.records = core.records().iter().map(|(key, own)| (*key, own.clone())).collect();
@@ -220,6 +222,16 @@ impl Host {
             note!(world, self.index, "agent killed");
             world.network.crash(address(self.index));
             self.disk.crash(&mut world.random);
+        }
+    }
+
+    pub(crate) fn stall(&mut self) {
+        self.stalled = self.agent.take();
+    }
+
+    pub(crate) fn resume(&mut self) {
+        if self.stalled.is_some() {
+            self.agent = self.stalled.take();
         }
     }
 
@@ -278,6 +290,11 @@ impl Host {
 
     /// Processes an event that was scheduled for this host.
     pub(crate) fn on_wake(&mut self, world: &mut World, start: u32, why: WakeReason) {
+        let hangs = matches!(why, WakeReason::Disk) && self.disk.condition == Condition::Hanging;
+        if start == self.starts && (hangs || self.stalled.is_some()) {
+            return self.wake(world, TICK, why);
+        }
+
         let Some(agent) = self.agent.as_mut().filter(|_| start == self.starts) else { return };
         match why {
             WakeReason::Tick => {
@@ -395,12 +412,15 @@ impl Host {
                 if world.is(Mutant::BelievesClaims) {
                     Mutant::route_claims(Arc::make_mut(&mut desired), self.id, &agent.view);
                 }
+                if world.is(Mutant::DropsLastBackend) {
+                    Mutant::drop_suspects(Arc::make_mut(&mut desired), &agent.view);
+                }
                 if !self.is_restored {
                     world.audit.programmed(self.index, &desired);
                 }
                 agent.desired = Some(desired);
                 self.schedule_pass(world);
-                if world.is(Mutant::ReportsEarly) {
+                if world.is(Mutant::ReportsEarly) || world.is(Mutant::AcknowledgesEarly) {
                     self.report(world);
                 }
             }
@@ -465,7 +485,14 @@ impl Host {
     fn report(&mut self, world: &mut World) {
         let Some(agent) = &mut self.agent else { return };
         agent.has_reported = true;
-        let status = self.kernel.status(agent.desired.as_deref());
+        let mut status = self.kernel.status(agent.desired.as_deref());
+        if world.is(Mutant::AcknowledgesEarly)
+            && let Some(desired) = &agent.desired
+        {
+            for (id, network) in &mut status.services.networks {
+                network.applied = desired.services.networks.get(id).cloned();
+            }
+        }
         self.step(world, Event::DataPlane(Arc::new(status)));
     }
 

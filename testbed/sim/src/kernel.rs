@@ -11,10 +11,10 @@ use std::{
 
 use weft_control::AttachWork;
 use weft_desired::{
-    Desired, HostPublish, HostServicesStatus, InForce, NetworkBalance, NetworkServicesStatus,
-    NetworkStatus, OverlayNetwork, Sandbox, ServicesStatus, Status,
+    Desired, Frontend, HostPublish, HostServicesStatus, InForce, NetworkBalance,
+    NetworkServicesStatus, NetworkStatus, OverlayNetwork, Sandbox, ServicesStatus, Status,
 };
-use weft_model::{EndpointId, NetworkId, SandboxId, VtepAddr};
+use weft_model::{EndpointId, NetworkId, Protocol, SandboxId, VtepAddr};
 
 #[derive(Debug, Default)]
 pub(crate) struct Kernel {
@@ -146,6 +146,25 @@ impl Kernel {
             present.entry(port.network).or_default().insert(*id);
         }
         present
+    }
+
+    /// Returns the addresses to which the frontend at `ip` and `port` sends new connections.
+    pub(crate) fn backends(&self, ip: IpAddr, port: Option<u16>) -> BTreeSet<IpAddr> {
+        let frontend = Frontend { ip, protocol: Protocol::Tcp, port };
+        let pools = self.services.values().filter_map(|network| network.frontends.get(&frontend));
+        let backends = pools.flat_map(|pool| pool.backends.values());
+        backends.filter(|backend| backend.weight > 0).map(|backend| backend.ip).collect()
+    }
+
+    /// Returns the addresses to which the host's `port` sends new connections.
+    pub(crate) fn published_backends(&self, port: u16) -> BTreeSet<IpAddr> {
+        let targets = self.host.ports.iter().filter(|(published, _)| published.port == port);
+        targets.flat_map(|(_, target)| self.backends(target.ip(), Some(target.port()))).collect()
+    }
+
+    pub(crate) fn balances_to(&self, endpoint: EndpointId) -> bool {
+        let mut pools = self.services.values().flat_map(|network| network.frontends.values());
+        pools.any(|pool| pool.backends.contains_key(&endpoint))
     }
 
     /// Returns the next hop from a container in `network` to `ip`: a local port or a remote VTEP.

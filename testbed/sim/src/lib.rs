@@ -10,6 +10,7 @@
 
 #[cfg(test)]
 mod regressions;
+mod balancing;
 mod applies;
 mod conflicts;
 mod crowd;
@@ -38,6 +39,8 @@ mod kernel;
 mod log;
 mod schedule;
 
+#[doc(hidden)]
+pub use balancing::{BALANCING_SEEDS, explain_balancing, run_balancing};
 #[doc(hidden)]
 pub use crowd::crowd;
 pub use mutant::Mutant;

@@ -14,7 +14,7 @@ use std::{
 };
 
 use clap::{Parser, ValueEnum};
-use weft_sim::{Fault, Mutant, Options, explain, run};
+use weft_sim::{Fault, Mutant, Options, explain, explain_balancing, run, run_balancing};
 
 /// Run deterministic cluster simulations with injected faults.
 #[derive(Debug, Parser)]
@@ -37,13 +37,31 @@ struct Arguments {
     /// Enable each deliberate bug in turn, and fail if any goes undetected.
     #[arg(long, conflicts_with = "mutant")]
     mutants: bool,
+    /// Simulate drains and balancing instead of the cluster's lifecycle. Their mutants imply this.
+    #[arg(long, conflicts_with = "mutants")]
+    balancing: bool,
+}
+
+impl Arguments {
+    fn run(&self, seed: u64, mutant: Option<Mutant>) -> Result<(), Fault> {
+        let options = Options { seed, hosts: self.nodes, mutant };
+        if self.is_balancing(mutant) { run_balancing(options) } else { run(options) }
+    }
+
+    fn explain(&self, seed: u64) -> (Result<(), Fault>, String) {
+        let options = Options { seed, hosts: self.nodes, mutant: self.mutant };
+        if self.is_balancing(self.mutant) { explain_balancing(options) } else { explain(options) }
+    }
+
+    fn is_balancing(&self, mutant: Option<Mutant>) -> bool {
+        self.balancing || mutant.is_some_and(Mutant::affects_balancing)
+    }
 }
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
-    let options = |seed, mutant| Options { seed, hosts: arguments.nodes, mutant };
     if let Some(seed) = arguments.seed {
-        let (outcome, events) = explain(options(seed, arguments.mutant));
+        let (outcome, events) = arguments.explain(seed);
         println!("{events}");
         return report(seed, outcome);
     }
@@ -53,7 +71,7 @@ fn main() -> ExitCode {
         for &mutant in Mutant::value_variants() {
             let name =
                 mutant.to_possible_value().expect("no mutant is hidden from the command line");
-            match first_fault(seeds.clone(), |seed| options(seed, Some(mutant))) {
+            match first_fault(seeds.clone(), |seed| arguments.run(seed, Some(mutant))) {
                 Some((seed, fault)) => println!("{}: seed {seed}: {}", name.get_name(), fault.what),
                 None => {
                     println!("{}: not detected", name.get_name());
@@ -64,7 +82,7 @@ fn main() -> ExitCode {
         return if found { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let begun = Instant::now();
-    let fault = first_fault(seeds, |seed| options(seed, arguments.mutant));
+    let fault = first_fault(seeds, |seed| arguments.run(seed, arguments.mutant));
     let (count, nodes, took) = (arguments.seeds, arguments.nodes, begun.elapsed());
     match fault {
         None => {
@@ -72,7 +90,7 @@ fn main() -> ExitCode {
             ExitCode::SUCCESS
         }
         Some((seed, fault)) => {
-            let (again, events) = explain(options(seed, arguments.mutant));
+            let (again, events) = arguments.explain(seed);
             println!("{events}");
             assert_eq!(again, Err(fault), "seed {seed} is not deterministic");
             report(seed, again)
@@ -91,7 +109,10 @@ fn report(seed: u64, outcome: Result<(), Fault>) -> ExitCode {
 }
 
 /// Runs the seeds on all CPUs until one fails, and returns the lowest failing seed.
-fn first_fault(seeds: Range<u64>, options: impl Fn(u64) -> Options + Sync) -> Option<(u64, Fault)> {
+fn first_fault(
+    seeds: Range<u64>,
+    run_seed: impl Fn(u64) -> Result<(), Fault> + Sync,
+) -> Option<(u64, Fault)> {
     let next = AtomicU64::new(seeds.start);
     let found: Mutex<Option<(u64, Fault)>> = Mutex::new(None);
     let threads = thread::available_parallelism().map_or(1, usize::from);
@@ -103,7 +124,7 @@ fn first_fault(seeds: Range<u64>, options: impl Fn(u64) -> Options + Sync) -> Op
                     if seed >= seeds.end {
                         return;
                     }
-                    if let Err(fault) = run(options(seed)) {
+                    if let Err(fault) = run_seed(seed) {
                         next.store(seeds.end, Ordering::Relaxed);
                         let mut found = found.lock().expect("the result lock is not poisoned");
                         if found.as_ref().is_none_or(|(other, _)| seed < *other) {

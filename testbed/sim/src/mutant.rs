@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use serde_json::json;
 use weft_control::state::LocalState;
 use weft_desired::{Desired, RemoteEndpoint};
-use weft_model::{ClusterView, Key, NodeId, Record, Revised};
+use weft_model::{ClusterView, Key, Liveness, NodeId, Record, Revised};
 
 use crate::{identity::DAY_SECONDS, world::World};
 
@@ -76,14 +76,69 @@ pub enum Mutant {
     /// Restart with plain copies of the stored networks, and without the peers' cached ones.
     #[doc(hidden)]
     ForgetsEncryption,
+    /// Remove a backend from its pools as soon as its host is suspected.
+    #[doc(hidden)]
+    DropsLastBackend,
+    /// Send no path probe with a host probe.
+    #[doc(hidden)]
+    NeedsIcmpError,
+    /// Do not report failed VXLAN paths to the controller.
+    #[doc(hidden)]
+    IgnoresFailedPaths,
+    /// Do not report failed tunnels to the controller.
+    #[doc(hidden)]
+    IgnoresFailedTunnels,
+    /// Lose the hosts that standby services have failed over from on restart.
+    #[doc(hidden)]
+    ForgetsFailovers,
+    /// Hold check results back while the disk is not writable.
+    #[doc(hidden)]
+    StoresHealthFirst,
+    /// Give up on a port change after a few seconds.
+    #[doc(hidden)]
+    AbandonsSlowPorts,
+    /// Report the pools as applied before the kernel has them.
+    #[doc(hidden)]
+    AcknowledgesEarly,
+    /// Repeat a host's drain when a successor appears, which skips its probation.
+    #[doc(hidden)]
+    TrustsNewSuccessor,
+    /// Lose a drained host's withdrawals on restart.
+    #[doc(hidden)]
+    ForgetsWithdrawals,
 }
 
 impl Mutant {
+    /// Returns whether it takes the simulation of drains and balancing to detect this bug.
+    #[doc(hidden)]
+    pub fn affects_balancing(self) -> bool {
+        matches!(
+            self,
+            Self::DropsLastBackend
+                | Self::NeedsIcmpError
+                | Self::IgnoresFailedPaths
+                | Self::IgnoresFailedTunnels
+                | Self::ForgetsFailovers
+                | Self::StoresHealthFirst
+                | Self::AbandonsSlowPorts
+                | Self::AcknowledgesEarly
+                | Self::TrustsNewSuccessor
+                | Self::ForgetsWithdrawals
+        )
+    }
+
     /// Erases the part of a restarting node's state that `mutant` loses.
     pub(crate) fn forget(mutant: Option<Self>, state: &mut LocalState) {
         if mutant == Some(Self::ForgetsEncryption) {
             state.networks.by_id.values_mut().for_each(|network| network.encrypted = false);
         }
+        if mutant == Some(Self::ForgetsFailovers) {
+            state.services.lost.clear();
+        }
+        if mutant == Some(Self::ForgetsWithdrawals) {
+            state.endpoints.verdicts.retain(|id, _| state.endpoints.by_id.contains_key(id));
+        }
+
         let lose: fn(&mut serde_json::Value) = match mutant {
             Some(Self::ForgetsReleases) => |file| file["holds"]["released"] = json!([]),
             Some(Self::ForgetsLoans) => |file| file["loans"]["loans"] = json!([]),
@@ -154,6 +209,18 @@ impl Mutant {
                     Some(Record::Policies(all)) => all.retain(|one| one.writer == me),
                     _ => {}
                 }
+            }
+        }
+    }
+
+    /// Removes the backends on suspected hosts from every pool.
+    pub(crate) fn drop_suspects(desired: &mut Desired, view: &ClusterView) {
+        let is_suspect = |node| {
+            view.members.get(&node).is_some_and(|member| member.liveness == Liveness::Suspect)
+        };
+        for network in desired.services.networks.values_mut().map(Arc::make_mut) {
+            for pool in network.frontends.values_mut().map(Arc::make_mut) {
+                pool.backends.retain(|_, backend| !is_suspect(backend.node));
             }
         }
     }

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use weft_desired::PROBE_NETWORK;
+use weft_model::NodeId;
 
 use crate::{
     host::{Host, address, node_id},
@@ -28,12 +29,14 @@ impl Host {
     pub(crate) fn receive_probe(&mut self, world: &mut World, from: usize, probe: Probe) {
         let node = node_id(from);
         let reply = match (probe, &mut self.agent) {
-            (Probe::Host, _) => (!self.is_off).then_some(Probe::HostReply),
-            (Probe::Path, _) => {
-                let network = self.kernel.networks.get(&PROBE_NETWORK);
-                let mut remotes = network.into_iter().flat_map(|one| one.remotes.values());
-                remotes.any(|remote| remote.node == node).then_some(Probe::PathReply)
+            // A firewall leaves only the path probe that accompanies each host probe.
+            (Probe::Host, _) if world.has_firewalls => {
+                let is_answered =
+                    self.answers_path_probes(node) && !world.is(Mutant::NeedsIcmpError);
+                is_answered.then_some(Probe::HostReply)
             }
+            (Probe::Host, _) => (!self.is_off).then_some(Probe::HostReply),
+            (Probe::Path, _) => self.answers_path_probes(node).then_some(Probe::PathReply),
             (Probe::HostReply, Some(agent)) => {
                 agent.replicator.host_answered(world.instant(), node);
                 return self.after_replication(world);
@@ -47,6 +50,11 @@ impl Host {
         if let Some(reply) = reply {
             world.send(address(self.index), address(from), Packet::Probe(reply));
         }
+    }
+
+    fn answers_path_probes(&self, peer: NodeId) -> bool {
+        let network = self.kernel.networks.get(&PROBE_NETWORK);
+        network.is_some_and(|network| network.remotes.values().any(|remote| remote.node == peer))
     }
 
     /// Probes the paths that the controller has selected. It skips running agents to save time,

@@ -201,16 +201,27 @@ impl Workload {
         name: Option<String>,
         fixed: Option<IpAddr>,
     ) {
+        let name = name.unwrap_or_else(|| format!("c{}", self.containers + 1));
+        let fields =
+            serde_json::json!({"network": network, "name": name, "addresses": fixed.as_slice()});
+        self.attach_with(host, world, fields);
+    }
+
+    /// Starts a container from the `fields` of an attach request, which lack only the sandbox.
+    pub(crate) fn attach_with(
+        &mut self,
+        host: &mut Host,
+        world: &mut World,
+        mut fields: serde_json::Value,
+    ) {
         self.containers += 1;
         let sandbox = format!("/run/netns/c{}", self.containers);
-        let name = name.unwrap_or_else(|| format!("c{}", self.containers));
-        let attach: Attach = serde_json::from_value(serde_json::json!({
-            "network": network, "name": name, "sandbox": Sandbox::Path(sandbox.clone().into()),
-            "addresses": fixed.into_iter().collect::<Vec<_>>(),
-        }))
-        .expect("the JSON is a valid attach request");
         host.kernel.sandboxes.insert(sandbox.clone());
-        let fresh = fixed.is_none() && network != "small";
+
+        fields["sandbox"] = serde_json::json!(Sandbox::Path(sandbox.clone().into()));
+        let attach: Attach =
+            serde_json::from_value(fields).expect("the JSON is a valid attach request");
+        let fresh = attach.addresses.is_empty() && attach.network != "small";
         let name = attach.name.clone();
         let request = AttachRequest { attach, sandbox: sandbox.clone(), reserved: Vec::new() };
         let id = host.ask(world, Request::Attach(request));

@@ -15,8 +15,8 @@ use weft_model::{EndpointId, Key, Record};
 use weft_replication::network::Network;
 
 use crate::{
-    audit::Audit, log::Log, mutant::Mutant, schedule::Schedule, transport::Packet,
-    trust_audit::TrustAudit,
+    audit::Audit, episodes::FORGET_AFTER, log::Log, mutant::Mutant, schedule::Schedule,
+    transport::Packet, trust_audit::TrustAudit,
 };
 
 /// State shared by all hosts: virtual time, the network and the random number generator.
@@ -34,6 +34,10 @@ pub(crate) struct World {
     pub(crate) duplicates: f64,
     /// The longest time in which a controller collects view changes into one update.
     pub(crate) view_delay_millis: u64,
+    /// The time after which replication forgets an unreachable member.
+    pub(crate) forget_after: Duration,
+    /// Whether the hosts drop host probes, instead of rejecting them with an error.
+    pub(crate) has_firewalls: bool,
     pub(crate) mutant: Option<Mutant>,
     pub(crate) log: Log,
     pub(crate) audit: Audit,
@@ -81,6 +85,8 @@ impl World {
             random: StdRng::seed_from_u64(seed),
             duplicates: 0.0,
             view_delay_millis: 5,
+            forget_after: FORGET_AFTER,
+            has_firewalls: false,
             mutant,
             log: Log::new(log),
             audit: Audit::default(),

@@ -1,0 +1,55 @@
+//! The scenario in which clients use services while hosts fail and operators drain them.
+//!
+//! An [incident](incidents) changes the simulated hosts, and records in the [`Site`](site::Site) what
+//! really works. Four times a second, a [client](clients) on each host finds the replicas that its
+//! connections would go to. The [oracle] compares the two, and reads no agent's opinion.
+
+mod incidents;
+mod scenario;
+mod tasks;
+mod oracle;
+mod clients;
+mod site;
+
+use self::{incidents::INCIDENTS, scenario::Scenario, site::Transport};
+use crate::simulation::{Fault, Options, Simulation};
+
+/// The number of consecutive seeds that cover every incident on both kinds of network.
+#[doc(hidden)]
+pub const BALANCING_SEEDS: u64 = 2 * INCIDENTS.len() as u64;
+
+/// Runs one simulation of drains and balancing.
+///
+/// # Errors
+///
+/// Returns the first invariant violation.
+#[doc(hidden)]
+pub fn run_balancing(options: Options) -> Result<(), Fault> {
+    simulate(&mut Simulation::new(options, false), options)
+}
+
+/// Runs one simulation like [`run_balancing`] and also returns its event log.
+#[doc(hidden)]
+pub fn explain_balancing(options: Options) -> (Result<(), Fault>, String) {
+    let mut simulation = Simulation::new(options, true);
+    let outcome = simulate(&mut simulation, options);
+    (outcome, simulation.world.log.text())
+}
+
+fn simulate(simulation: &mut Simulation, options: Options) -> Result<(), Fault> {
+    if options.hosts < 3 {
+        return Err(simulation.fault("balancing needs at least three nodes".to_owned()));
+    }
+
+    let variant = (options.seed % BALANCING_SEEDS) as usize;
+    let transport = [Transport::Plain, Transport::Encrypted][variant % 2];
+    let mut scenario = Scenario::deploy(simulation, transport)?;
+    scenario.run(INCIDENTS[variant / 2])?;
+
+    // Further incidents meet whatever state the earlier ones have left behind.
+    while scenario.sim.world.chance(0.25) {
+        let incident = INCIDENTS[scenario.sim.world.below(INCIDENTS.len())];
+        scenario.run(incident)?;
+    }
+    Ok(())
+}

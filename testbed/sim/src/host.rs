@@ -177,7 +177,10 @@ impl Host {
         let now = Now { uptime: Duration::ZERO, unix: self.unix(world) };
         let mut core =
             Controller::restore(config, start, now).expect("the saved state belongs to this node");
-        core.compare_outputs();
+        // The comparison is slow, and cannot detect a mutant, which changes nothing in the controller.
+        if world.mutant.is_none() {
+            core.compare_outputs();
+        }
         let mut settings =
             weft_replication::Config::new(self.id, ClusterId::from([9; 16]), found.generation);
         settings.previous_generation = found.previous;

@@ -53,3 +53,31 @@ fn simulate(simulation: &mut Simulation, options: Options) -> Result<(), Fault> 
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{site::FailureKind, *};
+
+    #[test]
+    fn repeated_drain_withdraws_after_an_outage_of_the_successor() -> Result<(), Fault> {
+        let mut simulation = Simulation::new(Options { seed: 0, hosts: 3, mutant: None }, false);
+        let mut scenario = Scenario::deploy(&mut simulation, Transport::Plain)?;
+        let replicas = &scenario.site.replicas;
+        let primary = replicas.iter().position(|replica| replica.service.is_standby).unwrap();
+        let successor = primary + 1;
+        let drained_host = replicas[primary].host;
+        let successor_host = replicas[successor].host;
+
+        scenario.drain_host(drained_host)?;
+        scenario.fail(successor_host, FailureKind::LinkDown);
+        scenario.settle()?;
+        scenario.repair();
+        scenario.settle()?;
+        scenario.undo_host_drain()?;
+        scenario.drain_host(drained_host)?;
+
+        // The oracle fails if a client now returns to the former primary.
+        scenario.exit(successor);
+        scenario.settle()
+    }
+}

@@ -345,6 +345,7 @@ impl Host {
                 let outcomes = self.publish(world, changes);
                 self.finish_publication(world, outcomes);
             }
+            WakeReason::Report => self.report(world),
             WakeReason::Pass => self.pass(world),
             WakeReason::Kernel(work) => {
                 if let Some(result) = self.work(world, work) {
@@ -423,7 +424,10 @@ impl Host {
                 }
                 agent.desired = Some(desired);
                 self.schedule_pass(world);
-                if world.is(Mutant::ReportsEarly) || world.is(Mutant::AcknowledgesEarly) {
+                if world.is(Mutant::AcknowledgesEarly) {
+                    self.wake(world, Duration::ZERO, WakeReason::Report);
+                }
+                if world.is(Mutant::ReportsEarly) {
                     self.report(world);
                 }
             }
@@ -492,6 +496,7 @@ impl Host {
         if world.is(Mutant::AcknowledgesEarly)
             && let Some(desired) = &agent.desired
         {
+            self.kernel.apply_networks(desired);
             for (id, network) in &mut status.services.networks {
                 network.applied = desired.services.networks.get(id).cloned();
             }

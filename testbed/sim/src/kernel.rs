@@ -40,6 +40,12 @@ pub(crate) struct Port {
 impl Kernel {
     /// Runs one pass of all reconcilers.
     pub(crate) fn apply(&mut self, desired: &Desired) {
+        self.apply_networks(desired);
+        self.services.clone_from(&desired.services.networks);
+        self.host = Arc::clone(&desired.services.host);
+    }
+
+    pub(crate) fn apply_networks(&mut self, desired: &Desired) {
         for (id, network) in &desired.networks {
             let mut network = Arc::clone(network);
             let before = self.networks.get(id).filter(|_| network.provisional);
@@ -52,8 +58,6 @@ impl Kernel {
             self.networks.insert(*id, network);
         }
         self.delete_unused_networks(desired);
-        self.services.clone_from(&desired.services.networks);
-        self.host = Arc::clone(&desired.services.host);
     }
 
     /// Deletes the networks that are not desired and have no ports.

@@ -68,6 +68,8 @@ pub(crate) enum WakeReason {
     Disk,
     /// Records delayed by [`Mutant::AnswersBeforePublish`] are due for publication.
     Publish(Vec<(Key, Option<Record>)>),
+    /// [`Mutant::AcknowledgesEarly`] reports a pass that has not happened yet.
+    Report,
     /// The reconcilers apply a new desired state.
     Pass,
     Kernel(KernelWork),

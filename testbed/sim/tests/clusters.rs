@@ -2,7 +2,9 @@
 
 use std::thread;
 
-use weft_sim::{Mutant, Options, crowd, explain, run};
+use weft_sim::{
+    BALANCING_SEEDS, Mutant, Options, crowd, explain, explain_balancing, run, run_balancing,
+};
 
 #[test]
 fn clusters_survive_injected_faults() {
@@ -45,6 +47,39 @@ fn planted_lifecycle_bugs_are_found() {
 }
 
 #[test]
+fn clients_use_working_backends_in_every_incident() {
+    (0..BALANCING_SEEDS).for_each(assert_balances);
+}
+
+#[test]
+fn planted_balancing_bugs_are_found() {
+    // Each search starts at a seed that has found the bug, which keeps the test short.
+    for (mutant, first, symptom) in [
+        (Mutant::DropsLastBackend, 0, "leads nowhere"),
+        (Mutant::NeedsIcmpError, 6, "leads to only"),
+        (Mutant::IgnoresFailedPaths, 10, "instead of"),
+        (Mutant::IgnoresFailedTunnels, 9, "instead of"),
+        (Mutant::ForgetsFailovers, 2, "was replaced"),
+        (Mutant::StoresHealthFirst, 15, "instead of"),
+        (Mutant::AbandonsSlowPorts, 16, "has not opened a port"),
+        (Mutant::AcknowledgesEarly, 18, "before applying it"),
+        (Mutant::TrustsNewSuccessor, 4, "leads to only []"),
+        (Mutant::ForgetsWithdrawals, 4, "was replaced"),
+    ] {
+        let found = (first..first + 200).find(|&seed| {
+            let outcome = run_balancing(Options { seed, hosts: 3, mutant: Some(mutant) });
+            outcome.is_err_and(|fault| fault.what.contains(symptom))
+        });
+        let seed = found.unwrap_or_else(|| panic!("{mutant:?} was not detected"));
+
+        // The mutant must be the cause. Another test runs the first seeds without one.
+        if seed >= BALANCING_SEEDS {
+            assert_balances(seed);
+        }
+    }
+}
+
+#[test]
 fn same_seed_reproduces_same_failure() {
     let options = Options { seed: 3, hosts: 3, mutant: Some(Mutant::LeavesPorts) };
     let outcome = run(options);
@@ -68,6 +103,14 @@ fn assert_passes(hosts: usize, seed: u64) {
     if let Err(fault) = run(options) {
         let (_, events) = explain(options);
         panic!("seed {seed} with {hosts} nodes failed: {fault:?}\n{events}");
+    }
+}
+
+fn assert_balances(seed: u64) {
+    let options = Options { seed, hosts: 3, mutant: None };
+    if let Err(fault) = run_balancing(options) {
+        let (_, events) = explain_balancing(options);
+        panic!("balancing seed {seed} failed: {fault:?}\n{events}");
     }
 }
 

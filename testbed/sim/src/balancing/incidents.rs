@@ -139,14 +139,14 @@ impl Scenario<'_> {
     /// Publishes a container's port while one write takes up to 90 s. The request must succeed.
     fn publish_on_slow_disk(&mut self, host: usize) -> Result<(), Fault> {
         let container = self.clients[&host];
-        let ports = from_value(json!([{"host_port": 9000, "container_port": 80}]));
+        let ports = from_value(json!([{"host_port": HOST_PORT, "container_port": 80}]));
         let ports = ports.expect("the JSON is a valid list of ports");
 
         self.sim.hosts[host].disk.condition = Condition::Hanging;
         let request = self.send(host, Request::Ports(container, Some(ports)));
         self.watch(6 * SECOND)?;
         if self.sim.world.is(Mutant::AbandonsSlowPorts) {
-            self.sim.hosts[host].cancel(&mut self.sim.world, request);
+            self.send(host, Request::Ports(container, None));
         }
         if self.sim.world.chance(0.2) {
             self.watch(84 * SECOND)?;
@@ -154,6 +154,10 @@ impl Scenario<'_> {
 
         self.sim.hosts[host].disk.condition = Condition::Fine;
         self.response(host, request)?;
+        self.watch(SECOND)?;
+        if self.sim.hosts[host].kernel.published_backends(HOST_PORT).is_empty() {
+            return Err(self.sim.fault(format!("n{host} has not opened a port on a slow disk")));
+        }
         self.request(host, Request::Ports(container, None)).map(drop)
     }
 
@@ -246,5 +250,6 @@ impl Scenario<'_> {
     }
 }
 
+const HOST_PORT: u16 = 9000;
 /// The time after which a host must report a write that has not finished.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);

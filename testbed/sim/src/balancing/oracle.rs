@@ -29,6 +29,8 @@ pub(super) struct Oracle {
     successors: BTreeMap<String, Duration>,
     /// The drained host's replicas that have had a successor, by name.
     withdrawals: BTreeMap<String, Withdrawal>,
+    /// The host that had failed when the drain began, until it has had time to catch up.
+    pub(super) uninformed: Option<usize>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -42,6 +44,10 @@ impl Oracle {
     /// Advances to `now`, and predicts the withdrawals.
     pub(super) fn follow(&mut self, site: &Site, now: Duration) {
         self.now = now;
+        if site.failure.is_none() && now >= self.settles_at {
+            self.uninformed = None;
+        }
+
         let Some(drain) = site.drain else {
             self.successors.clear();
             self.withdrawals.clear();
@@ -150,8 +156,10 @@ impl Oracle {
         let is_long_lost = failure.is_some_and(|failure| self.is_outage(failure))
             && !self.is_in_grace(site, client, replica);
 
-        self.withdrawals.get(&replica.name) == Some(&Withdrawal::Certain)
-            || replica.service.is_standby && is_long_lost
+        let is_withdrawn = self.withdrawals.get(&replica.name) == Some(&Withdrawal::Certain)
+            && self.uninformed != Some(client);
+
+        is_withdrawn || replica.service.is_standby && is_long_lost
     }
 
     /// Returns whether `failure` counts as the loss of a host, and not just of a path.

@@ -201,6 +201,7 @@ impl<'a> Scenario<'a> {
     pub(super) fn drain_host(&mut self, host: usize) -> Result<(), Fault> {
         self.request(host, Request::Drain { target: DrainTarget::Node, draining: true })?;
         self.site.drain = Some(HostDrain { host, since: self.sim.world.now });
+        self.oracle.uninformed = self.site.failure.map(|failure| failure.host);
         self.allow(RECORD_BOUND);
         self.settle()
     }

@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use weft_control::{Event, PathState, Paths};
-use weft_model::{CheckResult, Condition, NetworkId, reserved::container_state::engine_entry};
+use weft_model::{
+    CheckResult, Condition, EndpointId, NetworkId, reserved::container_state::engine_entry,
+};
 
 use super::site::{Health, Replica, Site, Transport};
 use crate::{
@@ -20,7 +22,7 @@ pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Tasks {
     /// The agent's start count.
     start: u32,
-    conditions: Vec<Condition>,
+    conditions: BTreeMap<EndpointId, Condition>,
     paths: Paths,
     /// The time at which the path to each host fails, unless a probe is answered first.
     deadlines: BTreeMap<usize, Duration>,
@@ -40,11 +42,16 @@ impl Tasks {
         }
 
         let local = site.replicas.iter().filter(|replica| replica.host == host.index);
-        let conditions = Vec::from_iter(local.filter_map(check));
+        let mut conditions = self.conditions.clone();
+        // The results of a container that has exited stay for as long as the agent has its endpoint.
+        conditions.retain(|endpoint, _| host.disk.state().endpoints.get(*endpoint).is_some());
+        conditions.extend(local.filter_map(check).map(|condition| (condition.endpoint, condition)));
+
         let waits_for_disk = world.is(Mutant::StoresHealthFirst) && !host.disk.is_writable();
         if conditions != self.conditions && !waits_for_disk {
             self.conditions.clone_from(&conditions);
-            host.step(world, Event::Verdicts(Arc::new([(network, conditions)].into())));
+            let results = [(network, conditions.into_values().collect())];
+            host.step(world, Event::Verdicts(Arc::new(results.into())));
         }
 
         let paths = self.probe(host.index, world, site);

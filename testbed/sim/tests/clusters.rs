@@ -19,21 +19,21 @@ fn clusters_survive_injected_faults() {
 fn planted_lifecycle_bugs_are_found() {
     // Each search starts at a seed that has found the bug, which keeps the test short.
     for (mutant, first) in [
-        (Mutant::SkipsQuarantine, 6),
+        (Mutant::SkipsQuarantine, 1),
         (Mutant::SkipsRenewal, 0),
         (Mutant::RefusesExpired, 0),
         (Mutant::SkipsSuccession, 3),
-        (Mutant::DropsRemovals, 12),
+        (Mutant::DropsRemovals, 3),
         (Mutant::TrustsRetiredCa, 0),
-        (Mutant::NeedsIssuer, 0),
+        (Mutant::NeedsIssuer, 1),
         (Mutant::HidesFailedPublication, 0),
         (Mutant::IgnoresOldTombstones, 3),
         (Mutant::PublishesNoCopies, 0),
         (Mutant::TakesHostForAgent, 0),
-        (Mutant::IgnoresPathProbes, 1),
-        (Mutant::UndoesApply, 7),
+        (Mutant::IgnoresPathProbes, 2),
+        (Mutant::UndoesApply, 23),
         (Mutant::LastWriterWins, 1),
-        (Mutant::ForgetsPredecessors, 1),
+        (Mutant::ForgetsPredecessors, 0),
         (Mutant::ForgetsEncryption, 0),
     ] {
         let fails = |&seed: &u64| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();

@@ -94,6 +94,7 @@ fn explains(cluster: &ClusterFindings, cause: &SharedFinding, finding: &SharedFi
     match FindingId::ALL.iter().find(|id| has_id(finding, **id)) {
         Some(FindingId::ServiceDown) => {
             problem.contains(&format!(" on {node}: its host is unreachable"))
+                || problem.contains(&format!(" on {node}: its host's agent is stopped"))
         }
         Some(FindingId::EncryptedNodeUnreachable) => subject.ends_with(&format!(" to node {node}")),
         // Only a lost host explains these, because VXLAN works without an agent.
@@ -147,6 +148,7 @@ mod tests {
     fn stopped_agent_explains_its_tunnel_but_not_vxlan() {
         let findings = [
             reported("h1", "agent-unreachable", "node h3"),
+            reported("h1", "service-down", "db on h3: its host's agent is stopped"),
             reported("h1", "vxlan-unreachable", "node h3"),
             reported("h1", "encrypted-node-unreachable", "network app to node h3"),
         ];
@@ -155,6 +157,8 @@ mod tests {
         error on h1: node h3 [agent-unreachable]
           → repair it
           As a result:
+          - error on h1: db on h3: its host's agent is stopped [service-down]
+            → repair it
           - error on h1: network app to node h3 [encrypted-node-unreachable]
         error on h1: node h3 [vxlan-unreachable]
           → repair it

@@ -113,6 +113,8 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     tested.insert("purge");
     // `docker::compose` checks this one, which needs Compose 2.
     tested.insert("compose check");
+    // `docker::deploy` checks this one, which also needs SSH.
+    tested.insert("compose deploy");
     // `systemd::node_upgrade` checks this one, which needs systemd.
     tested.insert("node upgrade");
 

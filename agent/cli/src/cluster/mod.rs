@@ -7,4 +7,3 @@ pub(crate) mod nodes;
 mod node_upgrade;
 mod node_add;
 pub(crate) mod issuer;
-mod remote;

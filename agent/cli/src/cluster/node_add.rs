@@ -8,11 +8,13 @@ use weft_api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, Nod
 use weft_host::{advertise::AdvertiseOption, config::AgentConfig};
 use weft_model::{Chain, ClusterId, Label};
 
-use super::remote::{self, Destinations, Script, Shell, Ssh};
 use crate::{
     Client,
     client::{ClientError, encode},
-    common::output::{self, Output},
+    common::{
+        output::{self, Output},
+        remote::{self, Destinations, Script, Shell, Ssh},
+    },
 };
 
 /// Add hosts to the cluster over SSH

@@ -32,16 +32,16 @@ use self::{
     comparison::compare,
     health::{Baseline, Ignored},
     host::{Host, Lock, Outcome},
-    plan::{Destination, Kind, Pending, Step},
+    plan::{Kind, Pending, Step},
     release_file::ReleaseFile,
     rollback::Release,
 };
-use super::remote::{Destinations, Disconnected, Shell, Ssh};
 use crate::{
     Client,
     common::{
         consent, duration,
         output::{self, Output},
+        remote::{Destination, Destinations, Disconnected, Shell, Ssh},
     },
 };
 

@@ -5,6 +5,7 @@ pub(crate) mod consent;
 pub(crate) mod docker_format;
 pub(crate) mod findings;
 pub(crate) mod flow_table;
+pub(crate) mod remote;
 pub(crate) mod parse;
 pub(crate) mod duration;
 pub(crate) mod output;

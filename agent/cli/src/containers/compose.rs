@@ -1,6 +1,7 @@
 //! `weft compose`, which reviews a Compose project and spreads it over several hosts.
 
 mod check;
+mod deploy;
 mod review;
 mod spread;
 mod replicas;
@@ -21,10 +22,10 @@ mod project;
 
 use clap::{Args, Subcommand};
 
-use self::check::Check;
+use self::{check::Check, deploy::Deploy};
 use crate::{Client, common::output::Output};
 
-/// Check a Compose project before you run it on several hosts
+/// Check a Compose project, and deploy it on several hosts
 #[derive(Args, Debug)]
 pub(crate) struct Compose {
     #[command(subcommand)]
@@ -34,12 +35,14 @@ pub(crate) struct Compose {
 #[derive(Debug, Subcommand)]
 enum Command {
     Check(Check),
+    Deploy(Deploy),
 }
 
 impl Compose {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
             Command::Check(check) => check.run(agent, out).await,
+            Command::Deploy(deploy) => deploy.run(agent, out).await,
         }
     }
 }

@@ -14,7 +14,7 @@ use super::{
     release_file::ReleaseFile,
     rollback::NetworkUse,
 };
-use crate::cluster::remote::{self, Script, Shell};
+use crate::common::remote::{self, Script, Shell};
 
 /// A member's host.
 pub(super) struct Host {

@@ -1,6 +1,6 @@
 //! Decides which hosts to upgrade, in which order and with which files.
 
-use std::{collections::BTreeSet, convert::Infallible, net::IpAddr, str::FromStr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
@@ -8,24 +8,7 @@ use weft_api::types::{MemberStatus, NodeStatus};
 use weft_model::{CollectTree as _, Label, NodeId};
 
 use super::health::Baseline;
-use crate::common::output;
-
-/// The value of `--host`.
-#[derive(Clone, Debug)]
-pub(super) struct Destination {
-    node: String,
-    ssh: String,
-}
-
-impl FromStr for Destination {
-    type Err = Infallible;
-
-    fn from_str(text: &str) -> Result<Self, Infallible> {
-        let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
-        let (node, ssh) = text.split_once('=').unwrap_or((host, text));
-        Ok(Self { node: node.into(), ssh: ssh.into() })
-    }
-}
+use crate::common::{output, remote::Destination};
 
 /// The location of a node.
 pub(super) struct Address {

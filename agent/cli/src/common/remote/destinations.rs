@@ -1,6 +1,6 @@
 //! Finds the name under which OpenSSH knows a node's host key, without connecting.
 
-use std::{collections::BTreeMap, iter, net::IpAddr};
+use std::{collections::BTreeMap, convert::Infallible, iter, net::IpAddr, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use weft_host::config::AgentConfig;
@@ -8,6 +8,23 @@ use weft_model::{Label, NodeId};
 use weft_storage::StateFile;
 
 use super::{Ssh, account::Account};
+
+/// The value of `--host`.
+#[derive(Clone, Debug)]
+pub(crate) struct Destination {
+    pub(crate) node: String,
+    pub(crate) ssh: String,
+}
+
+impl FromStr for Destination {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
+        let (node, ssh) = text.split_once('=').unwrap_or((host, text));
+        Ok(Self { node: node.into(), ssh: ssh.into() })
+    }
+}
 
 /// The SSH destinations with which this host has added nodes.
 #[derive(Debug, Default, Deserialize, Serialize)]

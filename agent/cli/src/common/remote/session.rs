@@ -76,7 +76,7 @@ impl Drop for Session {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::remote::Shell;
+    use crate::common::remote::Shell;
 
     #[test]
     fn commands_share_one_shell() {

@@ -1,5 +1,6 @@
-//! Runs shell scripts as root on other hosts over SSH, or on this host.
+//! Runs shell scripts on other hosts over SSH, or on this host.
 
+mod channel;
 mod destinations;
 mod login;
 mod account;
@@ -21,8 +22,11 @@ use clap::{
 use weft_api::types::NodeStatus;
 use weft_model::shell::quote;
 
-pub(crate) use self::destinations::Destinations;
 use self::{account::Account, login::Login, session::Session};
+pub(crate) use self::{
+    channel::{Channel, Reply},
+    destinations::{Destination, Destinations},
+};
 
 #[derive(Args, Debug)]
 pub(crate) struct Ssh {
@@ -107,7 +111,7 @@ impl Shell {
         Self { session: RefCell::default(), login: login.into() }
     }
 
-    /// Runs `script` and returns its standard output. Its standard error goes to the user.
+    /// Runs `script` as root and returns its standard output. Its standard error goes to the user.
     pub(crate) fn run(
         &self,
         script: &Script,

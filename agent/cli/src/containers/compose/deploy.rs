@@ -1,0 +1,279 @@
+//! `weft compose deploy`, which carries out a placement over SSH.
+//!
+//! The command locks and inspects the hosts, plans, and asks for consent. It then prepares every host,
+//! moves the data, switches to the new override and starts the services. The decisions on data are in
+//! [`planner`], and its progress is in the hosts' [`records`], so the command can stop at any point.
+
+mod summary;
+mod start;
+mod switch;
+mod moves;
+mod preparation;
+mod deployment;
+mod overrides;
+mod progress;
+mod order;
+mod directory;
+mod guards;
+mod choices;
+mod survey;
+mod inventory;
+mod fleet;
+mod host;
+mod workspace;
+mod connection;
+mod container;
+mod planner;
+mod records;
+
+use std::{io::Write as _, time::Duration};
+
+use anyhow::{bail, ensure};
+use clap::Args;
+
+use self::{
+    deployment::Deployment,
+    fleet::{Access, Fleet},
+    overrides::Proposal,
+    preparation::Images,
+    summary::Summary,
+    workspace::Workspace,
+};
+use super::{
+    advice::{Advice, Level},
+    host_state::HostState,
+    program::{Program, Sources},
+    review,
+    spread::{
+        self, Files, Method,
+        layout::Layout,
+        placed::{
+            self, Request, notes,
+            placement::{Earlier, Placement},
+        },
+    },
+};
+use crate::{
+    Client,
+    common::{
+        consent, duration,
+        output::{self, Output},
+        remote::{Destination, Ssh},
+    },
+};
+
+/// Run a project on its hosts over SSH, and move services with their data
+///
+/// Copies the project's directory to each host that has a part, pulls or builds missing images, and
+/// starts one host at a time. It moves only the services that you name, and deletes no data. If a step
+/// fails, repeat the command to continue.
+///
+/// The SSH user must be able to run docker, directly or through sudo without a password.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft compose deploy --place web=h2,h3
+  weft compose deploy --pull
+  weft compose deploy --ssh 'ssh -l admin' --place db=h3 --dry-run")]
+pub(super) struct Deploy {
+    #[command(flatten)]
+    sources: Sources,
+    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
+    /// and new ones run on this host
+    #[arg(long, value_name = "SERVICE=HOSTS")]
+    place: Vec<Request>,
+    /// Pull and build all images again, not only the missing ones
+    #[arg(long)]
+    pull: bool,
+    /// Do not ask. Without a terminal, moving data needs this option
+    #[arg(long)]
+    force: bool,
+    /// Check the hosts, and show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// SSH destination of a node (default: the name or address whose host key SSH knows).
+    /// Omit NODE= if HOST is its name
+    #[arg(long, value_name = "[NODE=][USER@]HOST")]
+    host: Vec<Destination>,
+    /// Time for each host's services to become healthy
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "5m")]
+    timeout: Duration,
+    #[command(flatten)]
+    ssh: Ssh,
+}
+
+impl Deploy {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut program = Program::find(self.sources.clone())?;
+        let files = find_files(&mut program)?;
+        let mut project = program.project()?;
+
+        let mut state = HostState::read(agent, &program, &project).await;
+        state.complete(&mut project);
+        state.read_hosts(agent, &project).await?;
+
+        // Each host's connection stays open, and takes two file descriptors.
+        weft_vxlan::limits::raise();
+        let workspace = Workspace::new(&program, &files, &project.name)?;
+        let nodes = agent.get("/v1/nodes").await?;
+        let mut fleet = Fleet::new(
+            Access { ssh: &self.ssh, destinations: &self.host, nodes, members: &state.hosts },
+            &workspace,
+        )?;
+
+        let layout = Layout::new(&project, &state, files.earlier());
+        let earlier = Earlier::read(&files);
+        let placement = place(&layout, &earlier, &self.requests(&layout, &fleet))?;
+
+        let mut rendered = placed::render(agent, &program, &files, &placement).await?;
+        review::add_advice(&mut rendered.outcome, &state);
+        if earlier
+            .record
+            .as_ref()
+            .is_some_and(|record| record.services == placement.record.services)
+        {
+            // The operator has seen the notes on this placement.
+            rendered.outcome.advice.retain(|advice| advice.severity == Level::Problem);
+        }
+
+        let proposal = Proposal {
+            program: &program,
+            files: &files,
+            placement: &placement,
+            rendered: &rendered,
+        };
+        self.deploy(&proposal, &mut fleet, out).await
+    }
+
+    async fn deploy<'a>(
+        &self,
+        proposal: &Proposal<'a>,
+        fleet: &mut Fleet<'a>,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let deployment = Deployment::plan(proposal, fleet)?;
+        let mut summary = Summary::new(&deployment, fleet, proposal.rendered);
+        summary.dry_run = self.dry_run;
+        summary.print(out)?;
+
+        if !self.dry_run {
+            self.require_consent(&deployment)?;
+            let applied = self.apply(&deployment, fleet).await;
+            preparation::remove_temporary_files(fleet);
+            if applied.is_err() {
+                summary::report_running(fleet);
+                output::report(
+                    "the deployment is incomplete; fix the cause, and repeat this command",
+                );
+                return applied;
+            }
+            summary::print_missed_steps(&deployment, fleet, proposal.program, out)?;
+        }
+
+        if let Some(host) = fleet.unreachable.first() {
+            bail!(
+                "cannot deploy on every host, because {}",
+                choices::unreachable(&fleet.name(*host))
+            );
+        }
+        let result = if self.dry_run { "Checked" } else { "Deployed" };
+        Ok(out
+            .show(&summary, |out| writeln!(out, "{result} project {}.", fleet.workspace.project))?)
+    }
+
+    async fn apply(
+        &self,
+        deployment: &Deployment<'_>,
+        fleet: &mut Fleet<'_>,
+    ) -> anyhow::Result<()> {
+        preparation::begin(deployment, fleet)?;
+        choices::remove_answers(fleet);
+        let parts = preparation::prepare(
+            deployment,
+            fleet,
+            if self.pull { Images::All } else { Images::Missing },
+        )?;
+
+        moves::transfer(deployment, fleet)?;
+        switch::switch(deployment, fleet)?;
+        start::start(deployment, fleet, parts, self.timeout).await?;
+
+        if fleet.unreachable.is_empty() {
+            preparation::finish(deployment, fleet)?;
+        }
+        Ok(())
+    }
+
+    fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
+        if self.force {
+            return Ok(());
+        }
+        if consent::is_interactive() {
+            ensure!(
+                consent::ask("Continue?")?,
+                "the deployment was declined, and nothing has changed"
+            );
+        } else {
+            ensure!(
+                !deployment.moves_data(),
+                "this command would move data; repeat it on a terminal, or with --force"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns the values of `--place`, and those of an unfinished deployment that they do not replace.
+    fn requests(&self, layout: &Layout<'_>, fleet: &Fleet<'_>) -> Vec<Request> {
+        let mut requests = self.place.clone();
+        let Some(pending) = &fleet.local().deployment.pending else { return requests };
+
+        let mut groups = layout.groups();
+        groups.retain(|group| {
+            self.place.iter().all(|request| !group.contains(request.service.as_str()))
+        });
+        for (service, hosts) in &pending.requests {
+            let are_members =
+                hosts.iter().all(|id| layout.state.hosts.iter().any(|host| host.id == *id));
+            if are_members && groups.iter().any(|group| group.contains(service.as_str())) {
+                requests.extend(format!("{service}={}", output::list(hosts)).parse::<Request>());
+            }
+        }
+        requests
+    }
+}
+
+/// Fails unless a plain Compose command would see the same project on every host, with the override.
+fn find_files(program: &mut Program) -> anyhow::Result<Files> {
+    let files = spread::prepare(program, None, Method::Placement)?;
+    if files.missing_line().is_some() {
+        return Err(refusal(&placed::not_loaded(program, &files)));
+    }
+
+    program.sources.file.clone_from(&files.originals);
+    workspace::refuse_shell_variables(program)?;
+    Ok(files)
+}
+
+fn place<'a>(
+    layout: &'a Layout<'a>,
+    earlier: &'a Earlier,
+    requests: &[Request],
+) -> anyhow::Result<Placement<'a>> {
+    let placement =
+        Placement::new(layout, earlier, Some(requests).filter(|requests| !requests.is_empty()))?;
+    placed::guards::check_hosts(&placement)?;
+    if let Some(advice) = notes::unnamed_duplicates(&placement).first() {
+        return Err(refusal(advice));
+    }
+
+    for (service, hosts) in &placement.record.services {
+        ensure!(
+            hosts.iter().all(|id| placement.hosts.iter().any(|host| host.id == *id)),
+            "a host of {service} has left the cluster; name its hosts with --place {service}=HOST"
+        );
+    }
+    Ok(placement)
+}
+
+fn refusal(advice: &Advice) -> anyhow::Error {
+    anyhow::anyhow!("{}; {}", advice.problem, advice.remedy)
+}

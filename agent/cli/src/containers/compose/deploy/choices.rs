@@ -1,0 +1,179 @@
+//! Runs the planner, explains its refusals, and reads the operator's answers.
+//!
+//! An answer is an empty file in the project's directory. Its name has the number of the next
+//! deployment, so a file that is left over or committed to Git never answers a later question.
+
+use std::{fs, path::PathBuf};
+
+use anyhow::ensure;
+use weft_model::command;
+
+use super::{
+    fleet::Fleet,
+    planner::{Choice, Observation, Plan, Refusal, Usage},
+    records::Slot,
+    survey::Surveyed,
+};
+use crate::containers::compose::advice::join_with_and;
+
+const PREFIX: &str = ".weft-choice.";
+
+/// Gives each item its plan, or fails with every refusal.
+pub(super) fn plan_all(items: &mut [Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<()> {
+    let mut refusals = Vec::new();
+    for surveyed in items {
+        match plan(surveyed, fleet) {
+            Ok(plan) => surveyed.plan = plan,
+            Err(refusal) => refusals.push(explain(&refusal, surveyed, fleet)),
+        }
+    }
+    ensure!(refusals.is_empty(), "{}", refusals.join("\n"));
+    Ok(())
+}
+
+pub(super) fn remove_answers(fleet: &Fleet<'_>) {
+    for entry in fs::read_dir(&fleet.workspace.directory).into_iter().flatten().flatten() {
+        if entry.file_name().to_string_lossy().starts_with(PREFIX) {
+            // A file that stays has no effect.
+            let _ = fs::remove_file(entry.path());
+        }
+    }
+}
+
+fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, Refusal> {
+    let options = match surveyed.situation.plan() {
+        Err(Refusal::SeveralCopies(options) | Refusal::OnlyOldCopies(options)) => options,
+        decided => return decided,
+    };
+
+    // If the operator has answered twice, the later answer counts.
+    let answered_at = |choice: &Choice| {
+        answer_file(choice, surveyed, fleet).metadata().and_then(|file| file.modified()).ok()
+    };
+    let answer =
+        options.into_iter().filter(|choice| answered_at(choice).is_some()).max_by_key(answered_at);
+    surveyed.situation.choice = answer;
+    surveyed.situation.plan()
+}
+
+/// The items of a group share their answers, so that one choice covers a database and its log.
+fn answer_file(choice: &Choice, surveyed: &Surveyed, fleet: &Fleet<'_>) -> PathBuf {
+    let answer = match choice {
+        Choice::Keep(hosts) => format!("keep-{}", fleet.sorted_names(hosts).join(",")),
+        Choice::Restore(host, Slot::Retired) => format!("restore-{}", fleet.name(*host)),
+        Choice::Restore(host, Slot::Incoming) => format!("accept-{}", fleet.name(*host)),
+        Choice::Restore(host, Slot::Parked | Slot::Place) => {
+            format!("attach-{}", fleet.name(*host))
+        }
+        Choice::Empty => "empty".into(),
+    };
+    let service = surveyed.usage.group.first().map_or("", String::as_str);
+    fleet.workspace.directory.join(format!("{PREFIX}{}.{service}.{answer}", fleet.next_revision()))
+}
+
+fn explain(refusal: &Refusal, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
+    let item = &surveyed.item;
+    let service = surveyed.usage.first_service();
+    match refusal {
+        Refusal::SeveralCopies(options) => {
+            format!(
+                "several copies of {item} may be current for {service}. {}",
+                list_options(options, surveyed, fleet)
+            )
+        }
+        Refusal::OnlyOldCopies(options) if *options == [Choice::Empty] => {
+            format!(
+                "{item} of {service} is missing from its host. {}",
+                list_options(options, surveyed, fleet)
+            )
+        }
+        Refusal::OnlyOldCopies(options) => {
+            format!(
+                "only old copies of {item} remain for {service}. {}",
+                list_options(options, surveyed, fleet)
+            )
+        }
+        Refusal::Unnamed(host) => {
+            let host = fleet.name(*host);
+            let placed = fleet.sorted_names(&surveyed.usage.after).join(",");
+            let settings = if item.is_path() {
+                ". If the service only reads it, add :ro to its mount"
+            } else {
+                ""
+            };
+            format!(
+                "{item} is on {host}, but {service} is placed on {placed}; move the data with --place \
+                 {service}={placed}, or the service with --place {service}={host}{settings}"
+            )
+        }
+        Refusal::Occupied(host) => {
+            let path = &surveyed.places[host].path;
+            format!(
+                "{item} is not empty on {}, and others may use it; to set its content aside, run `{}` there as root",
+                fleet.name(*host),
+                set_aside(path, fleet.next_revision(), surveyed.places[host].probe.is_file)
+            )
+        }
+        Refusal::Unreachable(host) => format!(
+            "cannot move or locate {item} of {service}, because {}",
+            unreachable(&fleet.name(*host))
+        ),
+    }
+}
+
+pub(super) fn unreachable(host: &str) -> String {
+    format!(
+        "{host} is unreachable; pass its SSH destination with --host {host}=USER@HOST. If the host is lost, run `{}`",
+        command!("weft node rm {}", host)
+    )
+}
+
+/// A directory itself stays, because it may be a mount point or a volume.
+fn set_aside(path: &str, revision: u64, is_file: bool) -> String {
+    let old = format!("{path}.old-{revision}");
+    if is_file {
+        return command!("mv -n {} {}", path, old).to_string();
+    }
+    let find = command!(
+        "find -H {} -mindepth 1 -maxdepth 1 -not -name .weft-deploy -exec mv -t {}",
+        path,
+        old
+    );
+    format!("{} && {find} {{}} +", command!("mkdir {}", old))
+}
+
+fn list_options(options: &[Choice], surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
+    let mut text = String::from("Choose one, and repeat this command. No copy is deleted.");
+    for choice in options {
+        let purpose = match choice {
+            Choice::Keep(hosts) => {
+                let hosts = hosts.iter().map(|host| {
+                    format!("{} ({})", fleet.name(*host), evidence(&surveyed.situation.hosts[host]))
+                });
+                format!("keep the data on {}", join_with_and(hosts))
+            }
+            Choice::Restore(host, slot) => {
+                let path =
+                    surveyed.situation.hosts[host].copies.path(*slot).map_or("", String::as_str);
+                let kind = if *slot == Slot::Retired { "retired" } else { "moved" };
+                format!("use the {kind} copy {path} on {}", fleet.name(*host))
+            }
+            Choice::Empty => "start empty, for example to restore a backup".into(),
+        };
+        text += &format!(
+            "\nTo {purpose}:\n  {}",
+            command!("touch {}", answer_file(choice, surveyed, fleet).display())
+        );
+    }
+    text
+}
+
+fn evidence(observation: &Observation) -> &'static str {
+    let is_recorded = observation.copies.current && observation.copies.parked.is_none();
+    match (is_recorded, observation.usage == Usage::HasRun) {
+        (true, true) => "recorded as current, and used by a container",
+        (true, false) => "recorded as current, but not used by a container",
+        (false, true) => "used by a container",
+        (false, false) => "not used by a container",
+    }
+}

@@ -1,0 +1,204 @@
+//! Runs the functions of the scripts on one host, through one login that holds the host's lock.
+
+use std::cell::RefCell;
+
+use anyhow::{Context as _, bail, ensure};
+use serde::{Serialize, de::DeserializeOwned};
+use weft_host::container::host_file::node_variable;
+use weft_model::{NodeId, command, shell::quote};
+
+use super::planner::Content;
+use crate::common::remote::{Channel, Reply, Shell};
+
+const LOGIN: &str = include_str!("scripts/login.sh");
+const USER: &str = include_str!("scripts/user.sh");
+const DATA: &str = include_str!("scripts/data.sh");
+
+const LOGIN_FAILURES: &[(i32, &str)] = &[
+    (
+        80,
+        "the host runs another node, or a release before 0.6.0; pass its SSH destination with --host NODE=USER@HOST",
+    ),
+    (81, "another deployment is in progress there; wait until it has ended"),
+    (
+        82,
+        "the user cannot reach Docker; start it, add the user to the group docker, or allow `sudo docker` without a password",
+    ),
+    (83, "Docker cannot import the image that reads volumes; see the output above"),
+];
+
+pub(super) struct Connection {
+    /// `None` after a failed reconnection.
+    channel: RefCell<Option<Channel>>,
+    shell: Shell,
+    setup: String,
+    project: String,
+}
+
+/// The state of a path, and of its file system.
+#[derive(Clone, Default)]
+pub(super) struct Probe {
+    pub(super) content: Content,
+    pub(super) is_file: bool,
+    /// Whether it is a link, a mount point or network storage, which weft does not retire.
+    pub(super) is_fixed: bool,
+    pub(super) free_bytes: u64,
+    /// The directory for copies that can be renamed to the path.
+    pub(super) store: String,
+}
+
+impl Connection {
+    /// Fails unless the host is that of `node`, and no other deployment is using it.
+    pub(super) fn open(shell: Shell, node: NodeId, project: &str) -> anyhow::Result<Self> {
+        let scripts = command!("export WEFT_USER_SCRIPT={} WEFT_DATA_SCRIPT={}", USER, DATA);
+        let setup = format!("node_variable={}\n{LOGIN}\n{scripts}", node_variable(node));
+        let connection =
+            Self { channel: RefCell::default(), shell, setup, project: project.into() };
+        connection.reconnect()?;
+        Ok(connection)
+    }
+
+    /// Logs in again if the connection is lost. That releases the lock, so use it only to clean up.
+    pub(super) fn recover(&self) -> anyhow::Result<()> {
+        self.user(&["true"]).map(drop).or_else(|_| self.reconnect())
+    }
+
+    /// Runs a function of `user.sh`, or a program.
+    pub(super) fn user(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(text(&self.user_with_input(arguments, &[])?))
+    }
+
+    pub(super) fn user_with_input(
+        &self,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
+        self.user_streaming(arguments, &mut |channel| Ok(channel.write(input)?))
+    }
+
+    /// Runs a function of `user.sh`, whose input `write` produces.
+    pub(super) fn user_streaming(
+        &self,
+        arguments: &[&str],
+        write: Producer<'_>,
+    ) -> anyhow::Result<Vec<u8>> {
+        self.run(&format!("{RUN_USER} {}", quote_all(arguments)), write)
+    }
+
+    pub(super) fn docker(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        self.user(&[&["run_docker"], arguments].concat())
+    }
+
+    /// Runs a function of `data.sh`.
+    pub(super) fn root(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(text(&self.run(&self.root_command(arguments), &mut |_| Ok(()))?))
+    }
+
+    pub(super) fn write_record(&self, name: &str, record: &impl Serialize) -> anyhow::Result<()> {
+        let json = serde_json::to_vec(record)?;
+        let command = self.root_command(&["write_record", name, &json.len().to_string()]);
+        self.run(&command, &mut |channel| Ok(channel.write(&json)?)).map(drop)
+    }
+
+    /// Returns the state of each path. `directory` is the project's.
+    pub(super) fn probe(&self, directory: &str, paths: &[&str]) -> anyhow::Result<Vec<Probe>> {
+        let output = self.root(&[&["probe", directory], paths].concat())?;
+        let probes: Vec<Probe> = output.lines().filter_map(Probe::parse).collect();
+        ensure!(probes.len() == paths.len(), "unexpected description of paths: {output}");
+        Ok(probes)
+    }
+
+    /// Streams `path` into a store on another host, and reports the bytes sent so far to `progress`.
+    pub(super) fn send(
+        &self,
+        path: &str,
+        to: &Self,
+        store: &str,
+        progress: &mut dyn FnMut(u64),
+    ) -> anyhow::Result<()> {
+        // If the copy fails, the sender may still be printing. Dropping its channel then ends it.
+        let mut source = self.channel.take().context(CLOSED)?;
+        source.start(&self.root_command(&["send", path]))?;
+        source.close_input()?;
+
+        let mut sent_bytes = 0;
+        to.run(&to.root_command(&["receive", store]), &mut |destination| loop {
+            match source.read()? {
+                Reply::Output(bytes) => {
+                    destination.write(&bytes)?;
+                    sent_bytes += bytes.len() as u64;
+                    progress(sent_bytes);
+                }
+                Reply::Exit(0) => return Ok(()),
+                Reply::Exit(_) => bail!("cannot read the source; see the output above"),
+            }
+        })?;
+
+        self.channel.replace(Some(source));
+        Ok(())
+    }
+
+    fn reconnect(&self) -> anyhow::Result<()> {
+        self.channel.take();
+        self.channel.replace(Some(Channel::open(&self.shell, &self.setup, LOGIN_FAILURES)?));
+        Ok(())
+    }
+
+    fn root_command(&self, arguments: &[&str]) -> String {
+        let arguments = quote_all(&[&[self.project.as_str()], arguments].concat());
+        format!(r#"{RUN_USER} as_root bash --norc -c "$WEFT_DATA_SCRIPT" weft {arguments}"#)
+    }
+
+    fn run(&self, command: &str, write: Producer<'_>) -> anyhow::Result<Vec<u8>> {
+        let mut channel = self.channel.borrow_mut();
+        let channel = channel.as_mut().context(CLOSED)?;
+        channel.start(command)?;
+
+        // Finish the command in any case, so that the channel is ready for the next one.
+        let written = write(channel);
+        let output = channel.finish();
+        written.and(output)
+    }
+}
+
+type Producer<'a> = &'a mut dyn FnMut(&mut Channel) -> anyhow::Result<()>;
+
+/// Under SSH, bash would read `.bashrc`, whose output would mix with the function's.
+const RUN_USER: &str = r#"exec bash --norc -c "$WEFT_USER_SCRIPT" weft"#;
+const CLOSED: &str = "the connection is closed";
+
+impl Probe {
+    fn parse(line: &str) -> Option<Self> {
+        let mut fields = line.splitn(4, ' ');
+        let content = match fields.next()? {
+            "missing" => Content::Missing,
+            "placeholder" => Content::Placeholder,
+            "empty" => Content::Empty,
+            "filled" => Content::Filled,
+            _ => return None,
+        };
+        let kind = fields.next()?;
+        Some(Self {
+            content,
+            is_file: kind == "file",
+            is_fixed: kind == "fixed",
+            free_bytes: fields.next()?.parse().ok()?,
+            store: fields.next()?.into(),
+        })
+    }
+}
+
+pub(super) fn parse_lines<T: DeserializeOwned>(output: &str) -> anyhow::Result<Vec<T>> {
+    output
+        .lines()
+        .map(|line| serde_json::from_str(line).context("cannot parse Docker's output"))
+        .collect()
+}
+
+fn quote_all(words: &[&str]) -> String {
+    Vec::from_iter(words.iter().map(|word| quote(word))).join(" ")
+}
+
+fn text(output: &[u8]) -> String {
+    String::from_utf8_lossy(output).trim_end_matches('\n').into()
+}

@@ -1,0 +1,234 @@
+//! The plan of a whole deployment. Making it changes nothing on the hosts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use anyhow::{Context as _, ensure};
+use time::{OffsetDateTime, macros::format_description};
+use weft_model::{CollectTree as _, NodeId};
+
+use super::{
+    choices,
+    container::Container,
+    directory::{Tree, Update},
+    fleet::Fleet,
+    guards,
+    overrides::{Overrides, Proposal},
+    planner::Action,
+    progress::size,
+    records::{Item, Slot},
+    survey::{Surveyed, survey},
+};
+use crate::containers::compose::spread::{
+    placed::{placement::Placement, volumes},
+    record::Nodes,
+};
+
+pub(super) struct Deployment<'a> {
+    /// The time in UTC, and a random part.
+    pub(super) id: String,
+    pub(super) placement: &'a Placement<'a>,
+    pub(super) items: Vec<Surveyed>,
+    pub(super) transfers: Vec<Transfer>,
+    pub(super) overrides: Overrides<'a>,
+    /// The relative paths of the services' data in the project's directory.
+    pub(super) data_paths: BTreeSet<PathBuf>,
+    pub(super) tree: Tree,
+    pub(super) updates: BTreeMap<NodeId, Update>,
+    /// The services that ran before this deployment, or before the one that it finishes.
+    pub(super) running: BTreeSet<String>,
+}
+
+pub(super) struct Transfer {
+    /// The index in [`Deployment::items`].
+    pub(super) item: usize,
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+    /// The path of the data on `from`.
+    pub(super) path: String,
+    pub(super) bytes: u64,
+}
+
+/// The room that a file system must have left, for Docker and the records.
+const RESERVE_BYTES: u64 = 16 << 20;
+
+impl<'a> Deployment<'a> {
+    pub(super) fn plan(proposal: &Proposal<'a>, fleet: &mut Fleet<'a>) -> anyhow::Result<Self> {
+        let placement = proposal.placement;
+        fleet.connect(&(&involved_hosts(placement) | &fleet.local().deployment.hosts))?;
+        guards::check_unreachable(placement, fleet)?;
+
+        let mut items = survey(placement, fleet)?;
+        if fleet.connect(&possible_holders(placement, &items))? {
+            items = survey(placement, fleet)?;
+        }
+        guards::check_placements(placement, fleet)?;
+        choices::plan_all(&mut items, fleet)?;
+        items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
+
+        let time = OffsetDateTime::now_utc()
+            .format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
+        let mut deployment = Self {
+            id: format!("{time}-{:04x}", rand::random::<u16>()),
+            placement,
+            transfers: transfers(&items, fleet)?,
+            overrides: Overrides::new(proposal, &items, fleet.workspace)?,
+            data_paths: data_paths(placement, &items, fleet),
+            items,
+            tree: Tree::default(),
+            updates: BTreeMap::new(),
+            running: running_services(fleet),
+        };
+        deployment.plan_files(fleet)?;
+        deployment.check_space(fleet)?;
+        Ok(deployment)
+    }
+
+    /// Returns whether a step copies data, or takes it out of service.
+    pub(super) fn moves_data(&self) -> bool {
+        let mut steps = self.items.iter().flat_map(|surveyed| &surveyed.plan.steps);
+        steps.any(|step| {
+            matches!(
+                step.action,
+                Action::Receive { .. } | Action::Reject(_) | Action::Adopt(Slot::Retired)
+            )
+        })
+    }
+
+    fn plan_files(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        if fleet.hosts.len() == 1 {
+            return Ok(());
+        }
+
+        let mut excluded = self.data_paths.clone();
+        excluded.extend(self.overrides.names().map(PathBuf::from));
+        self.tree = Tree::read(&fleet.workspace.directory, &excluded)?;
+
+        for host in fleet.hosts.values().filter(|host| host.id != fleet.here) {
+            let update = self
+                .tree
+                .plan_update(host, fleet.workspace)
+                .with_context(|| format!("cannot compare the files on {}", host.name))?;
+            self.updates.insert(host.id, update);
+        }
+        Ok(())
+    }
+
+    fn check_space(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        for host in fleet.hosts.values() {
+            let mut needs = Vec::new();
+            for transfer in self.transfers.iter().filter(|transfer| transfer.to == host.id) {
+                needs.push((
+                    self.items[transfer.item].places[&host.id].probe.clone(),
+                    transfer.bytes,
+                ));
+            }
+            if let Some(update) = self.updates.get(&host.id).filter(|update| update.bytes > 0) {
+                needs.push((
+                    host.connection.probe(&host.directory, &[&host.directory])?.remove(0),
+                    update.bytes,
+                ));
+            }
+
+            // Each file system has one store.
+            for (probe, _) in &needs {
+                let bytes: u64 = needs
+                    .iter()
+                    .filter(|(other, _)| other.store == probe.store)
+                    .map(|(_, bytes)| bytes)
+                    .sum();
+                ensure!(
+                    bytes + RESERVE_BYTES <= probe.free_bytes,
+                    "{} needs {} on the file system of {}, but has only {} free; make room there",
+                    host.name,
+                    size(bytes + RESERVE_BYTES),
+                    probe.store,
+                    size(probe.free_bytes)
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns the hosts that have or get a part.
+fn involved_hosts(placement: &Placement<'_>) -> Nodes {
+    let mut nodes: Nodes = placement
+        .record
+        .services
+        .values()
+        .chain(placement.before.values())
+        .flatten()
+        .copied()
+        .collect_tree();
+    nodes.extend(placement.hosts.iter().filter(|host| host.has_containers()).map(|host| host.id));
+    nodes
+}
+
+/// Returns the other hosts that may have data which no record or container has located.
+fn possible_holders(placement: &Placement<'_>, items: &[Surveyed]) -> Nodes {
+    let mut nodes = Nodes::new();
+    for Surveyed { usage, .. } in items.iter().filter(|surveyed| !surveyed.situation.is_located()) {
+        for host in &placement.hosts {
+            let has_volume = usage.aliases.iter().any(|name| volumes::has_content(host, name));
+            if has_volume && usage.is_own || placement.earlier.has_host(host.id) {
+                nodes.insert(host.id);
+            }
+        }
+    }
+    nodes
+}
+
+fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transfer>> {
+    let mut transfers = Vec::new();
+    for (item, surveyed) in items.iter().enumerate() {
+        for step in &surveyed.plan.steps {
+            let Action::Receive { from, slot } = step.action else { continue };
+            let path = surveyed.situation.hosts[&from]
+                .copies
+                .path(slot)
+                .unwrap_or_else(|| &surveyed.places[&from].path)
+                .clone();
+
+            let source = &fleet.hosts[&from];
+            let bytes =
+                source.connection.root(&["size", &path]).and_then(|bytes| Ok(bytes.parse()?));
+            let bytes =
+                bytes.with_context(|| format!("cannot measure {path} on {}", source.name))?;
+            transfers.push(Transfer { item, from, to: step.host, path, bytes });
+        }
+    }
+    Ok(transfers)
+}
+
+/// A path stays data after its service is removed, until a service declares it read-only.
+fn data_paths(
+    placement: &Placement<'_>,
+    items: &[Surveyed],
+    fleet: &Fleet<'_>,
+) -> BTreeSet<PathBuf> {
+    let mut paths = volumes::exclusions(placement.layout, &fleet.workspace.directory);
+    paths.retain(|path| !fleet.workspace.is_compose_input(path));
+
+    for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
+        let Item::ProjectPath(path) = item else { continue };
+        let mut mounts =
+            placement.layout.project.services.values().flat_map(|service| &service.volumes);
+        let is_mounted =
+            mounts.any(|mount| *fleet.workspace.directory.join(path).as_os_str() == *mount.source);
+        if !is_mounted || items.iter().any(|surveyed| surveyed.item == *item) {
+            paths.insert(path.into());
+        }
+    }
+    paths
+}
+
+fn running_services(fleet: &Fleet<'_>) -> BTreeSet<String> {
+    let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
+    for host in fleet.hosts.values() {
+        running.extend(host.services_where(Container::is_running));
+    }
+    running
+}

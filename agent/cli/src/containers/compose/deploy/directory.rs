@@ -1,0 +1,305 @@
+//! Copies the project's directory to a host, without deleting a file or undoing an edit.
+//!
+//! The host records the version of each file that came from a deployment. A file that still has such a
+//! version is replaced, and any other is kept.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, File},
+    io,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use sha2::{Digest as _, Sha256};
+use weft_model::CollectTree as _;
+
+use super::{host::Host, records::FilesRecord, workspace::Workspace};
+use crate::{common::remote::Channel, containers::compose::spread::file::DRAFT_PREFIX};
+
+/// The files of a directory, by paths that start with `./`.
+#[derive(Default)]
+pub(super) struct Tree(BTreeMap<String, Entry>);
+
+#[derive(Default)]
+struct Entry {
+    /// The kind, followed by a file's checksum or a link's target.
+    content: String,
+    mode: u32,
+    modified: i64,
+    bytes: u64,
+}
+
+/// The changes to one host's directory.
+#[derive(Default)]
+pub(super) struct Update {
+    pub(super) copied: Vec<String>,
+    pub(super) kept: Vec<String>,
+    /// The files that are replaced although an edit cannot be ruled out.
+    pub(super) backed_up: Vec<String>,
+    pub(super) bytes: u64,
+}
+
+const DIRECTORY: &str = "directory";
+pub(super) const BACKUP_SUFFIX: &str = ".before-weft";
+
+impl Tree {
+    /// Reads `root`, without Git's files, weft's temporary ones and the relative paths in `excluded`.
+    pub(super) fn read(root: &Path, excluded: &BTreeSet<PathBuf>) -> anyhow::Result<Self> {
+        let mut tree = Self::default();
+        let mut pending = vec![PathBuf::new()];
+        while let Some(directory) = pending.pop() {
+            let children = fs::read_dir(root.join(&directory))
+                .with_context(|| format!("cannot read ./{}", directory.display()))?;
+            for child in children {
+                let name = child?.file_name();
+                let path = directory.join(&name);
+                if name == ".git"
+                    || name.to_string_lossy().starts_with(DRAFT_PREFIX)
+                    || excluded.contains(&path)
+                {
+                    continue;
+                }
+
+                let text = path.to_str().with_context(|| {
+                    format!("the name of ./{} is not UTF-8; rename it", path.display())
+                })?;
+                let Some(entry) = Entry::read(&root.join(&path))
+                    .with_context(|| format!("cannot read ./{text}"))?
+                else {
+                    continue;
+                };
+                if entry.content == DIRECTORY {
+                    pending.push(path.clone());
+                }
+                tree.0.insert(format!("./{text}"), entry);
+            }
+        }
+        Ok(tree)
+    }
+
+    pub(super) fn plan_update(
+        &self,
+        host: &Host<'_>,
+        workspace: &Workspace,
+    ) -> anyhow::Result<Update> {
+        Ok(self.compare(&self.read_remote(host)?, &host.files, &workspace.originals))
+    }
+
+    pub(super) fn apply(
+        &self,
+        update: &Update,
+        host: &mut Host<'_>,
+        root: &Path,
+    ) -> anyhow::Result<()> {
+        let mut during = FilesRecord { versions: host.files.versions.clone() };
+        let mut after = FilesRecord { versions: host.files.versions.clone() };
+        for (path, entry) in &self.0 {
+            during.versions.entry(path.clone()).or_default().insert(entry.version());
+            after.versions.insert(path.clone(), [entry.version()].into());
+        }
+
+        for path in &update.backed_up {
+            let path = host.path(path);
+            host.connection.user(&[
+                "mv",
+                "--backup=numbered",
+                &path,
+                &format!("{path}{BACKUP_SUFFIX}"),
+            ])?;
+        }
+        if !update.copied.is_empty() {
+            // Record both versions first, so that neither looks like an edit after an interruption.
+            host.save_files(during)?;
+            host.connection
+                .user_streaming(&["install_files", &host.directory], &mut |channel| {
+                    write_archive(root, &update.copied, channel)
+                })?;
+        }
+        host.save_files(after)
+    }
+
+    /// `compose_files` are relative paths without `./`.
+    fn compare(&self, remote: &Self, record: &FilesRecord, compose_files: &[String]) -> Update {
+        let mut update = Update::default();
+        for (path, local) in &self.0 {
+            if update.kept.iter().any(|kept| Path::new(path).starts_with(kept)) {
+                continue;
+            }
+
+            if let Some(remote) = remote.0.get(path) {
+                let versions = record.versions.get(path);
+                let is_file = local.content != DIRECTORY && remote.content != DIRECTORY;
+                let is_unedited = is_file
+                    && versions.is_some_and(|versions| versions.contains(&remote.version()));
+                if remote.content == local.content && (remote.mode == local.mode || !is_unedited) {
+                    continue;
+                }
+
+                // A directory that was copied by hand has no record, but must get the edited project.
+                let is_compose_file = compose_files.iter().any(|file| *file == path[2..]);
+                if versions.is_none() && is_compose_file && remote.modified <= local.modified {
+                    update.backed_up.push(path.clone());
+                } else if !is_unedited {
+                    update.kept.push(path.clone());
+                    continue;
+                }
+            }
+
+            update.copied.push(path.clone());
+            update.bytes += local.bytes;
+        }
+        update
+    }
+
+    /// Returns the host's entries for the paths of this tree.
+    fn read_remote(&self, host: &Host<'_>) -> anyhow::Result<Self> {
+        let query = |function, paths: Vec<&str>| {
+            let output = host
+                .connection
+                .user_with_input(&[function, &host.directory], paths.join("\0").as_bytes())?;
+            anyhow::Ok(String::from_utf8_lossy(&output).into_owned())
+        };
+
+        let listing = query("list_files", self.0.keys().map(String::as_str).collect())?;
+        let fields: Vec<&str> = listing.split('\0').collect();
+        let (rows, _) = fields.as_chunks::<5>();
+
+        let files = rows.iter().filter(|[_, kind, ..]| *kind == "f").map(|[path, ..]| *path);
+        let checksums = query("hash_files", files.collect())?;
+        let checksums = checksums.split('\0').filter_map(|line| line.split_once("  "));
+        let checksums: BTreeMap<&str, &str> =
+            checksums.map(|(checksum, path)| (path, checksum)).collect_tree();
+
+        let mut tree = Self::default();
+        for &[path, kind, mode, modified, target] in rows {
+            let content = match kind {
+                "d" => DIRECTORY.into(),
+                "l" => format!("link {target}"),
+                _ => format!("file {}", checksums.get(path).unwrap_or(&"unreadable")),
+            };
+            tree.0.insert(
+                path.into(),
+                Entry {
+                    content,
+                    mode: u32::from_str_radix(mode, 8)?,
+                    modified: modified.parse()?,
+                    bytes: 0,
+                },
+            );
+        }
+        Ok(tree)
+    }
+}
+
+impl Entry {
+    /// Returns `None` for a socket, a pipe or a device.
+    fn read(path: &Path) -> io::Result<Option<Self>> {
+        let metadata = path.symlink_metadata()?;
+        let content = if metadata.is_dir() {
+            DIRECTORY.into()
+        } else if metadata.is_symlink() {
+            format!("link {}", path.read_link()?.display())
+        } else if metadata.is_file() {
+            let mut hasher = Sha256::new();
+            io::copy(&mut File::open(path)?, &mut hasher)?;
+            format!("file {}", hex::encode(hasher.finalize()))
+        } else {
+            return Ok(None);
+        };
+        Ok(Some(Self {
+            content,
+            mode: metadata.mode() & 0o7777,
+            modified: metadata.mtime(),
+            bytes: metadata.len(),
+        }))
+    }
+
+    fn version(&self) -> String {
+        format!("{:o} {}", self.mode, self.content)
+    }
+}
+
+fn write_archive(root: &Path, paths: &[String], channel: &mut Channel) -> anyhow::Result<()> {
+    let mut archive = tar::Builder::new(Input(channel));
+    archive.follow_symlinks(false);
+    for path in paths {
+        archive
+            .append_path_with_name(root.join(path), path)
+            .with_context(|| format!("cannot send {path}"))?;
+    }
+
+    // tar accepts an archive that is cut off between two files, so mark its end.
+    let mut header = tar::Header::new_gnu();
+    header.set_size(0);
+    header.set_mode(0o600);
+    archive.append_data(&mut header, ".weft-complete", io::empty())?;
+    Ok(archive.finish()?)
+}
+
+/// The standard input of a remote command.
+struct Input<'a>(&'a mut Channel);
+
+impl io::Write for Input<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).map_err(io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_deployed_versions_are_replaced() {
+        let local = tree(&[
+            (".env", "new"),
+            ("added", "new"),
+            ("compose.yaml", "new"),
+            ("conf", DIRECTORY),
+            ("conf/a", "new"),
+            ("same", "old"),
+            ("site", "new"),
+            ("unknown", "new"),
+        ]);
+        let remote = tree(&[
+            (".env", "edited"),
+            ("compose.yaml", "old"),
+            ("conf", "link /etc"),
+            ("same", "old"),
+            ("site", "old"),
+            ("unknown", "old"),
+        ]);
+        let versions =
+            ["./.env", "./site"].map(|path| (path.into(), ["0 old".into()].into())).into();
+
+        let update = local.compare(&remote, &FilesRecord { versions }, &["compose.yaml".into()]);
+
+        assert_eq!(update.copied, ["./added", "./compose.yaml", "./site"]);
+        assert_eq!(update.kept, ["./.env", "./conf", "./unknown"]);
+        assert_eq!(update.backed_up, ["./compose.yaml"]);
+    }
+
+    #[test]
+    fn data_and_git_are_left_out() {
+        let root = tempfile::tempdir().unwrap();
+        for path in [".git/a", ".weft-files", "data/a", "src/data"] {
+            fs::create_dir_all(root.path().join(path)).unwrap();
+        }
+
+        let tree = Tree::read(root.path(), &["data".into()].into()).unwrap();
+
+        assert_eq!(Vec::from_iter(tree.0.keys()), ["./src", "./src/data"]);
+    }
+
+    fn tree(files: &[(&str, &str)]) -> Tree {
+        let entry = |content: &str| Entry { content: content.into(), ..Entry::default() };
+        Tree(files.iter().map(|(path, content)| (format!("./{path}"), entry(content))).collect())
+    }
+}

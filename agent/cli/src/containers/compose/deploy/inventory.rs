@@ -1,0 +1,223 @@
+//! Lists the project's items of data, from its files and from its containers on all hosts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use anyhow::ensure;
+use weft_host::container::volumes::is_shared_file_system;
+
+use super::{container::DockerVolume, fleet::Fleet, records::Item, workspace::relative};
+use crate::containers::compose::{
+    mounts::{holds_data, is_on_one_host, stays_on_host},
+    project::Mount,
+    spread::{placed::placement::Placement, record::Nodes},
+};
+
+/// The project's use of an item.
+#[derive(Clone, Default)]
+pub(super) struct Use {
+    /// The services that mount it.
+    pub(super) services: BTreeSet<String>,
+    /// Those, and the services that must share their hosts.
+    pub(super) group: BTreeSet<String>,
+    /// The volumes that stand for the path.
+    pub(super) aliases: BTreeSet<String>,
+    pub(super) before: Nodes,
+    pub(super) after: Nodes,
+    pub(super) is_own: bool,
+    pub(super) is_essential: bool,
+}
+
+impl Use {
+    pub(super) fn first_service(&self) -> &str {
+        self.services.first().map_or("", String::as_str)
+    }
+
+    fn add(&mut self, placement: &Placement<'_>, service: &str) {
+        let group = placement.groups.iter().filter(|group| group.contains(service)).flatten();
+        self.group.extend(group.map(ToString::to_string));
+        self.services.insert(service.into());
+        self.before.extend(placement.before.get(service).into_iter().flatten());
+        self.after.extend(&placement.record.services[service]);
+    }
+}
+
+/// Fails if a service would leave data that cannot be copied.
+pub(super) fn list(
+    placement: &Placement<'_>,
+    fleet: &Fleet<'_>,
+) -> anyhow::Result<BTreeMap<Item, Use>> {
+    let mut items = declared(placement, fleet)?;
+
+    for item in anonymous(placement, fleet) {
+        let Item::Anonymous { service, .. } = &item else { continue };
+        let mut usage = Use { is_own: true, is_essential: true, ..Use::default() };
+        usage.add(placement, service);
+        items.insert(item, usage);
+    }
+    Ok(items)
+}
+
+fn declared(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<BTreeMap<Item, Use>> {
+    let project = placement.layout.project;
+    let mut mounts = Vec::new();
+    for (service, settings) in project.services() {
+        for mount in &settings.volumes {
+            if let Some(item) = item_of(placement, fleet, service, mount)? {
+                mounts.push(DataMount { service, mount, item });
+            }
+        }
+    }
+
+    let mut items: BTreeMap<Item, Use> = BTreeMap::new();
+    for DataMount { service, mount, item } in &mounts {
+        // A directory's copy includes everything below it, and a parent sorts first.
+        let outermost = mounts
+            .iter()
+            .map(|other| &other.item)
+            .filter(|other| other.contains(item))
+            .min()
+            .unwrap_or(item);
+        let volume = project.volume_of(mount);
+
+        let usage = items.entry(outermost.clone()).or_default();
+        usage.add(placement, service);
+        usage.is_own =
+            !matches!(item, Item::OutsidePath(_)) && volume.is_none_or(|volume| !volume.external);
+        usage.is_essential |= mount.is_volume() || holds_data(mount);
+        if let Some(volume) = volume {
+            usage.aliases.insert(volume.name.clone());
+        }
+    }
+    Ok(items)
+}
+
+/// Returns whether a mount is a volume, or a path in which the service can keep its own files.
+pub(super) fn is_storage(mount: &Mount) -> bool {
+    mount.is_volume() || mount.is_bind() && !mount.read_only && !stays_on_host(mount)
+}
+
+struct DataMount<'a> {
+    service: &'a str,
+    mount: &'a Mount,
+    item: Item,
+}
+
+fn item_of(
+    placement: &Placement<'_>,
+    fleet: &Fleet<'_>,
+    service: &str,
+    mount: &Mount,
+) -> anyhow::Result<Option<Item>> {
+    // Take every path for local storage, because only the marker shows whether hosts share it.
+    let project = placement.layout.project;
+    if mount.source.is_empty() || !is_storage(mount) || !is_on_one_host(project, mount, &|_| true) {
+        return Ok(None);
+    }
+
+    let path = match project.volume_of(mount) {
+        None => Path::new(&mount.source),
+        Some(volume) => match volume.bound_path() {
+            Some(path) => Path::new(path),
+            None => {
+                return Ok(is_copyable(placement, fleet, service, &volume.name)?
+                    .then(|| Item::Volume(volume.name.clone())));
+            }
+        },
+    };
+
+    let directory = &fleet.workspace.directory;
+    if path.canonicalize().is_ok_and(|path| directory.starts_with(path)) {
+        ensure!(
+            placement.lost(service).is_empty(),
+            "cannot move {service}, which can write the project's whole directory; add :ro to its mount of {}, \
+             and give its data a subdirectory or a volume",
+            path.display()
+        );
+        return Ok(None);
+    }
+
+    Ok(Some(match relative(path, directory) {
+        Some(path) if fleet.workspace.is_compose_input(Path::new(&path)) => return Ok(None),
+        Some(path) => Item::ProjectPath(path),
+        None => Item::OutsidePath(path.components().as_path().display().to_string()),
+    }))
+}
+
+/// Fails if the volume `name` can neither be copied nor reached, although its service moves.
+fn is_copyable(
+    placement: &Placement<'_>,
+    fleet: &Fleet<'_>,
+    service: &str,
+    name: &str,
+) -> anyhow::Result<bool> {
+    let mut instances = fleet.hosts.values().filter_map(|host| host.volumes.get(name));
+    let Some(volume) = instances.find(|volume| volume.is_mounted_storage()) else {
+        return Ok(true);
+    };
+    if placement.lost(service).is_empty() || volume.option("type") == "tmpfs" {
+        return Ok(false);
+    }
+
+    let is_shared = volume.driver != "local" || is_shared_file_system(volume.option("type"));
+    let is_same = |other: &DockerVolume| {
+        other.driver == volume.driver && other.option("device") == volume.option("device")
+    };
+    let mut new_hosts =
+        fleet.hosts.values().filter(|host| placement.record.places(service, host.id));
+    ensure!(
+        is_shared && new_hosts.all(|host| host.volumes.get(name).is_some_and(is_same)),
+        "cannot move {service}, because its volume {name} is on a device or a server; create a network \
+         volume with the same options on the new hosts, or mount a path instead"
+    );
+    Ok(false)
+}
+
+/// Returns the anonymous volumes that the services will still have.
+fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
+    let services = &placement.layout.project.services;
+    let mut items = BTreeSet::new();
+    for host in fleet.hosts.values() {
+        // A record outlives the container, which has the better evidence as long as it exists.
+        for (item, copies) in &host.copies {
+            let Item::Anonymous { service, .. } = item else { continue };
+            let mut containers = fleet.hosts.values().flat_map(|host| host.own_containers());
+            let has_run =
+                containers.any(|container| container.service() == service && container.has_run());
+            if !has_run || copies.parked.is_some() || copies.incoming.is_some() {
+                items.insert(item.clone());
+            }
+        }
+
+        // `volumes_from` shows a volume in several containers, so count it for its owner.
+        let mut containers: Vec<_> = host
+            .own_containers()
+            .filter(|container| services.contains_key(container.service()))
+            .collect();
+        containers.sort_by_key(|container| !services[container.service()].volumes_from.is_empty());
+        let mut seen = BTreeSet::new();
+        for container in containers {
+            for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
+                if seen.insert(&mount.name) {
+                    items.insert(Item::Anonymous {
+                        service: container.service().into(),
+                        replica: container.replica(),
+                        target: mount.destination.clone(),
+                    });
+                }
+            }
+        }
+    }
+
+    items.retain(|item| {
+        let Item::Anonymous { service, target, .. } = item else { return false };
+        services.get(service).is_some_and(|service| {
+            service.volumes.iter().all(|mount| {
+                mount.source.is_empty() || Path::new(&mount.target) != Path::new(target)
+            })
+        })
+    });
+    items
+}

@@ -1,0 +1,450 @@
+//! Carries out the planner's steps. Each kind of step runs for all items before the next kind, so the
+//! items of a service are all copied before any of them is handed over.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use anyhow::{Context as _, ensure};
+use weft_host::container::{naming::PROJECT, volumes::PLACEHOLDER};
+use weft_model::NodeId;
+
+use super::{
+    container::Container,
+    deployment::{Deployment, Transfer},
+    fleet::Fleet,
+    host::Host,
+    overrides::Stage,
+    planner::{Action, Content},
+    progress::{self, failed, report, step},
+    records::{Incoming, Item, Slot},
+    survey::{Surveyed, anonymous_volume, park_if_detached},
+};
+use crate::{common::output, containers::compose::advice::join_with_and};
+
+/// Brings each item's current copy to its hosts, and clears their places for it.
+pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    let mut mover = Mover { deployment, fingerprints: BTreeMap::new() };
+    let (copying, committing): (Vec<_>, Vec<_>) =
+        tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
+
+    if let Err(error) = mover.run_all(&copying, fleet) {
+        restart_sources(deployment, fleet);
+        return Err(error);
+    }
+
+    // This host is first, because a copy of its directory would lift the fence elsewhere.
+    if deployment.items.iter().any(|surveyed| surveyed.plan.needs_fence()) {
+        for id in fleet.ids() {
+            let host = fleet.host_mut(id);
+            deployment
+                .overrides
+                .install(Stage::Fenced, host)
+                .with_context(|| failed(&host.name, "updating the override"))?;
+        }
+    }
+    mover.run_all(&committing, fleet)
+}
+
+/// A step of one item's plan.
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
+struct Task {
+    action: Action,
+    host: NodeId,
+    /// The index in [`Deployment::items`].
+    item: usize,
+}
+
+fn tasks(deployment: &Deployment<'_>) -> BTreeSet<Task> {
+    let mut tasks = BTreeSet::new();
+    for (item, surveyed) in deployment.items.iter().enumerate() {
+        tasks.extend(surveyed.plan.steps.iter().map(|step| Task {
+            action: step.action,
+            host: step.host,
+            item,
+        }));
+    }
+    tasks
+}
+
+struct Mover<'a> {
+    deployment: &'a Deployment<'a>,
+    /// The fingerprint of each item's place on a host, from before it was copied or rejected.
+    fingerprints: BTreeMap<(usize, NodeId), String>,
+}
+
+impl Mover<'_> {
+    /// The tasks with the same action and host share one write of the record.
+    fn run_all(&mut self, tasks: &[Task], fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+        for batch in tasks.chunk_by(|a, b| a.action == b.action && a.host == b.host) {
+            for task in batch {
+                self.run(*task, fleet)?;
+            }
+            let host = fleet.host_mut(batch[0].host);
+            host.save_copies()
+                .with_context(|| failed(&host.name, "recording where the data is"))?;
+        }
+        Ok(())
+    }
+
+    fn run(&mut self, task: Task, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+        let deployment = self.deployment;
+        let surveyed = &deployment.items[task.item];
+        let item = &surveyed.item;
+        let host = fleet.host_mut(task.host);
+
+        match task.action {
+            Action::Adopt(slot) => {
+                host.copies_mut(item).adopt(slot);
+                record_volume(host, surveyed);
+            }
+            Action::Stop => stop(host, surveyed)?,
+            Action::Reject(slot) => step(host, &format!("marking {item} as old"), |host| {
+                self.give_up(host, task, slot)
+            })?,
+            Action::Receive { .. } => {
+                let transfer = deployment
+                    .transfers
+                    .iter()
+                    .find(|transfer| transfer.item == task.item && transfer.to == task.host);
+                self.receive(transfer.expect("each such step has a transfer"), fleet)?;
+            }
+            Action::HandOver(slot) => {
+                step(host, &format!("handing over {item}"), |host| self.give_up(host, task, slot))?;
+                host.copies_mut(item).handover = Some(deployment.id.clone());
+            }
+            Action::Accept => host.copies_mut(item).adopt(Slot::Incoming),
+            Action::Forget => host.copies_mut(item).current = false,
+            Action::Retire => {
+                step(host, &format!("retiring {item}"), |host| retire(deployment, host, task.item))?
+            }
+            Action::Unblock => {
+                step(host, &format!("removing the placeholder of {item}"), |host| {
+                    unblock(host, surveyed)
+                })?
+            }
+            Action::Open => {
+                host.copies_mut(item).adopt(Slot::Place);
+                host.copies_mut(item).volume = None;
+            }
+            // It needs the new network, so `attach_all` runs later.
+            Action::Attach => {}
+        }
+        Ok(())
+    }
+
+    fn receive(&mut self, transfer: &Transfer, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+        let surveyed = &self.deployment.items[transfer.item];
+        let item = &surveyed.item;
+        let source = &fleet.hosts[&transfer.from];
+        let destination = &fleet.hosts[&transfer.to];
+        let store = &surveyed.places[&transfer.to].probe.store;
+
+        let activity = format!("copying {item} from {}", source.name);
+        report(&destination.name, &activity);
+        let mut meter = progress::meter(destination.name.clone(), transfer.bytes);
+        self.check_unchanged(source, transfer.item)
+            .and_then(|_| {
+                source.connection.send(&transfer.path, &destination.connection, store, &mut meter)
+            })
+            .with_context(|| failed(&destination.name, &activity))?;
+
+        let activity = format!("verifying {item}");
+        report(&destination.name, &activity);
+        let path = store_path(self.deployment, transfer.item, transfer.to, "received");
+        let digest = source
+            .connection
+            .root(&["digest", &transfer.path])
+            .with_context(|| failed(&source.name, &activity))?;
+        destination
+            .connection
+            .root(&["verify", store, &digest, &path])
+            .with_context(|| failed(&destination.name, &activity))?;
+
+        let is_file = source.copies[item].file;
+        let copies = fleet.host_mut(transfer.to).copies_mut(item);
+        copies.receive(Incoming {
+            from: transfer.from,
+            deployment: self.deployment.id.clone(),
+            path,
+        });
+        copies.file = is_file;
+        Ok(())
+    }
+
+    fn give_up(&mut self, host: &mut Host<'_>, task: Task, slot: Slot) -> anyhow::Result<()> {
+        let surveyed = &self.deployment.items[task.item];
+        if let Some(container) =
+            host.poll()?.iter().find(|container| is_running_member(surveyed, container))
+        {
+            anyhow::bail!(
+                "something has started {} again; stop any unit or job that runs Compose there",
+                container.name()
+            );
+        }
+
+        let fingerprint = self.check_unchanged(host, task.item)?;
+        host.copies_mut(&surveyed.item).give_up(slot, fingerprint);
+        record_volume(host, surveyed);
+        Ok(())
+    }
+
+    /// Returns the fingerprint of a place. Fails if it differs from an earlier one.
+    fn check_unchanged(&mut self, host: &Host<'_>, item: usize) -> anyhow::Result<String> {
+        let path = &self.deployment.items[item].places[&host.id].path;
+        let fingerprint = host.connection.root(&["fingerprint", path])?;
+        let first = self.fingerprints.entry((item, host.id)).or_insert_with(|| fingerprint.clone());
+        ensure!(
+            *first == fingerprint,
+            "{path} has changed since it was copied; stop the program that writes it"
+        );
+        Ok(fingerprint)
+    }
+}
+
+fn record_volume(host: &mut Host<'_>, surveyed: &Surveyed) {
+    if matches!(surveyed.item, Item::Anonymous { .. }) {
+        let volume = surveyed.places[&host.id].volume.clone();
+        host.copies_mut(&surveyed.item).volume = volume;
+    }
+}
+
+fn is_running_member(surveyed: &Surveyed, container: &Container) -> bool {
+    container.is_running() && surveyed.usage.group.contains(container.service())
+}
+
+fn stop(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let is_affected = |container: &Container| is_running_member(surveyed, container);
+    let services = host.services_where(is_affected);
+    if services.is_empty() {
+        return Ok(());
+    }
+    step(host, &format!("stopping {}", join_with_and(services)), |host| {
+        host.control("stop", &is_affected)
+    })
+}
+
+/// Starts the stopped services whose data is still current and in its place.
+fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
+    for host in fleet.hosts.values_mut() {
+        let mut services = BTreeSet::new();
+        for surveyed in deployment
+            .items
+            .iter()
+            .filter(|surveyed| surveyed.plan.has(host.id, |action| action == Action::Stop))
+        {
+            services
+                .extend(surveyed.usage.group.intersection(&deployment.running).map(String::as_str));
+        }
+        services.retain(|service| deployment.overrides.present[*service].contains(&host.id));
+        if services.is_empty() {
+            continue;
+        }
+
+        let is_stopped =
+            |container: &Container| services.contains(container.service()) && container.has_run();
+        let restarted =
+            step(host, &format!("starting {} again", join_with_and(&services)), |host| {
+                host.connection.recover()?;
+                // A container that shares another's namespace starts only once that one runs.
+                host.control("start", &is_stopped).or_else(|_| host.control("start", &is_stopped))
+            });
+        if let Err(error) = restarted {
+            output::warn(format_args!("{error:#}"));
+        }
+    }
+}
+
+fn retire(deployment: &Deployment<'_>, host: &mut Host<'_>, index: usize) -> anyhow::Result<()> {
+    let surveyed = &deployment.items[index];
+    let place = &surveyed.places[&host.id];
+    let observation = &surveyed.situation.hosts[&host.id];
+    let needs_placeholder = observation.can_block && !surveyed.usage.after.contains(&host.id);
+    remove_containers(host, surveyed)?;
+
+    let path = store_path(deployment, index, host.id, "retired");
+    host.copies_mut(&surveyed.item).retired.push(path.clone());
+    host.save_copies()?;
+
+    let function =
+        if needs_placeholder && surveyed.item.is_path() { "retire_directory" } else { "retire" };
+    host.connection.root(&[function, &place.path, &path])?;
+    if observation.content == Content::Filled {
+        report(&host.name, &format!("the old copy is {path}"));
+    }
+
+    if let Some(volume) = &place.volume {
+        host.connection.docker(&["volume", "rm", volume])?;
+    }
+    if needs_placeholder && let Item::Volume(name) = &surveyed.item {
+        create_placeholder(deployment, host, name)?;
+    }
+    Ok(())
+}
+
+/// With Compose's labels, `up` accepts the volume without a warning.
+fn create_placeholder(
+    deployment: &Deployment<'_>,
+    host: &Host<'_>,
+    name: &str,
+) -> anyhow::Result<()> {
+    let project = deployment.placement.layout.project;
+    let (key, _) = project
+        .volumes
+        .iter()
+        .find(|(_, volume)| volume.name == name)
+        .context("the project lacks the volume")?;
+
+    let project_label = format!("--label={PROJECT}={}", project.name);
+    let volume_label = format!("--label=com.docker.compose.volume={key}");
+    let device = format!("--opt=device={PLACEHOLDER}");
+    host.connection
+        .docker(&[
+            "volume",
+            "create",
+            &project_label,
+            &volume_label,
+            "--opt=type=none",
+            "--opt=o=bind",
+            &device,
+            name,
+        ])
+        .map(drop)
+}
+
+fn unblock(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    remove_containers(host, surveyed)?;
+    let place = &surveyed.places[&host.id];
+    match &place.volume {
+        Some(volume) => host.connection.docker(&["volume", "rm", volume]).map(drop),
+        None => host.connection.root(&["remove_placeholder", &place.path]).map(drop),
+    }
+}
+
+/// Docker refuses if one of them runs, and keeps their anonymous volumes.
+fn remove_containers(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let id = host.id;
+    host.control("rm", &|container| surveyed.is_mounted_by(id, container))
+}
+
+/// Renames each parked copy to its place. Returns the services whose containers it has created.
+pub(super) fn attach_all(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+) -> anyhow::Result<BTreeSet<String>> {
+    let mut volumes = Vec::new();
+    let mut services = BTreeSet::new();
+    for (index, Surveyed { item, usage, .. }) in deployment.items.iter().enumerate() {
+        // Removing a container for one item also detaches its other anonymous volumes.
+        park_if_detached(host, item);
+        if !usage.after.contains(&host.id) || host.copies[item].parked.is_none() {
+            continue;
+        }
+
+        if item.is_path() {
+            step(host, &format!("attaching {item}"), |host| {
+                attach_path(host, &deployment.items[index])
+            })?;
+        } else {
+            volumes.push(index);
+            services.extend(usage.services.iter().cloned());
+            // The others may provide a namespace or a volume.
+            services.extend(usage.group.intersection(&deployment.running).cloned());
+        }
+    }
+
+    services.retain(|service| deployment.placement.record.places(service, host.id));
+    if !services.is_empty() {
+        let mut arguments = vec!["up", "--no-start", "--no-deps"];
+        arguments.extend(services.iter().map(String::as_str));
+        step(host, &format!("creating the volumes of {}", join_with_and(&services)), |host| {
+            host.compose_next(&arguments)?;
+            host.refresh()
+        })?;
+    }
+    for index in volumes {
+        step(host, &format!("attaching {}", deployment.items[index].item), |host| {
+            attach_volume(deployment, host, index)
+        })?;
+    }
+    Ok(services)
+}
+
+fn attach_path(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let place = &surveyed.places[&host.id].path;
+    if surveyed.usage.is_own
+        && let Some(parent) = Path::new(place).parent().and_then(Path::to_str)
+    {
+        // The SSH user must be able to write other files there.
+        host.connection.user(&["mkdir", "-p", parent])?;
+    }
+    attach(host, &surveyed.item, &["attach", place])
+}
+
+fn attach_volume(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+    index: usize,
+) -> anyhow::Result<()> {
+    let item = &deployment.items[index].item;
+    let volume = match (item, anonymous_volume(host, item)) {
+        (Item::Volume(name), _) => name.clone(),
+        (_, Some((_, name))) => {
+            let name = name.to_owned();
+            host.copies_mut(item).volume = Some(name.clone());
+            name
+        }
+        (_, None) => return abandon(host, item),
+    };
+
+    let place = host.volume_path(&volume);
+    let mut users = host
+        .containers
+        .iter()
+        .filter(|container| container.mounts.iter().any(|mount| mount.name == volume));
+    if users.any(Container::has_run) {
+        attach(host, item, &["attach", &place])
+    } else {
+        let aside = store_path(deployment, index, host.id, "from-image");
+        attach(host, item, &["attach_volume", &place, &aside])
+    }
+}
+
+/// Retires the anonymous volume of a replica or a path that the service no longer has.
+fn abandon(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
+    let copies = host.copies_mut(item);
+    let path = copies.parked.clone().unwrap_or_default();
+    copies.adopt(Slot::Place);
+    copies.volume = None;
+
+    output::warn(format_args!(
+        "no container on {} has {item}, so its data stays in {path}",
+        host.name
+    ));
+    host.save_copies()
+}
+
+/// Runs `function` with the parked copy as its last argument.
+fn attach(host: &mut Host<'_>, item: &Item, function: &[&str]) -> anyhow::Result<()> {
+    host.copies_mut(item).begin_attach();
+    host.save_copies()?;
+
+    let parked = host.copies_mut(item).parked.take().context("no copy is parked")?;
+    host.connection.root(&[function, &[&parked]].concat())?;
+
+    // A detached anonymous volume is now without its directory.
+    if let Some(volume) = host.volumes.keys().find(|name| host.volume_path(name) == parked) {
+        host.connection.docker(&["volume", "rm", volume])?;
+    }
+    Ok(())
+}
+
+/// Returns a new path for a copy, on the file system of the item's place.
+fn store_path(deployment: &Deployment<'_>, index: usize, host: NodeId, purpose: &str) -> String {
+    let surveyed = &deployment.items[index];
+    let name =
+        surveyed.item.to_string().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+    let store = &surveyed.places[&host].probe.store;
+    format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), deployment.id)
+}

@@ -1,0 +1,100 @@
+//! Orders the starts of services across hosts. Performs no I/O.
+//!
+//! Compose orders the services within a host. A host starts as a whole once its dependencies on other
+//! hosts have started. If hosts depend on each other, one first starts the part that it can.
+
+use std::collections::BTreeSet;
+
+use weft_model::NodeId;
+
+use crate::containers::compose::project::Project;
+
+pub(super) const HEALTHY: &str = "service_healthy";
+pub(super) const COMPLETED: &str = "service_completed_successfully";
+
+/// Some services on one host.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Part {
+    pub(super) host: NodeId,
+    pub(super) services: BTreeSet<String>,
+}
+
+/// Splits `pending`, which has each host once and the preferred ones first, into a sequence of starts.
+pub(super) fn starts(project: &Project, mut pending: Vec<Part>) -> Vec<Part> {
+    let mut starts = Vec::new();
+    loop {
+        pending.retain(|part| !part.services.is_empty());
+        if pending.is_empty() {
+            return starts;
+        }
+
+        let ready: Vec<Part> =
+            pending.iter().map(|part| ready_part(project, part, &pending)).collect();
+        let whole = ready.iter().find(|part| pending.contains(part));
+        let partial = ready.iter().find(|part| !part.services.is_empty());
+        let next = whole.or(partial).unwrap_or(&pending[0]).clone();
+
+        for part in pending.iter_mut().filter(|part| part.host == next.host) {
+            part.services = &part.services - &next.services;
+        }
+        starts.push(next);
+    }
+}
+
+fn ready_part(project: &Project, part: &Part, pending: &[Part]) -> Part {
+    let mut ready = part.clone();
+    ready.services.retain(|service| can_start(project, service, part, pending));
+    ready
+}
+
+/// Compose rejects cycles between services, so the recursion ends.
+fn can_start(project: &Project, service: &str, part: &Part, pending: &[Part]) -> bool {
+    project.services[service].depends_on.iter().all(|(name, dependency)| {
+        let is_pending_elsewhere =
+            pending.iter().any(|other| other.host != part.host && other.services.contains(name));
+        if !part.services.contains(name) {
+            return !is_pending_elsewhere;
+        }
+        // A member of a quorum becomes healthy only once the other members run.
+        let needs_others = dependency.condition == HEALTHY && is_pending_elsewhere;
+        !needs_others && can_start(project, name, part, pending)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn dependency_starts_first() {
+        assert_eq!(order([part(1, "app"), part(2, "db")]), [part(2, "db"), part(1, "app")]);
+    }
+
+    #[test]
+    fn hosts_that_need_each_other_start_in_parts() {
+        let starts = order([part(1, "app queue"), part(2, "db worker")]);
+
+        assert_eq!(starts, [part(1, "queue"), part(2, "db worker"), part(1, "app")]);
+    }
+
+    #[test]
+    fn quorum_starts_before_its_clients() {
+        let starts = order([part(1, "app db"), part(2, "app db")]);
+
+        assert_eq!(starts, [part(1, "db"), part(2, "app db"), part(1, "app")]);
+    }
+
+    fn order(parts: [Part; 2]) -> Vec<Part> {
+        let project = json!({"services": {
+            "app": {"depends_on": {"db": {"condition": HEALTHY}}}, "db": {},
+            "worker": {"depends_on": {"queue": {}}}, "queue": {},
+        }});
+        starts(&serde_json::from_value(project).unwrap(), parts.into())
+    }
+
+    fn part(host: u8, services: &str) -> Part {
+        Part { host: [host; 16].into(), services: services.split(' ').map(Into::into).collect() }
+    }
+}

@@ -1,0 +1,146 @@
+//! The three overrides of a deployment. Under each, a plain `up` starts no service without its data.
+
+use super::{
+    host::Host,
+    records::Assignment,
+    survey::Surveyed,
+    workspace::{NEXT_OVERRIDE, NEXT_SELECTION, Workspace, relative},
+};
+use crate::containers::compose::{
+    program::Program,
+    spread::{
+        Files,
+        file::NewFile,
+        placed::{self, Rendered, placement::Placement},
+        record::Record,
+    },
+};
+
+#[derive(Clone, Copy)]
+pub(super) enum Stage {
+    /// Keeps each service where it is.
+    Present,
+    /// Starts a service nowhere while its data changes hosts.
+    Fenced,
+    Final,
+}
+
+pub(super) struct Overrides<'a> {
+    workspace: &'a Workspace,
+    /// The placement that the override names until the final one is installed.
+    pub(super) hint: Assignment,
+    /// The hosts on which each service can run before its data moves.
+    pub(super) present: Assignment,
+    interim_override: String,
+    present_selection: String,
+    fenced_selection: String,
+    final_files: &'a [NewFile],
+}
+
+/// The positions in the result of [`placed::texts`].
+const SELECTION: usize = 0;
+const OVERRIDE: usize = 1;
+
+/// A placement with its files, and the means to write those of another one.
+pub(super) struct Proposal<'a> {
+    pub(super) program: &'a Program,
+    pub(super) files: &'a Files,
+    pub(super) placement: &'a Placement<'a>,
+    pub(super) rendered: &'a Rendered<'a>,
+}
+
+impl Proposal<'_> {
+    fn text(&self, services: &Assignment, file: usize) -> anyhow::Result<String> {
+        let mut record = Record { services: services.clone(), ..self.placement.record.clone() };
+        record
+            .hosts
+            .extend(self.placement.earlier.record.iter().flat_map(|earlier| earlier.hosts.clone()));
+        for host in self
+            .placement
+            .hosts
+            .iter()
+            .filter(|host| services.values().any(|nodes| nodes.contains(&host.id)))
+        {
+            record.hosts.insert(host.id, host.name.clone());
+        }
+        Ok(placed::texts(self.program, self.files, &self.rendered.layout, &record)?
+            .swap_remove(file)
+            .text)
+    }
+}
+
+impl<'a> Overrides<'a> {
+    pub(super) fn new(
+        proposal: &Proposal<'a>,
+        items: &[Surveyed],
+        workspace: &'a Workspace,
+    ) -> anyhow::Result<Self> {
+        let placement = proposal.placement;
+        let mut hint = placement.record.services.clone();
+        for (service, hosts) in &mut hint {
+            // A lost host stays in the hint, so that a repeated command still knows of the loss.
+            let recorded =
+                placement.earlier.record.as_ref().and_then(|record| record.services.get(service));
+            if let Some(before) = placement.before.get(service.as_str()).or(recorded) {
+                hosts.clone_from(before);
+            }
+        }
+
+        let mut present = hint.clone();
+        let mut fenced = hint.clone();
+        for Surveyed { usage, plan, situation, .. } in items {
+            if plan.needs_fence() || !plan.usable.is_empty() {
+                let usable = &plan.usable | &situation.unreachable;
+                for service in &usage.group {
+                    present
+                        .entry(service.clone())
+                        .or_default()
+                        .retain(|host| usable.contains(host));
+                    fenced
+                        .entry(service.clone())
+                        .or_default()
+                        .retain(|host| usable.contains(host) && usage.after.contains(host));
+                }
+            }
+        }
+
+        Ok(Self {
+            workspace,
+            interim_override: proposal.text(&hint, OVERRIDE)?,
+            present_selection: proposal.text(&present, SELECTION)?,
+            fenced_selection: proposal.text(&fenced, SELECTION)?,
+            final_files: &proposal.rendered.files,
+            hint,
+            present,
+        })
+    }
+
+    pub(super) fn install(&self, stage: Stage, host: &Host<'_>) -> anyhow::Result<()> {
+        let selection = match stage {
+            Stage::Present => &self.present_selection,
+            Stage::Fenced => &self.fenced_selection,
+            Stage::Final => return self.install_final(host),
+        };
+        host.write_file(&self.workspace.selection_name, selection)?;
+        host.write_file(&self.workspace.override_name, &self.interim_override)
+    }
+
+    /// Writes the final override under names that only [`Host::compose_next`] loads.
+    pub(super) fn install_next(&self, host: &Host<'_>) -> anyhow::Result<()> {
+        let text =
+            self.final_files[OVERRIDE].text.replace(&self.workspace.selection_name, NEXT_SELECTION);
+        host.write_file(NEXT_SELECTION, &self.final_files[SELECTION].text)?;
+        host.write_file(NEXT_OVERRIDE, &text)
+    }
+
+    /// Returns the relative paths of weft's files.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> {
+        self.final_files.iter().filter_map(|file| relative(&file.path, &self.workspace.directory))
+    }
+
+    fn install_final(&self, host: &Host<'_>) -> anyhow::Result<()> {
+        self.names()
+            .zip(self.final_files)
+            .try_for_each(|(name, file)| host.write_file(&name, &file.text))
+    }
+}

@@ -1,0 +1,318 @@
+//! Gives each host the project's files and images, and checks them, before any service stops.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use weft_model::CollectTree as _;
+
+use super::{
+    deployment::Deployment,
+    fleet::Fleet,
+    host::Host,
+    order::Part,
+    overrides::Stage,
+    progress::{failed, step},
+    records::{Item, Pending},
+    survey::Surveyed,
+    workspace::{NEXT_OVERRIDE, NEXT_SELECTION, Workspace},
+};
+use crate::containers::compose::{
+    advice::join_with_and,
+    project::Project,
+    spread::{placed::steps, record::Nodes},
+};
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Images {
+    Missing,
+    All,
+}
+
+const MAX_HISTORY: usize = 20;
+
+/// Records on each host that a deployment is in progress.
+pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    let revision = fleet.next_revision();
+    let hosts: Nodes = fleet.hosts.keys().copied().collect_tree();
+    let pending = Pending {
+        requests: deployment.placement.requests.clone(),
+        running: deployment.running.clone(),
+    };
+
+    for id in fleet.ids() {
+        let host = fleet.host_mut(id);
+        let record = &mut host.deployment;
+        record.revision = revision;
+        record.directory = Some(host.directory.clone());
+        record.hosts.extend(&hosts);
+        record.pending = Some(pending.clone());
+
+        for services in [&deployment.overrides.hint, &deployment.placement.record.services] {
+            record.history.retain(|earlier| earlier != services);
+            record.history.push(services.clone());
+        }
+        record.history.drain(..record.history.len().saturating_sub(MAX_HISTORY));
+
+        host.save_deployment().with_context(|| failed(&host.name, "recording the deployment"))?;
+    }
+    Ok(())
+}
+
+/// Records that the deployment is complete. This host is last, because its record resumes it.
+pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    for id in fleet.ids().into_iter().rev() {
+        let host = fleet.host_mut(id);
+        host.deployment.pending = None;
+        host.deployment.hosts =
+            deployment.placement.record.services.values().flatten().copied().collect_tree();
+        host.save_deployment().with_context(|| failed(&host.name, "recording the deployment"))?;
+    }
+    Ok(())
+}
+
+pub(super) fn remove_temporary_files(fleet: &Fleet<'_>) {
+    for host in fleet.hosts.values() {
+        // Nothing loads the files, so they may stay on a host that has failed.
+        let _ = host.connection.user(&[
+            "rm",
+            "-f",
+            &host.path(NEXT_OVERRIDE),
+            &host.path(NEXT_SELECTION),
+        ]);
+    }
+}
+
+/// Returns the services that each host will run.
+pub(super) fn prepare(
+    deployment: &Deployment<'_>,
+    fleet: &mut Fleet<'_>,
+    images: Images,
+) -> anyhow::Result<Vec<Part>> {
+    let workspace = fleet.workspace;
+    let mut parts = Vec::new();
+    for id in fleet.ids() {
+        let host = fleet.host_mut(id);
+        step(host, "updating the project's files", |host| {
+            install_files(deployment, host, workspace)
+        })?;
+        let project = step(host, "checking the configuration", |host| {
+            read_project(deployment, host, workspace)
+        })?;
+
+        let mut services: BTreeSet<String> = project.services.keys().cloned().collect_tree();
+        services.retain(|service| deployment.placement.record.places(service, id));
+
+        // A service with a profile needs a container for its volumes, even if it does not start.
+        let mut needed = services.clone();
+        let arriving = Vec::from_iter(
+            deployment
+                .transfers
+                .iter()
+                .filter(|transfer| transfer.to == id)
+                .map(|transfer| &deployment.items[transfer.item]),
+        );
+        needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
+        needed.retain(|service| deployment.placement.record.places(service, id));
+        let project = if needed == services { project } else { configuration(host, &needed)? };
+
+        provide_images(host, &project, &needed, images)?;
+        for surveyed in arriving {
+            check_mount(host, &project, surveyed)?;
+        }
+        for arguments in steps::externals(deployment.placement, host.member) {
+            let activity = format!(
+                "creating the external {} {}",
+                arguments[0],
+                arguments[arguments.len() - 1]
+            );
+            step(host, &activity, |host| host.connection.docker(&arguments))?;
+        }
+        parts.push(Part { host: id, services });
+    }
+    Ok(parts)
+}
+
+fn install_files(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+    workspace: &Workspace,
+) -> anyhow::Result<()> {
+    let update = deployment.updates.get(&host.id);
+
+    // The override comes first, or a plain `up` on a new host would start every service. A project
+    // that is not spread yet stays as it is on this host.
+    if update.is_some() || deployment.placement.earlier.record.is_some() {
+        deployment.overrides.install(Stage::Present, host)?;
+    }
+    if let Some(update) = update {
+        deployment.tree.apply(update, host, &workspace.directory)?;
+    }
+    deployment.overrides.install_next(host)
+}
+
+/// Returns the services that are enabled on the host or have been running, with the new override.
+fn read_project(
+    deployment: &Deployment<'_>,
+    host: &Host<'_>,
+    workspace: &Workspace,
+) -> anyhow::Result<Project> {
+    if deployment.updates.contains_key(&host.id) {
+        check_override_is_loaded(host, workspace)?;
+    }
+
+    let record = &deployment.placement.record;
+    let mut project = configuration(host, &BTreeSet::new())?;
+    let mut with_profiles = deployment.running.clone();
+    with_profiles.retain(|service| {
+        record.places(service, host.id) && !project.services.contains_key(service)
+    });
+    if !with_profiles.is_empty() {
+        let more = configuration(host, &with_profiles)?;
+        project.services.extend(more.services);
+        project.volumes.extend(more.volumes);
+    }
+
+    ensure!(
+        project.name == record.project,
+        "the project is named {} there; set COMPOSE_PROJECT_NAME={} in {}",
+        project.name,
+        record.project,
+        host.path(".env")
+    );
+    for (name, service) in project.services() {
+        ensure!(
+            record.places(name, host.id) || service.scale == Some(0),
+            "Compose would start {name} there, against the placement; compare the files in {} with this host's",
+            host.directory
+        );
+    }
+    Ok(project)
+}
+
+fn check_override_is_loaded(host: &Host<'_>, workspace: &Workspace) -> anyhow::Result<()> {
+    let mut explicit = workspace.file_options(&workspace.override_name);
+    explicit.push("config");
+    if host.compose(&["config"])? == host.compose(&explicit)? {
+        return Ok(());
+    }
+
+    let listing = host.connection.user(&["ls", &host.directory])?;
+    let others = listing
+        .lines()
+        .filter(|name| name.contains("compose.override.y") && *name != workspace.override_name);
+    anyhow::bail!(
+        "plain Compose commands there do not load exactly the project's files and {}; check {} in {}",
+        workspace.override_name,
+        join_with_and(others.chain(["COMPOSE_FILE in .env"])),
+        host.directory
+    )
+}
+
+/// Returns `services` with their dependencies, or all enabled services if it is empty.
+fn configuration(host: &Host<'_>, services: &BTreeSet<String>) -> anyhow::Result<Project> {
+    let mut arguments = vec!["config", "--format", "json"];
+    arguments.extend(services.iter().map(String::as_str));
+
+    let mut project: Project = serde_json::from_str(&host.compose_next(&arguments)?)
+        .context("cannot parse the output of `docker compose config`")?;
+    project.unescape_paths();
+    Ok(project)
+}
+
+fn provide_images(
+    host: &mut Host<'_>,
+    project: &Project,
+    services: &BTreeSet<String>,
+    images: Images,
+) -> anyhow::Result<()> {
+    let untagged = |service: &str| project.image_of(service).trim_end_matches(":latest").to_owned();
+    let built: Vec<String> = project
+        .services_where(|_, service| service.build.is_some())
+        .into_iter()
+        .map(untagged)
+        .collect();
+
+    let mut to_build = Vec::new();
+    let mut to_pull = Vec::new();
+    for service in services {
+        if images == Images::Missing && image_config(host, project, service)?.is_some() {
+            continue;
+        }
+        if project.services[service].build.is_some() {
+            to_build.push(service.as_str());
+        } else if !built.contains(&untagged(service)) {
+            to_pull.push(service.as_str());
+        }
+    }
+
+    if !to_pull.is_empty() {
+        let activity = format!("pulling the images of {}", join_with_and(&to_pull));
+        step(host, &activity, |host| host.compose_next(&[&["pull"], &to_pull[..]].concat()))?;
+    }
+    if !to_build.is_empty() {
+        let build: &[&str] = if images == Images::All { &["build", "--pull"] } else { &["build"] };
+        let activity = format!("building the images of {}", join_with_and(&to_build));
+        step(host, &activity, |host| host.compose_next(&[build, &to_build].concat()))?;
+    }
+
+    // Compose skips an image with `pull_policy: never`.
+    for service in to_pull {
+        ensure!(
+            image_config(host, project, service)?.is_some(),
+            "{} lacks the image {}; load it there",
+            host.name,
+            project.image_of(service)
+        );
+    }
+    Ok(())
+}
+
+fn image_config(
+    host: &Host<'_>,
+    project: &Project,
+    service: &str,
+) -> anyhow::Result<Option<Value>> {
+    let config = host.connection.user(&["image_config", &project.image_of(service)]);
+    Ok(serde_json::from_str(&config.with_context(|| failed(&host.name, "checking the images"))?)
+        .ok())
+}
+
+/// The host's own `.env` or image can make a service look for its data elsewhere.
+fn check_mount(host: &Host<'_>, project: &Project, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let Surveyed { item, usage, places, .. } = surveyed;
+    let mut mounts = usage
+        .services
+        .iter()
+        .filter_map(|name| project.services.get(name))
+        .flat_map(|service| &service.volumes);
+
+    let is_mounted = match item {
+        Item::Volume(name) => {
+            mounts.any(|mount| project.volume_of(mount).is_some_and(|volume| volume.name == *name))
+        }
+        Item::ProjectPath(_) | Item::OutsidePath(_) => mounts.any(|mount| {
+            let path = project
+                .volume_of(mount)
+                .and_then(|volume| volume.bound_path())
+                .unwrap_or(&mount.source);
+            Path::new(path).starts_with(&places[&host.id].path)
+        }),
+        Item::Anonymous { service, target, .. } => {
+            let image = image_config(host, project, service)?.unwrap_or_default();
+            let in_image =
+                image["Volumes"].as_object().into_iter().flat_map(|volumes| volumes.keys());
+            mounts
+                .map(|mount| &mount.target)
+                .chain(in_image)
+                .any(|path| Path::new(path) == Path::new(target))
+        }
+    };
+    ensure!(
+        is_mounted,
+        "{} would not mount {item} on {}; give it the same .env, image and paths as on its present host",
+        usage.first_service(),
+        host.name
+    );
+    Ok(())
+}

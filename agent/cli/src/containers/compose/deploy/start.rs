@@ -1,0 +1,173 @@
+//! Starts the services one host at a time, and waits for them.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use tokio::time::{self, Instant};
+use weft_model::{CollectTree as _, command};
+
+use super::{
+    container::Container,
+    deployment::Deployment,
+    fleet::Fleet,
+    host::Host,
+    order::{self, COMPLETED, HEALTHY, Part},
+    progress::{failed, report, step},
+    switch::remove_leaving,
+};
+use crate::containers::compose::{advice::join_with_and, project::Project};
+
+/// A container without a health check must run for this long, so that a crash at its start shows.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
+enum Goal {
+    /// Healthy, or a job that has succeeded.
+    Ready,
+    Completed,
+}
+
+type Goals<'a> = BTreeMap<&'a str, Goal>;
+
+pub(super) async fn start(
+    deployment: &Deployment<'_>,
+    fleet: &mut Fleet<'_>,
+    mut parts: Vec<Part>,
+    timeout: Duration,
+) -> anyhow::Result<()> {
+    let project = deployment.placement.layout.project;
+
+    // Services that a move has stopped come first, because others may need them without declaring it.
+    parts.sort_by_key(|part| {
+        (
+            deployment.transfers.iter().all(|transfer| transfer.to != part.host),
+            !ends_outage(deployment, fleet, part),
+        )
+    });
+    let starts = order::starts(project, parts.clone());
+
+    for (index, part) in starts.iter().enumerate() {
+        for earlier in starts[..index].iter().filter(|earlier| earlier.host != part.host) {
+            wait(&fleet.hosts[&earlier.host], &dependencies(project, part, earlier), timeout)
+                .await?;
+        }
+
+        let mut arguments = vec!["up", "-d"];
+        arguments.extend(part.services.iter().map(String::as_str));
+        step(
+            fleet.host_mut(part.host),
+            &format!("starting {}", join_with_and(&part.services)),
+            |host| host.compose(&arguments),
+        )?;
+
+        // A service cannot be expected to recover while one that it may need is still down.
+        let later = &starts[index + 1..];
+        if !later.is_empty() && !later.iter().any(|part| ends_outage(deployment, fleet, part)) {
+            let host = &fleet.hosts[&part.host];
+            let healthy_before = &host.services_where(Container::is_healthy) & &part.services;
+            wait(host, &ready(&healthy_before), timeout).await?;
+        }
+    }
+
+    for part in &parts {
+        wait(&fleet.hosts[&part.host], &ready(&part.services), timeout).await?;
+    }
+    for id in fleet.ids() {
+        remove_leaving(deployment.placement, fleet.host_mut(id), &|_| true)?;
+    }
+    Ok(())
+}
+
+/// Returns whether the part has a service that the deployment has stopped on all hosts.
+fn ends_outage(deployment: &Deployment<'_>, fleet: &Fleet<'_>, part: &Part) -> bool {
+    part.services.intersection(&deployment.running).any(|service| {
+        fleet
+            .hosts
+            .values()
+            .all(|host| !host.services_where(Container::is_running).contains(service))
+    })
+}
+
+fn ready<'a>(services: impl IntoIterator<Item = &'a String>) -> Goals<'a> {
+    services.into_iter().map(|service| (service.as_str(), Goal::Ready)).collect_tree()
+}
+
+/// Returns the conditions that `part` puts on the services of `earlier`. Compose checks its own.
+fn dependencies<'a>(project: &'a Project, part: &Part, earlier: &Part) -> Goals<'a> {
+    let mut goals = Goals::new();
+    for (name, dependency) in
+        part.services.iter().flat_map(|service| &project.services[service].depends_on)
+    {
+        let goal = match dependency.condition.as_str() {
+            HEALTHY => Goal::Ready,
+            COMPLETED => Goal::Completed,
+            _ => continue,
+        };
+        if dependency.is_required()
+            && earlier.services.contains(name)
+            && !part.services.contains(name)
+        {
+            goals.entry(name).and_modify(|known| *known = goal.max(*known)).or_insert(goal);
+        }
+    }
+    goals
+}
+
+async fn wait(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::Result<()> {
+    if goals.is_empty() {
+        return Ok(());
+    }
+    let activity = format!("waiting for {}", join_with_and(goals.keys()));
+    report(&host.name, &activity);
+    poll_until(host, goals, timeout).await.with_context(|| failed(&host.name, &activity))
+}
+
+async fn poll_until(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::Result<()> {
+    let started = Instant::now();
+    let mut previous: Option<Vec<Container>> = None;
+    loop {
+        let containers = host.poll()?;
+        let Some(pending) =
+            first_pending(&containers, previous.as_ref().unwrap_or(&host.containers), goals)?
+        else {
+            return Ok(());
+        };
+        ensure!(
+            previous.is_none() || started.elapsed() < timeout,
+            "{} is {} after {} s; run `{}` there, or raise --timeout",
+            pending.name(),
+            pending.status(),
+            timeout.as_secs(),
+            command!("docker logs {}", pending.name())
+        );
+
+        previous = Some(containers);
+        time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns a container that has not reached its goal. Fails if one never will.
+fn first_pending<'a>(
+    containers: &'a [Container],
+    previous: &[Container],
+    goals: &Goals<'_>,
+) -> anyhow::Result<Option<&'a Container>> {
+    let mut pending = None;
+    for container in containers {
+        let Some(goal) = goals.get(container.service()) else { continue };
+        let is_steady = previous.iter().any(|old| {
+            old.name() == container.name() && old.state.started_at == container.state.started_at
+        });
+        match container.exit_code() {
+            Some(0) => {}
+            Some(code) => bail!(
+                "{} has exited with status {code}; run `{}` there",
+                container.name(),
+                command!("docker logs {}", container.name())
+            ),
+            None if *goal == Goal::Ready && container.is_healthy() && is_steady => {}
+            None => pending = pending.or(Some(container)),
+        }
+    }
+    Ok(pending)
+}

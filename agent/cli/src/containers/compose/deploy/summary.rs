@@ -1,0 +1,289 @@
+//! Describes a deployment to the operator: its plan, and the state after a failure.
+
+use std::{
+    collections::BTreeSet,
+    io::{self, Write as _},
+    path::Path,
+};
+
+use serde::Serialize;
+use weft_model::{CollectTree as _, command};
+
+use super::{
+    container::Container,
+    deployment::Deployment,
+    directory::BACKUP_SUFFIX,
+    fleet::Fleet,
+    planner::{Action, Content},
+    progress::{report, size},
+    records::{Item, Slot},
+    survey::Surveyed,
+};
+use crate::{
+    common::{escape, output::Output},
+    containers::compose::{
+        advice::{Advice, join_with_and},
+        program::Program,
+        spread::{
+            networks::will_encrypt,
+            placed::{Rendered, steps},
+            record::Hosts,
+        },
+    },
+};
+
+/// The plan, which is also the JSON output.
+#[derive(Serialize)]
+pub(super) struct Summary<'a> {
+    project: &'a str,
+    pub(super) dry_run: bool,
+    hosts: &'a Hosts,
+    moves: Vec<Move>,
+    /// Sentences on the other effects.
+    effects: Vec<String>,
+    findings: &'a [Advice],
+    #[serde(skip)]
+    rows: Vec<[String; 2]>,
+}
+
+#[derive(Serialize)]
+struct Move {
+    data: String,
+    services: BTreeSet<String>,
+    from: String,
+    to: String,
+    bytes: u64,
+}
+
+impl<'a> Summary<'a> {
+    pub(super) fn new(
+        deployment: &Deployment<'_>,
+        fleet: &Fleet<'_>,
+        rendered: &'a Rendered<'_>,
+    ) -> Self {
+        let mut moves = Vec::new();
+        for transfer in &deployment.transfers {
+            let Surveyed { item, usage, .. } = &deployment.items[transfer.item];
+            moves.push(Move {
+                data: item.to_string(),
+                services: usage.services.clone(),
+                from: fleet.name(transfer.from),
+                to: fleet.name(transfer.to),
+                bytes: transfer.bytes,
+            });
+        }
+
+        let mut effects = Vec::new();
+        for surveyed in &deployment.items {
+            effects.extend(data_steps(surveyed, fleet));
+            effects.extend(data_left(surveyed, fleet));
+        }
+        effects.extend(host_effects(deployment, fleet));
+        effects.extend(encryption(rendered));
+
+        let outcome = &rendered.outcome;
+        Self {
+            project: &outcome.project.name,
+            dry_run: false,
+            hosts: &outcome.hosts,
+            moves,
+            effects,
+            findings: &outcome.advice,
+            rows: outcome.rows().collect(),
+        }
+    }
+
+    pub(super) fn print(&self, out: &mut Output<'_>) -> io::Result<()> {
+        out.table(["HOST", "SERVICES"], self.rows.clone())?;
+        for advice in self.findings {
+            writeln!(out, "\n{}: {}", advice.severity.as_str(), escape::line(&advice.problem))?;
+            writeln!(out, "  → {}", escape::line(&advice.remedy))?;
+        }
+
+        writeln!(out)?;
+        for Move { data, services, from, to, bytes } in &self.moves {
+            writeln!(
+                out,
+                "{} will stop while {} ({}) is copied from {from} to {to}.",
+                join_with_and(services),
+                escape::line(data),
+                size(*bytes)
+            )?;
+        }
+        self.effects.iter().try_for_each(|effect| writeln!(out, "{}", escape::line(effect)))?;
+        out.flush()
+    }
+}
+
+fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
+    let Surveyed { item, situation, plan, .. } = surveyed;
+    let mut lines = Vec::new();
+    for step in &plan.steps {
+        let host = fleet.name(step.host);
+        let observation = &situation.hosts[&step.host];
+        match step.action {
+            Action::Adopt(slot) if slot != Slot::Place => {
+                lines.extend(
+                    observation
+                        .copies
+                        .path(slot)
+                        .map(|path| format!("{item} will continue from {path} on {host}.")),
+                );
+            }
+            Action::Retire if observation.content == Content::Filled => {
+                lines.push(format!(
+                    "The old copy of {item} on {host} will be kept in {}.",
+                    surveyed.places[&step.host].probe.store
+                ));
+            }
+            Action::Forget if !observation.shares_with.is_empty() => {
+                lines.push(format!(
+                    "{host} shares {item} with {}, so it needs no copy.",
+                    fleet.names(&observation.shares_with)
+                ));
+            }
+            Action::Open if !observation.copies.current => {
+                lines.push(format!("{item} will start empty on {host}."))
+            }
+            Action::HandOver(_)
+                if step.host == fleet.here && matches!(item, Item::ProjectPath(_)) =>
+            {
+                lines.push(format!(
+                    "{item} counts as data. If you edit it here, add :ro to its mount instead."
+                ));
+            }
+            _ => {}
+        }
+    }
+    lines
+}
+
+fn data_left(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    for host in &surveyed.plan.left {
+        let mut line = format!(
+            "{} keeps a copy of {} that {} will not use",
+            fleet.name(*host),
+            surveyed.item,
+            surveyed.usage.first_service()
+        );
+        let users = &surveyed.places[host].other_users;
+        if !users.is_empty() {
+            line += &format!(", and it stays mounted in {}", join_with_and(users));
+        }
+        lines.push(line + ". Do not copy it over the live data.");
+    }
+    lines
+}
+
+fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
+    let layout = deployment.placement.layout;
+    let mut lines = Vec::new();
+    for id in fleet.ids() {
+        let host = &fleet.hosts[&id];
+        let name = &host.name;
+        if deployment
+            .items
+            .iter()
+            .any(|surveyed| surveyed.plan.has(id, |action| matches!(action, Action::HandOver(_))))
+        {
+            lines.push(format!(
+                "Backup jobs and scripts on {name} do not follow the data, so move them yourself."
+            ));
+        }
+        if !layout.bridges(host.member).is_empty() {
+            lines.push(format!("The project will restart on {name}, to leave its bridge network."));
+        }
+
+        let orphans = host
+            .services_where(|container| !layout.project.services.contains_key(container.service()));
+        if !orphans.is_empty() {
+            lines.push(format!(
+                "{name} keeps the containers of {}, which the project no longer has.",
+                join_with_and(orphans)
+            ));
+        }
+
+        let Some(update) = deployment.updates.get(&id) else { continue };
+        if !update.copied.is_empty() {
+            lines.push(format!(
+                "{name} will get {} of files in {}.",
+                size(update.bytes),
+                host.directory
+            ));
+        }
+        if !update.kept.is_empty() {
+            lines.push(format!(
+                "{name} keeps its edited {}. To replace a file, remove it there.",
+                join_with_and(&update.kept)
+            ));
+        }
+        for path in &update.backed_up {
+            lines.push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
+        }
+    }
+
+    if !fleet.unreachable.is_empty() {
+        lines.push(format!(
+            "SSH cannot reach {}, where nothing will change.",
+            fleet.names(&fleet.unreachable)
+        ));
+    }
+    lines
+}
+
+fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
+    let layout = &rendered.layout;
+    let mut lines = Vec::new();
+    for (key, network) in layout.project.networks.iter().filter(|(key, _)| layout.spans_hosts(key))
+    {
+        let state = if will_encrypt(layout, key) { "encrypted" } else { "not encrypted" };
+        lines.push(format!("Network {} is {state}.", network.cluster_name()));
+    }
+    lines
+}
+
+pub(super) fn report_running(fleet: &Fleet<'_>) {
+    for id in fleet.ids() {
+        let host = &fleet.hosts[&id];
+        let Ok(containers) = host.poll() else {
+            report(&host.name, "does not respond, so its services are unknown");
+            continue;
+        };
+
+        let running: BTreeSet<&str> = containers
+            .iter()
+            .filter(|container| container.is_running())
+            .map(Container::service)
+            .collect_tree();
+        let services = if running.is_empty() { "nothing".into() } else { join_with_and(running) };
+        report(&host.name, &format!("runs {services}"));
+    }
+}
+
+/// Prints the commands that deploy the unreachable hosts by hand.
+pub(super) fn print_missed_steps(
+    deployment: &Deployment<'_>,
+    fleet: &Fleet<'_>,
+    program: &Program,
+    out: &mut Output<'_>,
+) -> io::Result<()> {
+    let placement = deployment.placement;
+    let compose = program.plain_command();
+    let excluded = deployment.data_paths.iter().map(AsRef::as_ref).chain([Path::new(".git")]);
+    let archive = command!("tar -c --anchored --no-wildcards")
+        .option("exclude", Vec::from_iter(excluded.map(|path| format!("./{}", path.display()))));
+
+    for host in placement.hosts_where(|host| fleet.unreachable.contains(&host.id)) {
+        writeln!(
+            out,
+            "\nTo deploy {} by hand, unpack the output of `{archive} .` in its project directory, and run there:",
+            host.name
+        )?;
+        let mut missed = steps::preparation(placement, host, &compose);
+        missed.extend(steps::removal(placement, host, &compose));
+        missed.extend(steps::start(placement, host, &compose));
+        missed.iter().try_for_each(|step| writeln!(out, "  {}", step.command))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,293 @@
+//! Reads the state of each item on each host, as the planner's input.
+
+use std::{collections::BTreeMap, path::Path};
+
+use anyhow::Context as _;
+use weft_model::{CollectTree as _, NodeId};
+
+use super::{
+    connection::Probe,
+    container::{Container, DockerVolume, Mounted},
+    fleet::Fleet,
+    host::Host,
+    inventory::{self, Use},
+    planner::{Content, Observation, Plan, Situation, Usage},
+    records::Item,
+};
+use crate::containers::compose::spread::{placed::placement::Placement, record::Nodes};
+
+/// An item with everything that is known about it.
+pub(super) struct Surveyed {
+    pub(super) item: Item,
+    pub(super) usage: Use,
+    pub(super) places: BTreeMap<NodeId, Place>,
+    pub(super) situation: Situation,
+    /// Empty until the planner has run.
+    pub(super) plan: Plan,
+}
+
+/// The path at which one host's containers find an item.
+#[derive(Default)]
+pub(super) struct Place {
+    pub(super) path: String,
+    /// The name of the volume, if it exists.
+    pub(super) volume: Option<String>,
+    pub(super) probe: Probe,
+    /// The containers that mount it, and are not those of its services.
+    pub(super) other_users: Vec<String>,
+}
+
+pub(super) fn survey(
+    placement: &Placement<'_>,
+    fleet: &mut Fleet<'_>,
+) -> anyhow::Result<Vec<Surveyed>> {
+    let mut items = Vec::new();
+    for (item, usage) in inventory::list(placement, fleet)? {
+        let is_recorded = placement
+            .earlier
+            .record
+            .as_ref()
+            .is_some_and(|record| record.services.contains_key(usage.first_service()));
+        let situation = Situation {
+            before: usage.before.clone(),
+            after: usage.after.clone(),
+            unreachable: fleet.unreachable.clone(),
+            is_named: usage.services.iter().any(|service| placement.is_named(service)),
+            is_lost: is_recorded && usage.before.is_empty(),
+            // Services that only read a volume can part, and each needs its content.
+            seeds_replicas: matches!(item, Item::ProjectPath(_))
+                || usage
+                    .services
+                    .iter()
+                    .any(|service| placement.record.services[service] != usage.after),
+            is_dispensable: !usage.is_essential,
+            ..Situation::default()
+        };
+        items.push(Surveyed {
+            item,
+            usage,
+            situation,
+            places: BTreeMap::new(),
+            plan: Plan::default(),
+        });
+    }
+
+    if !items.is_empty() {
+        for host in fleet.hosts.values_mut() {
+            survey_host(host, &mut items)
+                .with_context(|| format!("cannot inspect the data on {}", host.name))?;
+        }
+    }
+    for surveyed in items.iter_mut().filter(|surveyed| surveyed.item.is_path()) {
+        surveyed
+            .find_shared_storage(fleet)
+            .with_context(|| format!("cannot test whether hosts share {}", surveyed.item))?;
+    }
+    Ok(items)
+}
+
+fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()> {
+    let mut paths = Vec::new();
+    for surveyed in items.iter_mut() {
+        let place = locate(host, &surveyed.item);
+        let copies = host.copies_mut(&surveyed.item).clone();
+        paths.push(place.path.clone());
+        paths.extend(copies.paths().cloned());
+        paths.extend(copies.volume.map(|name| host.volume_path(&name)));
+        surveyed.places.insert(host.id, place);
+    }
+
+    let paths: Vec<&str> = paths.iter().map(String::as_str).collect();
+    let probes = host.connection.probe(&host.directory, &paths)?;
+    let probes: BTreeMap<&str, Probe> = paths.into_iter().zip(probes).collect_tree();
+    let exists = |path: &str| probes[path].content.exists();
+
+    for surveyed in items {
+        let place = surveyed.places.get_mut(&host.id).expect("the first loop has added it");
+        place.probe = probes[place.path.as_str()].clone();
+
+        host.copies_mut(&surveyed.item).retain(exists);
+        park_if_detached(host, &surveyed.item);
+        host.copies_mut(&surveyed.item).retain(exists);
+
+        surveyed.observe(host)?;
+    }
+    Ok(())
+}
+
+fn locate(host: &Host<'_>, item: &Item) -> Place {
+    let volume = match item {
+        Item::ProjectPath(path) => return Place { path: host.path(path), ..Place::default() },
+        Item::OutsidePath(path) => return Place { path: path.clone(), ..Place::default() },
+        Item::Volume(name) => name.clone(),
+        Item::Anonymous { .. } => {
+            let old = host
+                .copies
+                .get(item)
+                .filter(|copies| copies.outdated.is_some())
+                .and_then(|copies| copies.volume.clone());
+            // No volume has the last name, but its path is on the right file system.
+            anonymous_volume(host, item)
+                .map(|(_, name)| name.to_owned())
+                .or(old)
+                .unwrap_or_else(|| ".none".into())
+        }
+    };
+    Place {
+        path: host.volume_path(&volume),
+        volume: host.volumes.contains_key(&volume).then_some(volume),
+        ..Place::default()
+    }
+}
+
+/// Returns the container of an anonymous item, and the name of its volume.
+pub(super) fn anonymous_volume<'a>(
+    host: &'a Host<'_>,
+    item: &Item,
+) -> Option<(&'a Container, &'a str)> {
+    let Item::Anonymous { service, replica, target } = item else { return None };
+    let container = host
+        .own_containers()
+        .find(|container| container.service() == service && container.replica() == *replica)?;
+    let mount = container
+        .mounts
+        .iter()
+        .find(|mount| mount.is_anonymous() && mount.destination == *target)?;
+    Some((container, &mount.name))
+}
+
+/// Treats a current anonymous volume as parked if its container was removed, and no other has run since.
+pub(super) fn park_if_detached(host: &mut Host<'_>, item: &Item) {
+    let copies = host.copies.get(item).filter(|copies| copies.current && copies.parked.is_none());
+    let Some(recorded) = copies.and_then(|copies| copies.volume.as_ref()) else { return };
+
+    if anonymous_volume(host, item)
+        .is_none_or(|(container, volume)| volume != recorded && !container.has_run())
+    {
+        let path = host.volume_path(recorded);
+        host.copies_mut(item).parked = Some(path);
+    }
+}
+
+impl Surveyed {
+    /// Returns whether a container mounts the item's place on `host`, or a part of it.
+    pub(super) fn is_mounted_by(&self, host: NodeId, container: &Container) -> bool {
+        let place = &self.places[&host].path;
+        container.mounts.iter().any(|mount| {
+            Path::new(&mount.source).starts_with(place) || self.usage.aliases.contains(&mount.name)
+        })
+    }
+
+    fn observe(&mut self, host: &mut Host<'_>) -> anyhow::Result<()> {
+        let other_users = self.other_users(host);
+        let containers =
+            host.own_containers().filter(|container| self.is_mounted_by(host.id, container));
+        let usage = containers
+            .map(|container| if container.has_run() { Usage::HasRun } else { Usage::NeverStarted })
+            .max();
+
+        let place = self.places.get_mut(&host.id).expect("the host is probed");
+        place.other_users = other_users;
+        let is_blocked = place
+            .volume
+            .as_ref()
+            .and_then(|name| host.volumes.get(name))
+            .is_some_and(DockerVolume::is_placeholder);
+        let content = if is_blocked { Content::Placeholder } else { place.probe.content };
+
+        let copies = host.copies_mut(&self.item);
+        if content.exists() {
+            copies.file = place.probe.is_file;
+        }
+        let copies = copies.clone();
+        let is_outdated = match &copies.outdated {
+            Some(fingerprint) if content == Content::Filled => {
+                host.connection.root(&["fingerprint", &place.path])? == *fingerprint
+            }
+            _ => false,
+        };
+
+        let observation = Observation {
+            content,
+            usage: usage.unwrap_or_default(),
+            is_outdated,
+            can_retire: self.usage.is_own && !place.probe.is_fixed && place.other_users.is_empty(),
+            // rsync would put the placeholder of a file over the live one, but it keeps a directory.
+            can_block: !copies.file && !matches!(self.item, Item::Anonymous { .. }),
+            copies,
+            shares_with: Nodes::new(),
+        };
+        self.situation.hosts.insert(host.id, observation);
+        Ok(())
+    }
+
+    fn other_users(&self, host: &Host<'_>) -> Vec<String> {
+        let place = Path::new(&self.places[&host.id].path);
+        // A backup job can mount a parent. Monitors mount `/` or Docker's directory, and do not count.
+        let is_parent = |mount: &Mounted| {
+            place.starts_with(&mount.source)
+                && !Path::new(&host.volume_path("")).starts_with(&mount.source)
+        };
+        let members: Vec<&str> = host
+            .own_containers()
+            .filter(|container| self.usage.group.contains(container.service()))
+            .map(Container::name)
+            .collect();
+
+        let mut users = Vec::new();
+        for container in
+            host.containers.iter().filter(|container| !members.contains(&container.name()))
+        {
+            if self.is_mounted_by(host.id, container) || container.mounts.iter().any(is_parent) {
+                users.push(container.name().to_owned());
+            }
+        }
+        users
+    }
+
+    fn find_shared_storage(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        let Situation { hosts, after, .. } = &self.situation;
+        let mut untested: Nodes =
+            hosts.keys().copied().filter(|id| hosts[id].content.exists()).collect_tree();
+        if untested == *after && untested.iter().all(|id| hosts[id].copies.current) {
+            return Ok(());
+        }
+
+        while let Some(first) = untested.pop_first().filter(|_| !untested.is_empty()) {
+            let sharing = self.hosts_that_see_marker(fleet, first, &untested)?;
+            untested = &untested - &sharing;
+            for (id, observation) in &mut self.situation.hosts {
+                if sharing.len() > 1 && sharing.contains(id) {
+                    observation.shares_with = &sharing - &Nodes::from([*id]);
+                    observation.can_retire = false;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `writer`, and those of `readers` that see a file which it creates.
+    fn hosts_that_see_marker(
+        &self,
+        fleet: &Fleet<'_>,
+        writer: NodeId,
+        readers: &Nodes,
+    ) -> anyhow::Result<Nodes> {
+        let name = format!(".weft-marker-{:016x}", rand::random::<u64>());
+        let marker = |verb, id: NodeId| {
+            fleet.hosts[&id].connection.root(&["marker", verb, &self.places[&id].path, &name])
+        };
+
+        marker("create", writer)?;
+        let results: Vec<_> = readers.iter().map(|reader| marker("find", *reader)).collect();
+        marker("remove", writer)?;
+
+        let mut sharing = Nodes::from([writer]);
+        for (reader, result) in readers.iter().zip(results) {
+            if result? == "found" {
+                sharing.insert(*reader);
+            }
+        }
+        Ok(sharing)
+    }
+}

@@ -1,0 +1,170 @@
+//! The project's directory on this host, and the options with which Compose reads it on any host.
+
+use std::{
+    env,
+    path::{self, Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context as _, bail, ensure};
+
+use crate::containers::compose::{
+    advice::join_with_and,
+    program::{Program, stdout},
+    spread::Files,
+};
+
+/// The new override and the file that it includes, while plain commands must not load them yet.
+pub(super) const NEXT_OVERRIDE: &str = ".weft-next.yaml";
+pub(super) const NEXT_SELECTION: &str = ".weft-next.hosts.yaml";
+
+/// The variables that every login has, or that only select the programs.
+const LOGIN_VARIABLES: [&str; 7] =
+    ["PATH", "HOME", "PWD", "USER", "LOGNAME", "DOCKER_CONFIG", "DOCKER_HOST"];
+
+pub(super) struct Workspace {
+    pub(super) project: String,
+    pub(super) directory: PathBuf,
+    /// The project's own Compose files. All names are relative to `directory`.
+    pub(super) originals: Vec<String>,
+    pub(super) override_name: String,
+    pub(super) selection_name: String,
+    /// The options that the operator's plain commands need too.
+    pub(super) options: Vec<String>,
+}
+
+impl Workspace {
+    pub(super) fn new(program: &Program, files: &Files, project: &str) -> anyhow::Result<Self> {
+        let directory = files.directory()?;
+        let inside = |file: &PathBuf| {
+            relative(file, &directory).with_context(|| {
+                format!("{} is outside the project's directory, so other hosts would lack it; move it there", file.display())
+            })
+        };
+
+        let mut options = Vec::new();
+        if let Some(name) = &program.sources.project_name {
+            options.extend(["-p".into(), name.clone()]);
+        }
+        for file in &program.sources.env_file {
+            let name = if file.is_absolute() {
+                inside(file).unwrap_or_else(|_| file.display().to_string())
+            } else {
+                inside(file)?
+            };
+            options.extend(["--env-file".into(), name]);
+        }
+
+        Ok(Self {
+            project: project.into(),
+            originals: files.originals.iter().map(inside).collect::<Result<_, _>>()?,
+            override_name: inside(&files.override_file()?.path)?,
+            selection_name: inside(&files.selection()?.path)?,
+            options,
+            directory,
+        })
+    }
+
+    /// Returns whether Compose needs the relative `path` on every host, even if a service can write it.
+    pub(super) fn is_compose_input(&self, path: &Path) -> bool {
+        let env_files = self
+            .options
+            .chunks(2)
+            .filter(|option| option[0] == "--env-file")
+            .map(|option| &option[1]);
+        path == Path::new(".env")
+            || self.originals.iter().chain(env_files).any(|file| path == Path::new(file))
+    }
+
+    /// Returns the options that load the project's files, followed by `last`.
+    pub(super) fn file_options<'a>(&'a self, last: &'a str) -> Vec<&'a str> {
+        self.originals
+            .iter()
+            .map(String::as_str)
+            .chain([last])
+            .flat_map(|file| ["-f", file])
+            .collect()
+    }
+
+    /// Returns the paths that the directory may have on a new host. A relative one is in the user's home.
+    pub(super) fn remote_directories(&self) -> Vec<String> {
+        let in_home = match self.directory.strip_prefix("/home") {
+            Ok(below) => Some(below.components().skip(1).collect()),
+            Err(_) => env::home_dir()
+                .and_then(|home| Some(self.directory.strip_prefix(home).ok()?.to_owned())),
+        };
+        let in_home = in_home.filter(|path: &PathBuf| path.file_name().is_some());
+        [&self.directory]
+            .into_iter()
+            .chain(&in_home)
+            .map(|path| path.display().to_string())
+            .collect()
+    }
+}
+
+/// Returns the part of `path` below `directory`, which is canonical. The path need not exist.
+pub(super) fn relative(path: &Path, directory: &Path) -> Option<String> {
+    let path = path::absolute(path).ok()?;
+    let base =
+        path.ancestors().find(|base| base.canonicalize().is_ok_and(|base| base == directory))?;
+    let below = path.strip_prefix(base).ok().filter(|below| !below.starts_with(".."))?;
+    Some(below.to_str()?.into())
+}
+
+/// Fails if the project depends on this shell, whose variables the other hosts do not get.
+pub(super) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
+    ensure!(
+        env::var("DOCKER_HOST")
+            .ok()
+            .is_none_or(|host| host.is_empty() || host.starts_with("unix://")),
+        "DOCKER_HOST selects another machine; unset it, and run this command on a host of the cluster"
+    );
+
+    let names: Vec<String> =
+        env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
+    let names: Vec<&str> =
+        names.iter().map(String::as_str).filter(|name| !LOGIN_VARIABLES.contains(name)).collect();
+    let mut culprits = culprits(program, &configuration(program, &[]), &names);
+
+    // The comparison passes the files and enables all profiles, so it cannot show these two.
+    for name in ["COMPOSE_FILE", "COMPOSE_PROFILES"] {
+        if env::var_os(name).is_some_and(|value| !value.is_empty()) && !culprits.contains(&name) {
+            culprits.push(name);
+        }
+    }
+
+    if !culprits.is_empty() {
+        bail!(
+            "the project depends on {} in this shell, which other hosts do not get; move each value to .env",
+            join_with_and(culprits)
+        );
+    }
+    Ok(())
+}
+
+/// Returns the variables without which the configuration differs from `expected`, by bisection.
+fn culprits<'a>(program: &Program, expected: &Option<String>, names: &[&'a str]) -> Vec<&'a str> {
+    if names.is_empty() || configuration(program, names) == *expected {
+        return Vec::new();
+    }
+    if names.len() == 1 {
+        return names.to_vec();
+    }
+
+    let (first, second) = names.split_at(names.len() / 2);
+    let found = [culprits(program, expected, first), culprits(program, expected, second)].concat();
+    // Variables can be each other's defaults, so that neither half makes a difference by itself.
+    if found.is_empty() { names.to_vec() } else { found }
+}
+
+fn configuration(program: &Program, without: &[&str]) -> Option<String> {
+    let compose = program
+        .plain_command()
+        .option("file", Vec::from_iter(program.sources.file.iter().map(|file| file.display())));
+    let mut shell = Command::new("sh");
+    shell.args(["-c", &format!("{compose} --profile '*' config || {compose} config")]);
+    for name in without {
+        shell.env_remove(name);
+    }
+    stdout(&mut shell)
+}

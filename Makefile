@@ -146,6 +146,12 @@ test-engines-next: deps engine-deps current-programs lab-build ## Test with Dock
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
 	$(TEST) --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
+.PHONY: test-deploy
+test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, and interrupt every step of a move; SEED=... repeats a run
+	@deploy/deps.sh ssh
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) RUST_BACKTRACE=0 \
+	$(TEST) --workspace --test docker -- --ignored --test-threads=1 deploy::
+
 test-tutorial: recipe-deps lab-build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd

@@ -14,6 +14,7 @@
 #   peers         what benchmarks compare with
 #   profiles      the tools that build the server profiles
 #   recipes       the ACME test server, PostgreSQL, keepalived and WireGuard
+#   ssh           the SSH server, sudo and rsync
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # No server that it installs is started or enabled.
 set -eu
@@ -123,13 +124,18 @@ for word in "$@"; do
       need wg-quick wireguard-tools
       need wireguard-go wireguard-go
       ;;
+    ssh)
+      need sshd openssh-server
+      need sudo sudo
+      need rsync rsync
+      ;;
     web)
       need nginx nginx-light
       need wrk wrk
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes, ssh or web" >&2; exit 2 ;;
   esac
 done
 

@@ -8,6 +8,7 @@ mod calls;
 mod compose;
 mod compose_churn;
 mod crashes;
+mod deploy;
 mod differential;
 mod exits;
 mod health;

@@ -4,7 +4,6 @@
 
 mod copies;
 mod encryption;
-mod guide;
 mod habits;
 mod hosts;
 mod network_change;

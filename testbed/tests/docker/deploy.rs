@@ -1,0 +1,7 @@
+//! `weft compose deploy`, over real SSH and as a user who is not root.
+
+mod data;
+mod guide;
+mod interruptions;
+mod site;
+mod updates;

@@ -1,0 +1,192 @@
+//! The mistakes and accidents around a move that must not cost data.
+
+use std::path::Path;
+
+use anyhow::Context as _;
+use serde_json::{Value, json};
+use weft_testbed::{Block, eventually};
+
+use super::site::{IDLE, Site, TIMEOUT};
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn old_copies_never_serve_again() -> anyhow::Result<()> {
+    let site = shop("./data:/data, data:/more")?;
+    site.sh(1, "docker exec shop-db-1 sh -c 'echo invoices >/more/rows'")?;
+    site.deploy("--place db=h2")?.ok()?;
+    assert_eq!(read(&site, 2)?, "orders");
+    write(&site, 2, "newer orders")?;
+
+    site.rsync(2)?;
+    site.try_sh(1, "docker compose -f compose.yaml up -d")?.refused(1, &[])?;
+    assert!(!site.running(1)?.contains("db"));
+    site.deploy("")?.ok()?;
+    site.expect_running(&["app", "db"])?;
+    assert_eq!(read(&site, 2)?, "newer orders");
+
+    site.deploy("--place db=h1")?.ok()?;
+    assert_eq!(read(&site, 1)?, "newer orders");
+
+    undo_retirements(&site, 2)?;
+    site.sh(2, "docker compose down; docker compose -f compose.yaml up -d db")?;
+    assert_eq!(
+        site.sh(2, "docker exec shop-db-1 cat /data/rows /more/rows")?,
+        "newer orders\ninvoices"
+    );
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn failed_copy_restarts_the_source() -> anyhow::Result<()> {
+    let site = shop("data:/data")?;
+    let plan: Value =
+        serde_json::from_str(&site.deploy("--place db=h2 --dry-run --format json")?.ok()?)?;
+    assert_eq!(plan["hosts"], json!({"app": ["h1"], "db": ["h2"]}));
+    assert_eq!(plan["moves"][0]["data"], "shop_data");
+
+    site.try_sh(1, "weft compose deploy --place db=h2")?.refused(1, &["--force"])?;
+    site.deploy("--place db=h2 --ssh false")?.refused(1, &["h2 is unreachable"])?;
+    let traces = "test ! -e ../weft-deploy; ls -A; docker images -q weft.invalid/host-tools";
+    assert_eq!([site.sh(1, traces)?, site.sh(2, traces)?], ["compose.yaml", ""]);
+
+    for (fault, step) in [("fail receive", "while copying"), ("corrupt receive", "while verifying")]
+    {
+        site.deploy_with_fault("--place db=h2", fault)?
+            .refused(1, &[step, "h1: runs app and db"])?;
+    }
+    site.sh(2, "docker compose up -d")?;
+    site.expect_running(&["app db", ""])?;
+    write(&site, 1, "newer orders")?;
+
+    site.deploy("")?.ok()?;
+    site.try_sh(1, "docker compose -f compose.yaml up -d")?.refused(1, &["moved-by-weft"])?;
+    assert_eq!(read(&site, 2)?, "newer orders");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn override_is_only_a_hint() -> anyhow::Result<()> {
+    let site = shop("./data:/data")?;
+    site.sh(1, "docker compose down; weft compose check --write --place db=h2")?;
+
+    site.deploy("")?.refused(1, &["./data is on h1", "--place db=h1"])?;
+    site.deploy("--place db=h1")?.ok()?;
+    assert_eq!(read(&site, 1)?, "orders");
+
+    site.sh(2, "mkdir data; echo other orders >data/rows")?;
+    let refusal = site.deploy("--place db=h2")?.refused(1, &["several copies"])?;
+    site.choose(&refusal, "data on h2")?;
+    site.deploy("--place db=h2")?.ok()?;
+    assert_eq!(read(&site, 2)?, "other orders");
+    assert_eq!(site.sh(1, "cat ../weft-deploy/shop/copies/data.*.retired/rows")?, "orders");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn shared_directory_is_not_copied() -> anyhow::Result<()> {
+    let site = shop("./data:/data")?;
+    site.sh(2, &format!("mount --bind {} /var/lib/shop", site.directory(1).display()))?;
+
+    let plan = site.deploy("--place db=h2")?.ok()?;
+
+    assert!(plan.contains("h1 shares ./data with h2"), "{plan}");
+    site.expect_running(&["app", "db"])?;
+    assert_eq!(read(&site, 2)?, "orders");
+    assert_eq!(site.sh(1, "ls -A data")?, "rows");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn copy_is_exact() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    for host in [1, 2] {
+        site.sh(host, "docker run --name seed --network none weft-test sh -c 'mkdir /data; touch /data/installer'; docker commit seed seeded")?;
+    }
+    let mounts = r#"data:/data, /var/lib/keys:/etc/store, ./log:/store/log, "/var/lib/a b$$:/files", ./one.db:/store/one.db"#;
+    site.write_project(&project(mounts).replace("weft-test", "seeded"))?;
+    site.sh(1, "echo row >one.db; docker compose up -d; docker create --name backup -v $PWD/log:/log weft-test")?;
+    site.sh(1, "docker exec shop-db-1 sh -ec 'cd /data; rm installer; touch a /etc/store/key /store/log/journal /files/report; ln a b; ln -s /none c; mkfifo d; chown 70:71 . a; chmod 2750 . a'")?;
+    let list = "docker exec shop-db-1 find /data /etc/store /store/log /store/one.db /files -exec stat -c '%N %F %a %u %g %h %Y' {} + | sort";
+    let before = site.sh(1, list)?;
+
+    let plan = site.deploy("--place db=h2")?.ok()?;
+
+    assert_eq!(site.sh(2, list)?, before);
+    assert!(plan.contains("stays mounted in backup"), "{plan}");
+    site.sh(1, "test -e ../keys/key; test -e log/journal; docker rm backup")?;
+
+    let refusal =
+        site.deploy("--place db=h1")?.refused(1, &["/var/lib/keys is not empty on h1"])?;
+    for command in refusal.lines().filter_map(|line| line.split('`').nth(1)) {
+        site.sh(1, command)?;
+    }
+    site.deploy("--place db=h1 --dry-run")?.ok()?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn lost_data_needs_a_choice() -> anyhow::Result<()> {
+    let site = shop("data:/data")?;
+    site.deploy("--place db=h2")?.ok()?;
+    for host in [1, 2] {
+        site.sh(host, "docker compose down -v")?;
+    }
+
+    let refusal = site.deploy("")?.refused(1, &["only old copies"])?;
+    site.choose(&refusal, "start empty")?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "docker exec shop-db-1 ls /data")?, "");
+
+    site.lab.host(2).power_off()?;
+    eventually(TIMEOUT, "h2 is removed", || site.sh(1, "weft node rm h2"))?;
+    let refusal = site.deploy("--place db=h1")?.refused(1, &["only old copies"])?;
+    site.choose(&refusal, "retired copy")?;
+    site.deploy("--place db=h1")?.ok()?;
+    assert_eq!(read(&site, 1)?, "orders");
+    site.lab.finish();
+    Ok(())
+}
+
+/// Starts an application and its store on h1's bridge, with one row.
+fn shop(mounts: &str) -> anyhow::Result<Site> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&project(mounts))?;
+    site.sh(1, "docker compose up -d")?;
+    write(&site, 1, "orders")?;
+    Ok(site)
+}
+
+fn project(mounts: &str) -> String {
+    format!(
+        "services:\n  app: {{{IDLE}, depends_on: [db]}}\n  db: {{{IDLE}, volumes: [{mounts}]}}\nvolumes: {{data: }}\n"
+    )
+}
+
+fn write(site: &Site, host: usize, row: &str) -> anyhow::Result<()> {
+    site.sh(host, &format!("docker exec shop-db-1 sh -c 'echo {row} >/data/rows'")).map(drop)
+}
+
+fn read(site: &Site, host: usize) -> anyhow::Result<String> {
+    site.sh(host, "docker exec shop-db-1 cat /data/rows")
+}
+
+/// Runs the reference's commands for a volume and for a directory.
+fn undo_retirements(site: &Site, host: usize) -> anyhow::Result<()> {
+    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/compose-deploy.md");
+    let mut blocks = Block::read(&page)?.into_iter();
+    for name in ["shop_data", "data"] {
+        let commands = blocks.next().context("the reference lacks a block")?.text;
+        site.sh(host, &format!("copy=$(find /var/lib -name '{name}.*.retired')\n{commands}"))?;
+    }
+    Ok(())
+}

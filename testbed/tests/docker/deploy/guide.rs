@@ -1,0 +1,78 @@
+//! Runs `docs/guides/compose.md` as printed, on a terminal, with Miniflux and PostgreSQL.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Block, Engine as _, eventually, import_miniflux};
+
+use super::site::{Site, TIMEOUT};
+
+/// The services of each host after each block of commands.
+const RUNNING: [[&str; 3]; 5] = [
+    ["db", "web", "web"],
+    ["db", "web", "web"],
+    ["", "web", "db web"],
+    ["", "", "db web"],
+    ["", "", "db web"],
+];
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn guide_keeps_the_database() -> anyhow::Result<()> {
+    let blocks =
+        Block::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/guides/compose.md"))?;
+    let of = |language| blocks.iter().filter(move |block| block.language == language);
+    ensure!(of("sh").count() == RUNNING.len(), "the guide has other blocks");
+
+    let site = Site::start(3, "news")?;
+    import_miniflux(&site.lab, &site.dockers)?;
+    site.write_project(&of("yaml").next().context("no project")?.text)?;
+    site.sh(1, "docker compose up -d")?;
+    let create = "docker compose run --rm -T -e CREATE_ADMIN=1 -e ADMIN_USERNAME=reader \
+        -e ADMIN_PASSWORD=password web miniflux -run-cleanup-tasks";
+    eventually(TIMEOUT, "the user is stored", || site.sh(1, create))?;
+
+    for (block, running) in of("sh").zip(RUNNING) {
+        run(&site, block)?;
+        eventually(TIMEOUT, &format!("the user can log in after line {}", block.line), || {
+            log_in(&site, running)
+        })?;
+    }
+    site.sh(1, "weft status --all --wait 90s")?;
+    site.lab.finish();
+    Ok(())
+}
+
+fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
+    for (host, command) in block.commands() {
+        if command.starts_with("weft compose") {
+            let output =
+                site.sh(host.into(), &format!("echo y | script -qec '{command}' /dev/null"))?;
+            ensure!(output.contains("Continue?"), "the command did not ask: {output}");
+            block.check_output(&output)?;
+            continue;
+        }
+
+        // An agent may remove the unused network first, as the guide explains.
+        let ran = site.try_sh(host.into(), &command)?;
+        if !(command.starts_with("weft network rm")
+            && ran.stderr.contains("network news_default not found"))
+        {
+            ran.ok()?;
+        }
+    }
+    Ok(())
+}
+
+fn log_in(site: &Site, running: [&str; 3]) -> anyhow::Result<()> {
+    site.expect_running(&running)?;
+    for (docker, services) in site.dockers.iter().zip(running) {
+        if services.contains("web") {
+            let address = docker.host().address();
+            site.lab.underlay_sh(&format!(
+                "curl -fsm 5 --noproxy '*' -u reader:password {address}:8080/v1/me"
+            ))?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,43 @@
+#!/bin/sh
+# Gives a lab host an SSH server and the user admin. Every mount is private to that host.
+#
+# The caller sets shared, a directory of the lab, and project.
+programs=$(dirname "$(command -v docker-compose)")/..
+own=/var/lib/ssh-host
+mkdir -p $own/local/bin $own/local/programs $own/local/shared $own/local/lib/docker/cli-plugins \
+  $own/sudoers.d /run/sshd
+mount --bind "$programs" $own/local/programs
+mount --bind "${shared:?}" $own/local/shared
+mount --rbind $own/local /usr/local
+ln -s /usr/local/programs/bin/docker /usr/local/bin/
+ln -s /usr/local/programs/bin/docker-compose /usr/local/lib/docker/cli-plugins/
+install /usr/local/shared/faults.sh /usr/local/bin/bash
+
+printf '%s\n' 'root:*:0:0::/root:/bin/sh' 'sshd:*:100:65534::/run/sshd:/bin/false' \
+  "admin:*:4321:4321::$own/home:/bin/bash" >$own/passwd
+echo "127.0.0.1 localhost $(hostname)" >$own/hosts
+install -d -o 4321 $own/home "/var/lib/${project:?}"
+echo 'printf "a banner"' >$own/home/.bashrc
+
+# The user reaches Docker through sudo on h3, and through the socket's group elsewhere.
+if [ "$(hostname)" = h3 ]; then
+  printf '%s\n' 'Defaults !pam_acct_mgmt, !pam_session' 'admin ALL=NOPASSWD: /usr/local/bin/docker' >$own/sudoers.d/admin
+else
+  chgrp 4321 /run/docker.sock
+fi
+for name in passwd hosts sudoers.d; do mount --bind $own/$name /etc/$name; done
+
+key=/usr/local/shared/key
+[ -e $key ] || ssh-keygen -q -t ed25519 -N '' -f $key
+echo "* $(cat $key.pub)" >$own/known_hosts
+cat >$own/ssh_config <<END
+User admin
+IdentityFile $key
+IdentitiesOnly yes
+IdentityAgent none
+UserKnownHostsFile $own/known_hosts
+KexAlgorithms curve25519-sha256
+BatchMode yes
+END
+/usr/sbin/sshd -f /dev/null -h $key -o AuthorizedKeysFile=$key.pub -o StrictModes=no \
+  -o PermitRootLogin=no -o PasswordAuthentication=no

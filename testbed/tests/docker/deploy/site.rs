@@ -1,0 +1,114 @@
+//! Hosts with Docker and an SSH server. Hosts are counted from 1, and the project starts on h1.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Docker, Engine as _, Lab, Ran};
+
+pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
+/// The settings of a service that does nothing, and stops at once.
+pub(super) const IDLE: &str = "image: weft-test, command: sleep 1000000, stop_signal: KILL";
+
+/// Runs a deployment, and kills it if `faults.sh` asks for that.
+const DISTURBED: &str = r#"
+shared=/usr/local/shared
+install -m 666 /dev/null $shared/steps
+echo "$fault" >$shared/fault
+trap 'rm -f $shared/fault $shared/reached' EXIT
+PATH=/usr/local/bin:$PATH weft compose deploy --force $options &
+while kill -0 $! 2>/dev/null; do
+  if [ -e $shared/reached ]; then kill -KILL $!; break; fi
+  sleep 0.3
+done
+wait $!"#;
+
+pub(super) struct Site {
+    pub(super) dockers: Vec<Docker>,
+    pub(super) lab: Lab,
+    project: &'static str,
+}
+
+impl Site {
+    pub(super) fn start(hosts: u8, project: &'static str) -> anyhow::Result<Self> {
+        let (lab, dockers) = Docker::on_cluster(hosts)?;
+        let shared = lab.dir().join("shared");
+        fs::create_dir(&shared)?;
+        fs::set_permissions(&shared, fs::Permissions::from_mode(0o777))?;
+        fs::write(shared.join("faults.sh"), include_str!("faults.sh"))?;
+
+        let setup =
+            format!("shared={} project={project}\n{}", shared.display(), include_str!("host.sh"));
+        for docker in &dockers {
+            docker.script(&setup)?.ok()?;
+        }
+        Ok(Self { dockers, lab, project })
+    }
+
+    /// Returns the project's directory on `host`, as every host sees it.
+    pub(super) fn directory(&self, host: usize) -> PathBuf {
+        self.dockers[host - 1].host().dir().join("lib").join(self.project)
+    }
+
+    pub(super) fn write_project(&self, text: &str) -> anyhow::Result<()> {
+        Ok(fs::write(self.directory(1).join("compose.yaml"), text)?)
+    }
+
+    pub(super) fn try_sh(&self, host: usize, script: &str) -> anyhow::Result<Ran> {
+        self.dockers[host - 1].script(&format!(
+            "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config' DOCKER_CONFIG=/var/lib/ssh-host/docker
+            unset SUDO_UID; cd /var/lib/{}\n{script}",
+            self.project
+        ))
+    }
+
+    pub(super) fn sh(&self, host: usize, script: &str) -> anyhow::Result<String> {
+        self.try_sh(host, script)?.ok()
+    }
+
+    /// Deploys from h1, with `--force`.
+    pub(super) fn deploy(&self, options: &str) -> anyhow::Result<Ran> {
+        self.try_sh(1, &format!("weft compose deploy --force {options}"))
+    }
+
+    /// `fault` is `kill`, `fail` or `corrupt`, followed by the number or the name of a step.
+    pub(super) fn deploy_with_fault(&self, options: &str, fault: &str) -> anyhow::Result<Ran> {
+        self.try_sh(1, &format!("options='{options}' fault='{fault}'{DISTURBED}"))
+    }
+
+    /// Returns the steps that the last deployment with a fault has reached.
+    pub(super) fn steps(&self) -> anyhow::Result<Vec<String>> {
+        Ok(fs::read_to_string(self.lab.dir().join("shared/steps"))?
+            .lines()
+            .map(Into::into)
+            .collect())
+    }
+
+    /// Runs the command that a refusal prints for the first choice that mentions `words`.
+    pub(super) fn choose(&self, refusal: &str, words: &str) -> anyhow::Result<()> {
+        let mut lines =
+            refusal.lines().skip_while(|line| !(line.starts_with("To ") && line.contains(words)));
+        self.sh(1, lines.nth(1).with_context(|| format!("no choice {words:?} in {refusal}"))?)
+            .map(drop)
+    }
+
+    /// Copies h1's directory as the guide of 0.6.0 does. Status 23 means that rsync has skipped a file.
+    pub(super) fn rsync(&self, to: usize) -> anyhow::Result<()> {
+        self.sh(1, &format!("rsync -a ./ {}/ || [ $? = 23 ]", self.directory(to).display()))
+            .map(drop)
+    }
+
+    /// Returns the sorted services that run on `host`, separated by spaces.
+    pub(super) fn running(&self, host: usize) -> anyhow::Result<String> {
+        self.sh(
+            host,
+            r#"docker ps --format '{{.Label "com.docker.compose.service"}}' | sort -u | xargs"#,
+        )
+    }
+
+    pub(super) fn expect_running(&self, expected: &[&str]) -> anyhow::Result<()> {
+        let running =
+            (1..=expected.len()).map(|host| self.running(host)).collect::<Result<Vec<_>, _>>()?;
+        ensure!(running == expected, "expected {expected:?}, but {running:?} run");
+        Ok(())
+    }
+}

@@ -23,6 +23,9 @@ const BLACK_HOLE_LOSSES: u32 = 8;
 /// The number of consecutive rounds without a reply at the current size that put it in doubt.
 const DOUBT_AFTER: u32 = 3;
 
+/// The number of rounds without a reply at the current size that random loss hardly explains.
+const PERSISTENT_ROUNDS: u32 = 12;
+
 /// The precision in bytes at which an MTU search ends.
 const PRECISION: u16 = 8;
 
@@ -50,6 +53,8 @@ pub struct Mtu {
     /// The number of rounds that have timed out since a probe of `packet` bytes got a reply, or
     /// `None` if none has.
     rounds_since_proof: Option<u32>,
+    /// The number of those rounds, or of all before the first proof, in which the path was up.
+    failed_rounds: u32,
     search: Option<Search>,
     /// Whether the current search started because packets of the current size are being lost.
     black_hole: bool,
@@ -98,6 +103,7 @@ impl Mtu {
             overhead,
             packet: ceiling,
             rounds_since_proof: None,
+            failed_rounds: 0,
             search: Some(Search { low: floor, high: ceiling, top: true }),
             black_hole: false,
             probe: None,
@@ -153,6 +159,8 @@ impl Mtu {
             self.next = now + TIMEOUT;
             return;
         }
+
+        self.failed_rounds = self.failed_rounds.saturating_add(1);
         if probe.controls.len() > probe.spare_controls {
             // The path also drops packets that fit, which weakens the earlier evidence. Keep the
             // first loss, so that the next round has control probes too.
@@ -229,7 +237,8 @@ impl Mtu {
         let probe = self.probe.as_mut().expect("the probe was just recorded");
         probe.current_size_id = current_size_id;
         // Spare probes let a search finish on a path that is both narrow and lossy.
-        probe.spare_controls = needed.div_ceil(2);
+        probe.spare_controls =
+            if self.failed_rounds < PERSISTENT_ROUNDS { needed.div_ceil(2) } else { 2 * needed };
         for _ in 0..needed + probe.spare_controls {
             probe.controls.push(send(self.floor));
         }
@@ -243,6 +252,7 @@ impl Mtu {
             self.accept(now, size);
         } else if probe.current_size_id == Some(id) {
             self.rounds_since_proof = Some(0);
+            self.failed_rounds = 0;
             if probe.size < self.packet {
                 self.accept(now, self.packet);
             }
@@ -284,6 +294,7 @@ impl Mtu {
         self.lost = 0;
         if size >= self.packet {
             self.rounds_since_proof = Some(0);
+            self.failed_rounds = 0;
         }
 
         if let Some(search) = &mut self.search {
@@ -505,6 +516,35 @@ mod tests {
     }
 
     proptest! {
+        /// Half of the round trips fail, as with a loss of 30% in each direction.
+        #[test]
+        fn shrink_is_found_under_heavy_loss(arrives in prop::collection::vec(any::<bool>(), 997)) {
+            let mut now = Instant::now();
+            let mut mtu = Mtu::new(now, 1252, 8972, 28);
+            search(&mut mtu, &mut now, 8972);
+
+            let deadline = now + Duration::from_secs(90);
+            let mut last_id = 0;
+            while mtu.packet() > 1472 {
+                prop_assert!(now < deadline, "{mtu:?}");
+                now = now.max(mtu.deadline());
+                mtu.expire(now, Some(now));
+                let Some(size) = mtu.due(now, Duration::from_secs(2)) else { continue };
+
+                let mut replies = Vec::new();
+                mtu.send_round(now, size, None, |size| {
+                    last_id += 1;
+                    if size <= 1472 && arrives[last_id as usize % arrives.len()] {
+                        replies.push(last_id);
+                    }
+                    last_id
+                });
+                for id in replies {
+                    mtu.reply(now, id);
+                }
+            }
+        }
+
         #[test]
         fn search_converges_within_precision(
             carried in 1252u16..=8972, ceiling in 1252u16..=8972, overhead in 28u16..100,

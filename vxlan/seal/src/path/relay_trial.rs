@@ -4,7 +4,7 @@
 //! gets a few probes end to end. Both relays are judged by their fastest round trip, because the
 //! traffic itself fills the queues of the relay in use.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 use weft_model::NodeId;
@@ -22,6 +22,8 @@ pub(super) struct RelayTrials {
     failed: Option<Via>,
     /// The relays that have had their turn in this pass.
     tried: BTreeSet<NodeId>,
+    /// The fastest round trip through the current relay in each recent interval, newest first.
+    recent_rtts: VecDeque<Duration>,
     next: Option<Instant>,
     trial: Option<Trial>,
 }
@@ -30,7 +32,7 @@ pub(super) struct RelayTrials {
 #[derive(Debug)]
 struct Trial {
     candidate: PathCandidate,
-    /// The fastest round trip through the current relay since the last trial.
+    /// The fastest recent round trip through the current relay.
     rtt_to_beat: Duration,
     sent: u32,
     answered: u32,
@@ -49,6 +51,7 @@ impl RelayTrials {
         if self.current != Some(current.via) {
             self.failed = self.current.replace(current.via);
             self.trial = None;
+            self.recent_rtts.clear();
         }
         if now >= *self.next.get_or_insert(now + INTERVAL) {
             self.next = Some(now + INTERVAL);
@@ -59,6 +62,7 @@ impl RelayTrials {
             let rtt = trial.candidate.take_fastest_rtt();
             if rtt.is_some_and(|rtt| is_clearly_faster(rtt, trial.rtt_to_beat)) {
                 self.current = Some(trial.candidate.via);
+                self.recent_rtts = rtt.into_iter().collect();
                 *current = trial.candidate;
             }
         } else if let Some(trial) = &mut self.trial
@@ -85,7 +89,10 @@ impl RelayTrials {
         current: &mut PathCandidate,
         offers: &BTreeMap<NodeId, Offer>,
     ) -> Option<Trial> {
-        let rtt_to_beat = current.take_fastest_rtt()?;
+        self.recent_rtts.push_front(current.take_fastest_rtt()?);
+        self.recent_rtts.truncate(REMEMBERED_INTERVALS);
+        let rtt_to_beat = *self.recent_rtts.iter().min()?;
+
         let promising: Vec<NodeId> = offers
             .iter()
             .filter(|(_, offer)| offer.rtt.is_some_and(|rtt| is_clearly_faster(rtt, rtt_to_beat)))
@@ -115,5 +122,7 @@ fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
 }
 
 const INTERVAL: Duration = Duration::from_secs(60);
+/// A long transfer keeps the queues full for more than one interval.
+const REMEMBERED_INTERVALS: usize = 10;
 const PROBES: u32 = 3;
 const MIN_GAIN: Duration = Duration::from_millis(10);

@@ -188,7 +188,8 @@ impl Encap {
     #[inline]
     fn seal(&mut self, target: Target<'_>, frame: &mut Frame<'_>) -> Result<(), DropReason> {
         let splitter = frame.splitter()?;
-        if splitter.packet_len() > target.route.inner_mtu {
+        let vlan_len = 4 * usize::from(frame.headers.tags);
+        if splitter.packet_len() + vlan_len > target.route.inner_mtu {
             return self.seal_oversized(target, frame, &splitter);
         }
         self.seal_segments(target, frame, &splitter)

@@ -449,8 +449,17 @@ impl Peer {
         pending.into_iter().chain(full).chain(self.tcp.deadline()).fold(self.next, Instant::min)
     }
 
-    fn path(&self) -> VxlanPath {
+    /// Returns the share of lost probes. That of a working path leaves out its past outages.
+    fn loss_percent(&self) -> u8 {
+        if self.state == VxlanPathState::Works {
+            return self.loss.loss().map_or(0, |loss| loss.percent);
+        }
+
         let lost = (self.history & ((1 << LOSS_WINDOW) - 1)).count_ones();
+        u8::try_from(100 * lost / self.counted.max(1)).unwrap_or(100)
+    }
+
+    fn path(&self) -> VxlanPath {
         let Target { vtep, port, link_mtu, .. } = self.target;
         let narrow = self.mtu.is_narrow();
         VxlanPath {
@@ -459,7 +468,7 @@ impl Peer {
             state: self.state,
             since: self.since,
             rtt: self.rtt,
-            loss_percent: u8::try_from(100 * lost / self.counted.max(1)).unwrap_or(100),
+            loss_percent: self.loss_percent(),
             link_mtu,
             path_mtu: if narrow { self.mtu.packet() + overhead(vtep) } else { link_mtu },
             narrow,

@@ -14,7 +14,7 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_host::checks::Steps;
-use weft_model::{Chain, Liveness, Network, NodeId};
+use weft_model::{Capability, Chain, Liveness, Network, NodeId};
 
 use super::{Diagnosis, Port, echo::echo, last_seen::unexplained, milliseconds, sandbox_of};
 
@@ -172,7 +172,7 @@ impl Diagnosis {
     }
 
     /// Tests the underlay path that `networks` take to a peer. A narrow path passes if all of them are
-    /// encrypted, because the tunnel cuts their packets to fit.
+    /// encrypted, and both tunnels cut their packets to fit.
     pub(super) async fn ping_underlay_for(
         &self,
         steps: &mut Steps,
@@ -190,6 +190,8 @@ impl Diagnosis {
         };
         let (to, name) = (peer.vtep.ip(), &peer.name);
         let full = own.underlay_mtu.min(peer.underlay_mtu);
+        let is_split = is_encrypted && peer.supports(Capability::FramePieces);
+
         match echo(&self.host, to, full).await {
             Ok(echo) if echo.largest == Some(full) => {
                 let time = echo.round_trip.map(milliseconds).unwrap_or_default();
@@ -199,7 +201,7 @@ impl Diagnosis {
                 );
             }
             Ok(echo) => match echo.largest {
-                Some(largest) if is_encrypted && largest >= MIN_ENCRYPTED_PATH_MTU => steps.passed(
+                Some(largest) if is_split && largest >= MIN_ENCRYPTED_PATH_MTU => steps.passed(
                     "underlay",
                     format!(
                         "{to} ({name}) replies to pings of up to {largest} bytes; the encrypted \

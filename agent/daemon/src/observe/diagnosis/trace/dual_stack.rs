@@ -4,7 +4,7 @@
 
 use std::{mem, net::IpAddr};
 
-use weft_api::types::Outcome;
+use weft_api::types::{Outcome, Step};
 use weft_control::cluster::Cluster;
 use weft_host::checks::Steps;
 
@@ -21,16 +21,17 @@ pub(super) fn is_outside_name(cluster: &Cluster, addresses: &[IpAddr]) -> bool {
 impl Trace<'_> {
     pub(super) async fn try_both_families(&mut self, addresses: Vec<IpAddr>, port: Option<Port>) {
         let (ipv4, ipv6) = addresses.into_iter().partition(IpAddr::is_ipv4);
-        let ipv4 = self.try_family(ipv4, port).await;
-        let ipv6 = self.try_family(ipv6, port).await;
-        let fallback = match (ipv4.has_failed(), ipv6.has_failed()) {
+        let ipv4 = self.try_family(ipv4, port).await.into_inner();
+        let ipv6 = self.try_family(ipv6, port).await.into_inner();
+        let fallback = match (has_failed(&ipv4), has_failed(&ipv6)) {
             (false, true) => Some("IPv4"),
-            (true, false) => Some("IPv6"),
-            (false, false) | (true, true) => None,
+            // Many sites lack IPv6, so only a reply excuses a failure of IPv4.
+            (true, false) if has_reply(&ipv6) => Some("IPv6"),
+            _ => None,
         };
 
-        let mut steps = ipv4.into_inner();
-        steps.extend(ipv6.into_inner());
+        let mut steps = ipv4;
+        steps.extend(ipv6);
         if let Some(fallback) = fallback {
             for step in steps.iter_mut().filter(|step| step.outcome == Outcome::Failed) {
                 step.outcome = Outcome::Unknown;
@@ -48,4 +49,12 @@ impl Trace<'_> {
         self.try_addresses(addresses, port).await;
         mem::replace(&mut self.steps, earlier)
     }
+}
+
+fn has_failed(steps: &[Step]) -> bool {
+    steps.iter().any(|step| step.outcome == Outcome::Failed)
+}
+
+fn has_reply(steps: &[Step]) -> bool {
+    steps.iter().any(|step| step.part == "probe" && step.outcome == Outcome::Passed)
 }

@@ -57,10 +57,14 @@ impl Baseline {
 
         let mut problems = Vec::new();
         for (text, node) in errors(now) {
+            if !is_watched(node) || ignored.includes(text) {
+                continue;
+            }
+
             let FindingText { id, problem, remedy, .. } = text;
             let is_new = !self.errors.contains(&key(text, node))
                 && current.count(node, id) > self.count(node, id);
-            if is_new && is_watched(node) && !ignored.includes(text) {
+            if is_new {
                 problems.push(format!("new error {id} on {node}: {problem}\n  → {remedy}"));
             }
         }

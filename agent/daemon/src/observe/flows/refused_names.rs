@@ -42,6 +42,9 @@ pub(super) fn findings(
         let is_dismissed = cluster.rules(network.id).any(|(_, policy)| {
             policy.dismisses(name) && policy.from.matches(cluster.identity(from)).is_certain()
         });
+        if is_dismissed {
+            continue;
+        }
 
         // A client also tries a name with its search domains appended. Skip such a variant of a
         // name that is reported or allowed itself.
@@ -50,8 +53,7 @@ pub(super) fn findings(
         let is_variant =
             stems.any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());
 
-        if !is_dismissed
-            && !is_variant
+        if !is_variant
             && refusing_name(cluster, network, from, name).is_some()
             && let Some(selector) = selector(cluster, from)
         {

@@ -74,6 +74,8 @@ fn override_is_only_a_hint() -> anyhow::Result<()> {
     site.sh(1, "docker compose down; weft compose check --write --place db=h2")?;
 
     site.deploy("")?.refused(1, &["./data is on h1", "--place db=h1"])?;
+    let refusal = site.deploy("--place db=h1")?.refused(1, &["unconfirmed"])?;
+    site.choose(&refusal, "data on h1")?;
     site.deploy("--place db=h1")?.ok()?;
     assert_eq!(read(&site, 1)?, "orders");
 
@@ -142,17 +144,42 @@ fn lost_data_needs_a_choice() -> anyhow::Result<()> {
         site.sh(host, "docker compose down -v")?;
     }
 
-    let refusal = site.deploy("")?.refused(1, &["only old copies"])?;
+    let refusal = site.deploy("")?.refused(1, &["only old"])?;
     site.choose(&refusal, "start empty")?;
     site.deploy("")?.ok()?;
     assert_eq!(site.sh(2, "docker exec shop-db-1 ls /data")?, "");
 
     site.lab.host(2).power_off()?;
     eventually(TIMEOUT, "h2 is removed", || site.sh(1, "weft node rm h2"))?;
-    let refusal = site.deploy("--place db=h1")?.refused(1, &["only old copies"])?;
+    let refusal = site.deploy("--place db=h1")?.refused(1, &["only old"])?;
     site.choose(&refusal, "retired copy")?;
     site.deploy("--place db=h1")?.ok()?;
     assert_eq!(read(&site, 1)?, "orders");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn mounts_and_detached_volumes_move() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&project("/data, ./files:/files"))?;
+    site.sh(1, "mkdir -p files/disk; mount -t tmpfs tmpfs files/disk; touch files/a files/disk/b")?;
+    site.sh(2, "mkdir files; mount -t tmpfs tmpfs files")?;
+    site.deploy("")?.ok()?;
+    write(&site, 1, "orders")?;
+    site.sh(1, "docker compose down; mkdir ../backup; cp -a . ../backup/shop")?;
+    site.try_sh(1, "cd ../backup/shop; weft compose deploy")?
+        .refused(1, &["./files in /var/lib/shop"])?;
+
+    site.deploy_with_fault("--place db=h2", "fail attach")?.refused(1, &["while attaching"])?;
+    site.sh(2, "ln files/.weft-deploy/shop/*.received/a files")?;
+    site.deploy("")?.ok()?;
+
+    assert_eq!(read(&site, 2)?, "orders");
+    for host in [1, 2] {
+        site.sh(host, "test -e files/a; test -e files/disk/b")?;
+    }
     site.lab.finish();
     Ok(())
 }

@@ -82,6 +82,11 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     partial.refused(1, &["h2 is unreachable"])?;
     site.sh(1, "docker exec shop-web-1 env | grep COLOUR=pink")?;
 
+    site.sh(2, "sed -i 's|./.env:/app/.env|.:/app|' compose.yaml; docker compose up -d web")?;
+    site.sh(1, "touch db.sqlite-wal")?;
+    let plan = site.deploy("--dry-run")?.ok()?;
+    assert!(plan.contains("h2 will not get ./db.sqlite-wal"), "{plan}");
+
     site.sh(2, "weft compose check --write --place tool=h1")?;
     site.deploy("")?.refused(1, &["h2 has a newer placement"])?;
     site.lab.finish();

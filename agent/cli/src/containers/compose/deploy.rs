@@ -28,7 +28,7 @@ mod records;
 
 use std::{io::Write as _, time::Duration};
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 
 use self::{
@@ -195,7 +195,15 @@ impl Deploy {
 
         moves::transfer(deployment, fleet)?;
         switch::switch(deployment, fleet)?;
-        start::start(deployment, fleet, parts, self.timeout).await?;
+
+        // A service can have written data even if another has failed.
+        let mut result = start::start(deployment, fleet, parts, self.timeout).await;
+        for host in fleet.hosts.values_mut() {
+            let recorded = moves::record_new_volumes(deployment, host)
+                .with_context(|| progress::failed(&host.name, "recording the volumes"));
+            result = result.and(recorded);
+        }
+        result?;
 
         if fleet.unreachable.is_empty() {
             preparation::finish(deployment, fleet)?;

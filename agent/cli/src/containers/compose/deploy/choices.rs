@@ -89,7 +89,7 @@ fn explain(refusal: &Refusal, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String 
         }
         Refusal::OnlyOldCopies(options) => {
             format!(
-                "only old copies of {item} remain for {service}. {}",
+                "only old or unconfirmed copies of {item} remain for {service}. {}",
                 list_options(options, surveyed, fleet)
             )
         }

@@ -44,6 +44,8 @@ pub(super) struct Mounted {
     pub(super) name: String,
     pub(super) source: String,
     pub(super) destination: String,
+    #[serde(rename = "RW")]
+    pub(super) is_writable: bool,
 }
 
 #[derive(Deserialize)]

@@ -65,6 +65,7 @@ impl<'a> Deployment<'a> {
             items = survey(placement, fleet)?;
         }
         guards::check_placements(placement, fleet)?;
+        items.iter().try_for_each(|surveyed| guards::check_directory(surveyed, fleet.local()))?;
         choices::plan_all(&mut items, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
 

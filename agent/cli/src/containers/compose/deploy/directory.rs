@@ -9,6 +9,7 @@ use std::{
     io,
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::Context as _;
@@ -16,7 +17,10 @@ use sha2::{Digest as _, Sha256};
 use weft_model::CollectTree as _;
 
 use super::{host::Host, records::FilesRecord, workspace::Workspace};
-use crate::{common::remote::Channel, containers::compose::spread::file::DRAFT_PREFIX};
+use crate::{
+    common::remote::Channel,
+    containers::compose::{program::stdout, spread::file::DRAFT_PREFIX},
+};
 
 /// The files of a directory, by paths that start with `./`.
 #[derive(Default)]
@@ -36,6 +40,8 @@ struct Entry {
 pub(super) struct Update {
     pub(super) copied: Vec<String>,
     pub(super) kept: Vec<String>,
+    /// The files that may be a service's data.
+    pub(super) withheld: Vec<String>,
     /// The files that are replaced although an edit cannot be ruled out.
     pub(super) backed_up: Vec<String>,
     pub(super) bytes: u64,
@@ -84,7 +90,23 @@ impl Tree {
         host: &Host<'_>,
         workspace: &Workspace,
     ) -> anyhow::Result<Update> {
-        Ok(self.compare(&self.read_remote(host)?, &host.files, &workspace.originals))
+        let mut update = self.compare(&self.read_remote(host)?, &host.files, &workspace.originals);
+
+        // If a service there writes the whole directory, any file may be its data. A database would replay
+        // a journal from this host, so copy only the files that are known to be the project's.
+        let mut mounts = host.own_containers().flat_map(|container| &container.mounts);
+        if mounts.any(|mount| mount.is_writable && mount.source == host.directory) {
+            let tracked = stdout(
+                Command::new("git").args(["ls-files", "-z"]).current_dir(&workspace.directory),
+            )
+            .unwrap_or_default();
+            let tracked: BTreeSet<&Path> =
+                tracked.split('\0').flat_map(|file| Path::new(file).ancestors()).collect_tree();
+            let is_known = |path: &Path| tracked.contains(path) || workspace.is_compose_input(path);
+            update.withheld =
+                update.copied.extract_if(.., |path| !is_known(Path::new(&path[2..]))).collect();
+        }
+        Ok(update)
     }
 
     pub(super) fn apply(
@@ -95,7 +117,9 @@ impl Tree {
     ) -> anyhow::Result<()> {
         let mut during = FilesRecord { versions: host.files.versions.clone() };
         let mut after = FilesRecord { versions: host.files.versions.clone() };
-        for (path, entry) in &self.0 {
+        for (path, entry) in
+            self.0.iter().filter(|(path, _)| update.withheld.binary_search(path).is_err())
+        {
             during.versions.entry(path.clone()).or_default().insert(entry.version());
             after.versions.insert(path.clone(), [entry.version()].into());
         }

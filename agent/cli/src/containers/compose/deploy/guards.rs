@@ -1,10 +1,13 @@
 //! Refuses a deployment that would undo another one, or move data that it cannot see.
 
+use std::path::Path;
+
 use anyhow::{bail, ensure};
 use weft_model::command;
 
 use super::{
     choices,
+    container::Container,
     fleet::Fleet,
     host::Host,
     planner::Action,
@@ -103,6 +106,20 @@ pub(super) fn check_unreachable(
                 choices::unreachable(&host.name)
             );
         }
+    }
+    Ok(())
+}
+
+/// The records describe the data in one directory, so they must not be applied to a second checkout.
+pub(super) fn check_directory(surveyed: &Surveyed, here: &Host<'_>) -> anyhow::Result<()> {
+    let Item::ProjectPath(path) = &surveyed.item else { return Ok(()) };
+    let in_use = here.own_containers().map(Container::directory);
+    for directory in in_use.chain(here.deployment.directory.as_deref()) {
+        let Ok(other) = Path::new(directory).join(path).canonicalize() else { continue };
+        ensure!(
+            Path::new(&here.path(path)).canonicalize().is_ok_and(|place| place == other),
+            "the project has its ./{path} in {directory}; run this command there, or move that data here"
+        );
     }
     Ok(())
 }

@@ -18,33 +18,73 @@ use super::{
     overrides::Stage,
     planner::{Action, Content},
     progress::{self, failed, report, step},
-    records::{Incoming, Item, Slot},
+    records::{Copies, Incoming, Item, Slot},
     survey::{Surveyed, anonymous_volume, park_if_detached},
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
 /// Brings each item's current copy to its hosts, and clears their places for it.
 pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
-    let mut mover = Mover { deployment, fingerprints: BTreeMap::new() };
+    let mut mover = Mover { deployment, fingerprints: BTreeMap::new(), has_committed: false };
     let (copying, committing): (Vec<_>, Vec<_>) =
         tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
 
-    if let Err(error) = mover.run_all(&copying, fleet) {
-        restart_sources(deployment, fleet);
-        return Err(error);
-    }
+    let copied = mover.run_all(&copying, fleet);
+    let is_fenced = copied.is_ok();
+    let result = copied
+        .and_then(|()| fence(deployment, fleet))
+        .and_then(|()| mover.run_all(&committing, fleet));
 
-    // This host is first, because a copy of its directory would lift the fence elsewhere.
+    if result.is_err() && !mover.has_committed {
+        restart_sources(deployment, fleet);
+        for host in fleet.hosts.values().filter(|_| is_fenced) {
+            // A fence that stays is safe, and the next deployment lifts it.
+            let _ = deployment.overrides.install(Stage::Present, host);
+        }
+    }
+    result
+}
+
+/// This host is first, because a copy of its directory would lift the fence elsewhere.
+fn fence(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     if deployment.items.iter().any(|surveyed| surveyed.plan.needs_fence()) {
         for id in fleet.ids() {
-            let host = fleet.host_mut(id);
+            let host = &fleet.hosts[&id];
             deployment
                 .overrides
                 .install(Stage::Fenced, host)
                 .with_context(|| failed(&host.name, "updating the override"))?;
         }
     }
-    mover.run_all(&committing, fleet)
+    Ok(())
+}
+
+/// Records the anonymous volumes of the started services, so that they can be found after `down`.
+pub(super) fn record_new_volumes(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+) -> anyhow::Result<()> {
+    let placement = deployment.placement;
+    for container in host.poll()?.iter().filter(|container| container.has_run()) {
+        let service = container.service();
+        if !placement.record.places(service, host.id)
+            || !placement.layout.project.services[service].volumes_from.is_empty()
+        {
+            continue;
+        }
+
+        for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
+            let item = Item::Anonymous {
+                service: service.into(),
+                replica: container.replica(),
+                target: mount.destination.clone(),
+            };
+            let copies = host.copies_mut(&item);
+            copies.adopt(Slot::Place);
+            copies.volume = Some(mount.name.clone());
+        }
+    }
+    host.save_copies()
 }
 
 /// A step of one item's plan.
@@ -72,6 +112,8 @@ struct Mover<'a> {
     deployment: &'a Deployment<'a>,
     /// The fingerprint of each item's place on a host, from before it was copied or rejected.
     fingerprints: BTreeMap<(usize, NodeId), String>,
+    /// Whether a host may have recorded a handover, after which no source may start again.
+    has_committed: bool,
 }
 
 impl Mover<'_> {
@@ -81,6 +123,8 @@ impl Mover<'_> {
             for task in batch {
                 self.run(*task, fleet)?;
             }
+
+            self.has_committed |= batch[0].action >= Action::HandOver(Slot::Place);
             let host = fleet.host_mut(batch[0].host);
             host.save_copies()
                 .with_context(|| failed(&host.name, "recording where the data is"))?;
@@ -97,6 +141,10 @@ impl Mover<'_> {
         match task.action {
             Action::Adopt(slot) => {
                 host.copies_mut(item).adopt(slot);
+                if slot == Slot::Place && item.is_path() && surveyed.usage.is_essential {
+                    host.copies_mut(item).filled =
+                        surveyed.situation.hosts[&task.host].content == Content::Filled;
+                }
                 record_volume(host, surveyed);
             }
             Action::Stop => stop(host, surveyed)?,
@@ -127,6 +175,7 @@ impl Mover<'_> {
             Action::Open => {
                 host.copies_mut(item).adopt(Slot::Place);
                 host.copies_mut(item).volume = None;
+                host.copies_mut(item).filled = false;
             }
             // It needs the new network, so `attach_all` runs later.
             Action::Attach => {}
@@ -162,14 +211,15 @@ impl Mover<'_> {
             .root(&["verify", store, &digest, &path])
             .with_context(|| failed(&destination.name, &activity))?;
 
-        let is_file = source.copies[item].file;
+        let Copies { file, filled, .. } = source.copies[item];
         let copies = fleet.host_mut(transfer.to).copies_mut(item);
         copies.receive(Incoming {
             from: transfer.from,
             deployment: self.deployment.id.clone(),
             path,
         });
-        copies.file = is_file;
+        copies.file = file;
+        copies.filled = filled;
         Ok(())
     }
 

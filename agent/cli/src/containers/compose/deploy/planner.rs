@@ -55,6 +55,22 @@ pub(super) struct Observation {
     pub(super) shares_with: Nodes,
 }
 
+impl Observation {
+    /// Returns whether the current data is gone from its place, as when its disk is not mounted.
+    fn is_emptied(&self) -> bool {
+        let Copies { current, filled, parked, .. } = &self.copies;
+        *current && *filled && parked.is_none() && self.content != Content::Filled
+    }
+
+    /// Returns whether an interrupted step may have linked a part of the parked copy into a mount point.
+    fn is_attaching(&self) -> bool {
+        self.copies.current
+            && self.copies.parked.is_some()
+            && !self.can_retire
+            && self.usage != Usage::HasRun
+    }
+}
+
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) enum Content {
     #[default]
@@ -208,7 +224,7 @@ impl Situation {
                 }
                 Content::Filled => !observation.is_outdated,
             };
-            if counts {
+            if counts && !observation.is_emptied() && !observation.is_attaching() {
                 copies.push(Candidate { host, slot: Slot::Place, is_confirmed });
             }
         }
@@ -257,17 +273,12 @@ impl Situation {
 
     /// Returns the copies with which the services continue.
     fn select(&self, candidates: &[Candidate]) -> Result<Vec<Candidate>, Refusal> {
-        let has_moved = self.hosts.values().any(|host| host.copies.outdated.is_some());
-        // The disk with the data may not be mounted.
-        let has_vanished = self.hosts.iter().any(|(id, host)| {
-            host.copies.current && host.content == Content::Missing && !self.after.contains(id)
-        });
-        if self.is_lost || (has_moved || has_vanished) && !self.is_located() {
+        if self.is_lost || !self.is_located() && self.may_lack_current_copy(candidates) {
             if let Some(host) = self.unreachable.first() {
                 return Err(Refusal::Unreachable(*host));
             }
             let options = self.old_options();
-            if options == [Choice::Empty] && !has_vanished {
+            if options == [Choice::Empty] && !self.has_vanished() {
                 return Ok(Vec::new());
             }
             return self.chosen(&options).ok_or(Refusal::OnlyOldCopies(options));
@@ -291,6 +302,24 @@ impl Situation {
         }
         let options = self.current_options(candidates);
         self.chosen(&options).ok_or(Refusal::SeveralCopies(options))
+    }
+
+    /// Returns whether anything suggests newer data than the unconfirmed `candidates`.
+    fn may_lack_current_copy(&self, candidates: &[Candidate]) -> bool {
+        let has_moved = self.hosts.values().any(|host| host.copies.outdated.is_some());
+        // A move by hand leaves no record, and its data may be where weft does not look.
+        let contradicts_hint = self.is_named
+            && !self.before.is_empty()
+            && !candidates.is_empty()
+            && candidates.iter().all(|copy| self.hosts_of(copy).is_disjoint(&self.before));
+        has_moved || contradicts_hint || self.has_vanished()
+    }
+
+    fn has_vanished(&self) -> bool {
+        self.hosts.iter().any(|(id, host)| {
+            let is_missing = host.copies.current && host.content == Content::Missing;
+            host.is_emptied() || is_missing && !self.after.contains(id)
+        })
     }
 
     /// Several copies are replicas if each has a host of its own, before and after the move.
@@ -421,6 +450,7 @@ impl Situation {
 
         match observation.content {
             Content::Filled if observation.can_retire => plan.add(host, Action::Retire),
+            Content::Filled if observation.is_attaching() => {}
             Content::Filled => return Err(Refusal::Occupied(host)),
             Content::Placeholder => plan.add(host, Action::Unblock),
             Content::Missing | Content::Empty => {}

@@ -90,6 +90,8 @@ pub(super) struct Copies {
     pub(super) volume: Option<String>,
     /// Whether the item is a single file.
     pub(super) file: bool,
+    /// Whether the current data is a path that had content, so that an empty place means a loss.
+    pub(super) filled: bool,
 }
 
 /// A verified copy. It is current once its source has recorded the handover.
@@ -147,8 +149,9 @@ impl Copies {
 
         self.parked = path;
         self.handover = None;
-        self.current = slot == Slot::Place;
-        if self.current {
+        // An attach that has begun stays begun.
+        self.current = slot == Slot::Place || slot == Slot::Parked && self.current;
+        if slot == Slot::Place {
             self.outdated = None;
         }
     }
@@ -234,6 +237,7 @@ mod tests {
         let copies = json!({
             "current": true, "parked": "/p", "handover": "1", "outdated": "f", "retired": ["/r"],
             "incoming": {"from": node, "deployment": "2", "path": "/i"}, "volume": "v", "file": true,
+            "filled": true,
         });
 
         assert_opens::<DataRecord>(&json!({"items": [

@@ -14,7 +14,7 @@ use super::{
     deployment::Deployment,
     directory::BACKUP_SUFFIX,
     fleet::Fleet,
-    planner::{Action, Content},
+    planner::{Action, Content, Usage},
     progress::{report, size},
     records::{Item, Slot},
     survey::Surveyed,
@@ -142,7 +142,11 @@ fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
                     fleet.names(&observation.shares_with)
                 ));
             }
-            Action::Open if !observation.copies.current => {
+            Action::Open
+                if !observation.copies.current
+                    || observation.copies.filled
+                    || observation.usage == Usage::NoContainer =>
+            {
                 lines.push(format!("{item} will start empty on {host}."))
             }
             Action::HandOver(_)
@@ -216,6 +220,12 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
             lines.push(format!(
                 "{name} keeps its edited {}. To replace a file, remove it there.",
                 join_with_and(&update.kept)
+            ));
+        }
+        if !update.withheld.is_empty() {
+            lines.push(format!(
+                "{name} will not get {}, because a service there can write the whole directory.",
+                join_with_and(&update.withheld)
             ));
         }
         for path in &update.backed_up {

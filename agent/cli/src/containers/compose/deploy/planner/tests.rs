@@ -55,6 +55,25 @@ fn vanished_data_needs_a_choice() {
 }
 
 #[test]
+fn emptied_place_needs_a_choice() {
+    let mut source = Observation { usage: Usage::HasRun, ..empty() };
+    source.copies = Copies { current: true, filled: true, ..Copies::default() };
+
+    for after in [nodes([1]), nodes([2])] {
+        let situation = Situation { after, ..moving([source.clone(), empty()]) };
+        assert_eq!(situation.plan().unwrap_err(), Refusal::OnlyOldCopies(vec![Choice::Empty]));
+    }
+}
+
+#[test]
+fn attach_to_a_mount_point_resumes() {
+    let mut destination = Observation { can_retire: false, ..stray() };
+    destination.copies = Copies { current: true, parked: Some("copy".into()), ..Copies::default() };
+
+    assert_eq!(steps(&moving([empty(), destination])), "Adopt 2, Stop 2, Attach 2");
+}
+
+#[test]
 fn shared_storage_is_neither_copied_nor_retired() {
     let source = Observation { shares_with: nodes([2]), ..in_use() };
     let destination = Observation { shares_with: nodes([1]), ..stray() };

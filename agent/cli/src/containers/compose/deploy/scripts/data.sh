@@ -65,6 +65,10 @@ top_of() {
   echo "$path"
 }
 
+has_mount_below() {
+  [[ $'\n'$(printf %b "$(findmnt -rno TARGET)") == *$'\n'"$1"/* ]]
+}
+
 # PATH ACTION...: applies the actions of find to everything that a copy includes.
 entries() {
   find -H "$1" \( -name .weft-deploy -o -name '.weft-marker-*' -o -name lost+found -empty \) -prune -o -type d,f,l,p "${@:2}"
@@ -95,7 +99,7 @@ probe() {
     kind=directory
     [[ ! -f $real ]] || kind='file'
     # A link, a mount point or network storage leads to data that others may use.
-    if [[ $real != "$path" || $top == "$real" || $top/ == "$1"/* ]] ||
+    if [[ $real != "$path" || $top == "$real" || $top/ == "$1"/* ]] || has_mount_below "$real" ||
       [[ $(stat -fc %T "$top") =~ ^(nfs|cifs|smb|fuse|ceph|gfs|gpfs|ocfs|lustre|v9fs) ]]; then
       kind=fixed
     fi
@@ -177,11 +181,19 @@ copy_label() {
   if [[ -e $1 ]] && selinuxenabled 2>/dev/null; then chcon -hR --reference="$1" "$2"; fi
 }
 
+# COPY PLACE: tests whether every file in the place is a hard link to that of the copy.
+is_linked_from() {
+  local copied placed
+  copied=$(entries "$1" ! -type d -printf '%i\n') || return
+  placed=$(entries "$2" ! -type d -printf '%i\n') || return
+  [[ ! $placed || $(sort -u <<<"$copied"$'\n'"$placed") == "$(sort -u <<<"$copied")" ]]
+}
+
 # PLACE COPY: moves a copy to a place that has no data.
 attach() {
   local place copy=$2
   place=$(resolve "$1")
-  [[ $(content_of "$place") != filled ]] || fail "$place is not empty"
+  [[ $(content_of "$place") != filled ]] || is_linked_from "$copy" "$place" || fail "$place is not empty"
   mkdir -p "${place%/*}/"
   copy_label "$place" "$copy"
 
@@ -189,7 +201,7 @@ attach() {
     # A mount point, or a directory with a socket, cannot be replaced.
     [[ -d $copy ]] || fail "$place is a directory"
     # Link the files instead of moving them, so that the copy stays whole until the place is.
-    cp -al "$copy/." "$place"
+    cp -alf "$copy/." "$place"
     sync -f "$place"
     mv -T "$copy" "$copy.linked"
     rm -r --one-file-system "$copy.linked"

@@ -76,15 +76,16 @@ impl Incident {
 
     /// Returns whether the incident is a reason for an error with this ID in `weft status`.
     pub(super) fn explains(self, id: &str, transport: Transport) -> bool {
-        let is_encrypted = transport != Transport::Plain;
         match self {
             Self::LinkAway { .. } => {
                 id.ends_with("-unreachable") || matches!(id, "node-silent" | "service-down")
             }
-            Self::AgentDown { .. } => {
-                id == "agent-unreachable"
-                    || is_encrypted && matches!(id, "encrypted-node-unreachable" | "service-down")
-            }
+            Self::AgentDown { .. } if transport == Transport::Plain => id == "agent-unreachable",
+            // Behind the firewall, only a plain network's probes would show that the host is up.
+            Self::AgentDown { .. } => matches!(
+                id,
+                "agent-unreachable" | "node-silent" | "encrypted-node-unreachable" | "service-down"
+            ),
             Self::RouteLost { .. } => id.ends_with("-unreachable"),
             Self::ReplicaDies { .. } => id == "state-unwritable",
             Self::SlowDisk | Self::BriefReplica => false,

@@ -18,17 +18,20 @@ impl Diagnosis {
     pub async fn check(&self) -> Vec<Step> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
-        let (own, config) = (self.steps(&snapshot), self.config.clone());
+
+        let mut host_steps = self.steps(&snapshot);
+        let config = self.config.clone();
         let examined = spawn_blocking(move || {
-            let mut own = own;
-            host::examine(&mut own, &config, true);
-            own.into_inner()
+            host::examine(&mut host_steps, &config, true);
+            host_steps.into_inner()
         });
         steps.extend(examined.await.unwrap_or_default());
+
         self.check_routing(&mut steps).await;
         check_families(&mut steps, &snapshot);
         self.check_peers(&mut steps, &snapshot).await;
         self.check_containers(&mut steps, &snapshot).await;
+
         self.report.limits.refresh().await;
         for finding in self.report.findings(&self.report.encryption()) {
             steps.failed(finding.id.as_str(), finding.problem, finding.remedy);
@@ -41,6 +44,7 @@ impl Diagnosis {
         let peers = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
         let peers = peers.filter(|member| member.liveness == Liveness::Alive);
         let ids: Vec<NodeId> = peers.map(|member| member.id).collect();
+
         let mut checks = JoinSet::new();
         for node in ids.iter().copied().take(MAX_CHECKED) {
             let diagnosis = self.clone();
@@ -49,6 +53,7 @@ impl Diagnosis {
         let mut results: Vec<Step> = checks.join_all().await.into_iter().flatten().collect();
         results.sort_by(|a, b| a.evidence.cmp(&b.evidence));
         steps.extend(results);
+
         if ids.len() > MAX_CHECKED {
             steps.unknown(
                 "underlay",
@@ -61,21 +66,23 @@ impl Diagnosis {
     }
 
     async fn check_containers(&self, steps: &mut Steps, snapshot: &Snapshot) {
-        let here = snapshot.state.endpoints.by_id.values();
-        let here: Vec<_> = here.filter(|local| local.state == EndpointState::Attached).collect();
-        for local in here.iter().take(MAX_CHECKED) {
+        let attached = snapshot.state.endpoints.by_id.values();
+        let attached: Vec<_> =
+            attached.filter(|local| local.state == EndpointState::Attached).collect();
+        for local in attached.iter().take(MAX_CHECKED) {
             match self.look(local.endpoint.id, None).await {
                 Ok(results) => steps.extend(results),
                 // The container exited during the check.
                 Err(refusal) => steps.unknown("container", refusal.message),
             }
         }
-        if here.len() > MAX_CHECKED {
+
+        if attached.len() > MAX_CHECKED {
             steps.unknown(
                 "container",
                 format!(
                     "{} more containers were skipped; run `weft ping NAME` to check one",
-                    here.len() - MAX_CHECKED
+                    attached.len() - MAX_CHECKED
                 ),
             );
         }
@@ -86,7 +93,8 @@ impl Diagnosis {
 fn check_families(steps: &mut Steps, snapshot: &Snapshot) {
     let cluster = &snapshot.cluster;
     if cluster.node(snapshot.me).is_some_and(|node| node.is_ipv6_only()) {
-        for cause in cluster.networks().filter_map(|it| Cause::ipv6_only("this host", it)) {
+        for cause in cluster.networks().filter_map(|network| Cause::ipv6_only("this host", network))
+        {
             steps.note("egress", Outcome::Unknown, cause.evidence, Some(cause.remedy));
         }
     }

@@ -12,7 +12,7 @@ use weft_api::types::{Attached, Step};
 use weft_control::{Snapshot, refusal::Refusal, request::Sandbox};
 use weft_dns::{ask_server, resolv_conf, why_never_asked};
 use weft_host::{checks::Steps, text_file};
-use weft_model::{Chain, EndpointId, NodeId, command};
+use weft_model::{Chain, EndpointId, Label, NodeId, command};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
@@ -44,6 +44,7 @@ impl Diagnosis {
         let mut steps = self.steps(&snapshot);
         let attached = self.report.attached(id)?;
         let sandbox = sandbox_of(&snapshot, id)?;
+
         let path = sandbox.path().to_owned();
         match spawn_blocking(move || NetnsState::read(&path)).await {
             Ok(Ok(inside)) => interface(&mut steps, &attached, &inside),
@@ -53,19 +54,22 @@ impl Diagnosis {
         if steps.has_failed() {
             return Ok(steps.into_inner());
         }
-        if let Some(&gateway) =
-            attached.gateways.first().filter(|_| attached.gateway_resolver.is_some())
+
+        if attached.gateway_resolver.is_some()
+            && let Some(&gateway) = attached.gateways.first()
         {
             let network = snapshot.cluster.network(attached.endpoint.network_id);
             let last_seen = async {
                 let Some(network) = network else { return String::new() };
-                self.last_seen(&sandbox, network, (gateway, None)).await
+                self.last_seen(&sandbox, network, gateway, None).await
             };
             check_gateway(&mut steps, &attached, &sandbox, gateway, last_seen).await;
         }
+
         if attached.reference != Some(Sandbox::Host) {
             resolver(&mut steps, &attached, &sandbox).await;
         }
+
         if let Some((protocol, port)) = port {
             let sockets = sandbox.run_async(move || Ok::<_, NamespaceError>(listening(protocol)));
             match sockets.await {
@@ -97,12 +101,12 @@ impl Diagnosis {
 /// Checks that the container has its addresses and, if it should have one, a default route.
 fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
     let name = &attached.endpoint.name;
-    let has = |ip: IpAddr| {
+    let interface_with = |ip: IpAddr| {
         let mut interfaces = inside.interfaces.iter();
-        interfaces.find(|(_, its)| its.addresses.iter().any(|net| net.addr() == ip))
+        interfaces.find(|(_, interface)| interface.addresses.iter().any(|net| net.addr() == ip))
     };
     for address in &attached.endpoint.addresses {
-        match has(address.addr()) {
+        match interface_with(address.addr()) {
             Some((interface, _)) => {
                 steps.passed("interface", format!("{interface} in {name} has address {address}"))
             }
@@ -113,7 +117,9 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
             ),
         }
     }
-    let routes: Vec<&str> = inside.default_routes.iter().map(|(_, by)| by.as_str()).collect();
+
+    let routes: Vec<&str> =
+        inside.default_routes.iter().map(|(_, interface)| interface.as_str()).collect();
     match (attached.default_route, routes.is_empty()) {
         (true, true) => steps.failed(
             "route",
@@ -137,7 +143,9 @@ async fn check_gateway(
     gateway: IpAddr,
     last_seen: impl Future<Output = String>,
 ) {
-    let (name, mtu) = (&attached.endpoint.name, attached.mtu);
+    let name = &attached.endpoint.name;
+    let mtu = attached.mtu;
+
     match echo(sandbox, gateway, mtu).await {
         Ok(echo) if echo.largest == Some(mtu) => {
             let time = echo.round_trip.map(milliseconds).unwrap_or_default();
@@ -165,8 +173,9 @@ async fn check_gateway(
 
 /// Checks that the container is configured to use weft's DNS server, and that the server answers.
 async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
-    let name = attached.endpoint.name.clone();
-    let (reference, namespace) = (attached.reference.clone(), sandbox.clone());
+    let name = &attached.endpoint.name;
+    let reference = attached.reference.clone();
+    let namespace = sandbox.clone();
     let text = spawn_blocking(move || {
         let root = root_of(reference.as_ref(), &namespace)?;
         text_file::read_lossy(inside(&root, "etc/resolv.conf")).ok()
@@ -177,9 +186,11 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
             format!("cannot read /etc/resolv.conf through any process of {name}"),
         );
     };
+
     let servers = resolv_conf::parse(&text, |_| None).servers;
-    let ours: Vec<IpAddr> = attached.name_servers().chain(attached.gateways.clone()).collect();
-    let Some(&server) = servers.iter().find(|server| ours.contains(&server.ip())) else {
+    let weft_servers: Vec<IpAddr> =
+        attached.name_servers().chain(attached.gateways.clone()).collect();
+    let Some(&server) = servers.iter().find(|server| weft_servers.contains(&server.ip())) else {
         let servers: Vec<String> = servers.iter().map(|server| server.ip().to_string()).collect();
         let evidence = if servers.is_empty() {
             format!("/etc/resolv.conf in {name} lists no DNS server")
@@ -189,19 +200,31 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
                 servers.join(", ")
             )
         };
-        let ours = ours.first().map_or_else(String::new, ToString::to_string);
+        let suggested = weft_servers.first().map_or_else(String::new, ToString::to_string);
         return steps.failed(
             "resolver",
             evidence,
-            format!("add `nameserver {ours}` to the container's /etc/resolv.conf"),
+            format!("add `nameserver {suggested}` to the container's /etc/resolv.conf"),
         );
     };
+
     if why_never_asked(name.as_str()).is_some() {
         return steps.passed("resolver", format!("{name} uses DNS server {}", server.ip()));
     }
+    resolve_own_name(steps, name, sandbox, server).await;
+}
+
+/// Checks that `server` resolves the container's own `name` from inside its sandbox.
+async fn resolve_own_name(
+    steps: &mut Steps,
+    name: &Label,
+    sandbox: &Namespace,
+    server: SocketAddr,
+) {
     let query = name.to_string();
     let response =
         sandbox.run_async(move || Ok::<_, NamespaceError>(ask_server(server, &query, DNS_TIMEOUT)));
+
     match response.await {
         Ok(Ok(response)) if !response.addresses.is_empty() => {
             steps.passed(
@@ -231,17 +254,18 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
 /// can reach.
 fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, sockets: &[SocketAddr]) {
     let name = &attached.endpoint.name;
-    let own: Vec<IpAddr> = attached.endpoint.addresses.iter().map(|net| net.addr()).collect();
-    let of_port: Vec<IpAddr> = sockets
+    let addresses: Vec<IpAddr> = attached.endpoint.addresses.iter().map(|net| net.addr()).collect();
+    let bound: Vec<IpAddr> = sockets
         .iter()
         .filter(|socket| socket.port() == port)
         .map(|socket| socket.ip().to_canonical())
         .collect();
-    if let Some(ip) = of_port.iter().find(|ip| ip.is_unspecified() || own.contains(ip)) {
+    if let Some(ip) = bound.iter().find(|ip| ip.is_unspecified() || addresses.contains(ip)) {
         return steps
             .passed("socket", format!("{name} is listening on {ip} port {port}/{protocol}"));
     }
-    match of_port.first() {
+
+    match bound.first() {
         Some(ip) => steps.failed(
             "socket",
             format!(
@@ -250,26 +274,26 @@ fn socket(steps: &mut Steps, attached: &Attached, (protocol, port): Port, socket
             ),
             "configure the application to listen on 0.0.0.0 or ::",
         ),
-        None => {
-            let open = sockets.iter().filter(|socket| !socket.ip().to_canonical().is_loopback());
-            let mut ports: Vec<u16> = open.map(SocketAddr::port).collect();
-            ports.sort_unstable();
-            ports.dedup();
-            let ports: Vec<String> = ports.iter().take(8).map(ToString::to_string).collect();
-            steps.failed(
-                "socket",
-                format!("no process in {name} is listening on port {port}/{protocol}"),
-                if ports.is_empty() {
-                    "start the application".to_owned()
-                } else {
-                    format!(
-                        "start the application, or use one of the listening ports: {}",
-                        ports.join(", ")
-                    )
-                },
-            );
-        }
+        None => steps.failed(
+            "socket",
+            format!("no process in {name} is listening on port {port}/{protocol}"),
+            closed_port_remedy(sockets),
+        ),
     }
+}
+
+/// Returns the remedy for a port without a listener, with the first few ports that have one.
+fn closed_port_remedy(sockets: &[SocketAddr]) -> String {
+    let reachable = sockets.iter().filter(|socket| !socket.ip().to_canonical().is_loopback());
+    let mut ports: Vec<u16> = reachable.map(SocketAddr::port).collect();
+    if ports.is_empty() {
+        return "start the application".to_owned();
+    }
+
+    ports.sort_unstable();
+    ports.dedup();
+    let ports: Vec<String> = ports.iter().take(8).map(ToString::to_string).collect();
+    format!("start the application, or use one of the listening ports: {}", ports.join(", "))
 }
 
 /// Resolves `path` inside a container's `root`. Absolute symlinks are followed relative to `root`,

@@ -40,7 +40,8 @@ pub(super) async fn echo(
 
 /// Sends one small ping from the calling thread's namespace, and waits for its reply.
 pub(super) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> io::Result<()> {
-    let (pinger, started) = (Pinger { identifier, ..Pinger::open(target)? }, Instant::now());
+    let pinger = Pinger { identifier, ..Pinger::open(target)? };
+    let started = Instant::now();
     pinger.send(SMALL, 0)?;
     while started.elapsed() < timeout && pinger.receive(timeout)?.is_none() {}
     Ok(())
@@ -80,10 +81,12 @@ impl Pinger {
             IpAddr::V4(_) => (Domain::IPV4, Protocol::ICMPV4, "0.0.0.0:0"),
             IpAddr::V6(_) => (Domain::IPV6, Protocol::ICMPV6, "[::]:0"),
         };
+
         // Connecting a UDP socket sends nothing, but reveals the source address that the kernel
         // would use.
         let route = UdpSocket::bind(any)?;
         route.connect((target, DISCARD))?;
+
         let socket = Socket::new(domain, Type::RAW, Some(protocol))?;
         match target {
             IpAddr::V4(_) => socket.set_header_included_v4(true)?,
@@ -176,27 +179,33 @@ impl Pinger {
 /// Parses a packet from the raw socket. IPv4 packets include the IP header, and IPv6 packets do
 /// not.
 fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
-    let behind_ipv4 = |packet: &[u8]| Some(usize::from(*packet.first()? & 0x0f) * 4);
-    let number =
-        |bytes: &[u8], at: usize| Some(u16::from_be_bytes(bytes.get(at..at + 2)?.try_into().ok()?));
-    let is_v4 = target.is_ipv4();
-    let message = if is_v4 { packet.get(behind_ipv4(packet)?..)? } else { packet };
-    let is_ours = |echo: &[u8]| number(echo, 4) == Some(identifier);
-    match (is_v4, message.get(..2)?) {
+    let is_ipv4 = target.is_ipv4();
+    let message = if is_ipv4 { ipv4_payload(packet)? } else { packet };
+    let is_ours = |echo: &[u8]| u16_at(echo, 4) == Some(identifier);
+
+    // The message starts with its type and code. An error quotes the request after 8 bytes.
+    let request = match (is_ipv4, message.get(..2)?) {
+        // Echo reply.
         (true, [0, _]) | (false, [129, _]) if is_ours(message) => {
-            Some(Reply::Echo { size: number(message, 6)?, round: *message.get(8)? })
+            return Some(Reply::Echo { size: u16_at(message, 6)?, round: *message.get(8)? });
         }
-        // Both ICMP errors quote the original packet after their 8-byte header.
-        (true, [3, 4]) => {
-            let sent = message.get(8..)?;
-            let is_ours = is_ours(sent.get(behind_ipv4(sent)?..)?);
-            is_ours.then_some(Reply::TooLarge(number(message, 6)?))
-        }
-        (false, [2, _]) => {
-            is_ours(message.get(8 + 40..)?).then_some(Reply::TooLarge(number(message, 6)?))
-        }
-        _ => None,
-    }
+        // Fragmentation needed.
+        (true, [3, 4]) => ipv4_payload(message.get(8..)?)?,
+        // Packet too big.
+        (false, [2, _]) => message.get(8 + 40..)?,
+        _ => return None,
+    };
+    let mtu = u16_at(message, 6)?;
+    is_ours(request).then_some(Reply::TooLarge(mtu))
+}
+
+fn ipv4_payload(packet: &[u8]) -> Option<&[u8]> {
+    let header_length = usize::from(packet.first()? & 0x0f) * 4;
+    packet.get(header_length..)
+}
+
+fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
+    Some(u16::from_be_bytes(bytes.get(offset..offset + 2)?.try_into().ok()?))
 }
 
 /// The packet sizes to try in addition to the largest. They match the MTUs of common tunnels and

@@ -13,7 +13,11 @@ use super::{Diagnosis, Port};
 use crate::observe::causes::Cause;
 
 /// A network, and an address under which the host sees it.
-type Uplink = (NetworkId, IpAddr);
+#[derive(Clone, Copy)]
+struct Uplink {
+    network: NetworkId,
+    address: IpAddr,
+}
 
 /// A documentation address of each family, which stands for the Internet in route lookups.
 const EXTERNAL: [IpAddr; 2] = [
@@ -39,7 +43,8 @@ impl Diagnosis {
         {
             steps.caused("firewall", Cause::firewall("the network's egress", rule));
         }
-        if let Some(uplink) = self.uplinks(to).into_iter().find(|(id, _)| *id == network) {
+        if let Some(uplink) = self.uplinks(to).into_iter().find(|uplink| uplink.network == network)
+        {
             // Egress through a VPN can work, so the detour need not be the cause.
             self.detours(steps, uplink, to, &format!("packets for {to}"), Outcome::Unknown).await;
         }
@@ -51,48 +56,46 @@ impl Diagnosis {
         let plane = self.report.data_plane();
         let status = plane.status().borrow().clone();
         let Some(applied) = &status.services.host.applied else { return };
-        let mut all = applied.ports.iter().chain(&applied.proxies);
-        let wanted = (port, Family::of(client));
-        let Some((at, target)) = all.find(|(at, _)| ((at.protocol, at.port), at.family) == wanted)
-        else {
-            return;
-        };
-        let name = format!("published port {}/{}", at.port, at.protocol);
-        if let Some(rule) = plane.observed().firewall_blocks.ports.get(at) {
+        let published = applied.ports.iter().chain(&applied.proxies).find(|(host_port, _)| {
+            (host_port.protocol, host_port.port) == port && host_port.family == Family::of(client)
+        });
+        let Some((host_port, target)) = published else { return };
+
+        let name = format!("published port {}/{}", host_port.port, host_port.protocol);
+        if let Some(rule) = plane.observed().firewall_blocks.ports.get(host_port) {
             steps.caused("firewall", Cause::firewall(&format!("connections to {name}"), rule));
         }
-        let network = status.services.networks.iter().find(|(_, its)| {
-            let mut frontends = its.applied.iter().flat_map(|balance| balance.frontends.keys());
+
+        // The host does not forward the replies of a proxied port, so they can take no detour.
+        if !applied.ports.contains_key(host_port) {
+            return;
+        }
+        let network = status.services.networks.iter().find(|(_, tables)| {
+            let mut frontends = tables.applied.iter().flat_map(|balance| balance.frontends.keys());
             frontends.any(|frontend| frontend.ip == target.ip())
         });
-        // The replies of a proxied port are not forwarded.
-        if let Some((&network, _)) = network.filter(|_| applied.ports.contains_key(at)) {
-            let uplink = (network, target.ip());
+        if let Some((&network, _)) = network {
+            let uplink = Uplink { network, address: target.ip() };
             let packets = format!("the replies of {name} to {client}");
             self.detours(steps, uplink, client, &packets, Outcome::Failed).await;
         }
     }
 
-    /// Reports the detours of packets for a network, and of its `packets` for `to`. The latter have
-    /// the given `outcome`.
+    /// Reports policy routing in both directions of an uplink. A detour towards the network is a
+    /// failure. A detour of the network's `packets` for `to` has the given `outcome`.
     async fn detours(
         &self,
         steps: &mut Steps,
-        (network, from): Uplink,
+        Uplink { network, address: from }: Uplink,
         to: IpAddr,
         packets: &str,
         outcome: Outcome,
     ) {
-        // The exception must cover the aliases of all containers.
-        let range = self
-            .report
-            .data_plane()
-            .observed()
-            .aliases
-            .ranges
-            .into_iter()
-            .find(|it| it.contains(&from));
+        // Name the whole range, because the suggested rule must cover the aliases of all containers.
+        let ranges = self.report.data_plane().observed().aliases.ranges;
+        let range = ranges.into_iter().find(|range| range.contains(&from));
         let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
+
         let inbound = format!("packets for the network's uplink ({addresses})");
         let queries = [
             (RouteQuery::ToNetwork { to: from }, inbound.as_str(), "to", Outcome::Failed),
@@ -117,6 +120,9 @@ impl Diagnosis {
     /// Returns this host's uplinks that have an address in the family of `ip`.
     fn uplinks(&self, ip: IpAddr) -> Vec<Uplink> {
         let sources = self.report.data_plane().observed().aliases.sources.into_iter();
-        sources.filter(|(_, own)| own.is_ipv4() == ip.is_ipv4()).collect()
+        sources
+            .map(|(network, address)| Uplink { network, address })
+            .filter(|uplink| uplink.address.is_ipv4() == ip.is_ipv4())
+            .collect()
     }
 }

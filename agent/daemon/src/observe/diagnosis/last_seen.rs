@@ -38,14 +38,17 @@ impl Diagnosis {
         &self,
         sandbox: &Namespace,
         network: &Network,
-        (to, port): (IpAddr, Option<u16>),
+        to: IpAddr,
+        port: Option<u16>,
     ) -> String {
         // The packets of a macvlan network pass neither namespace.
         let inside = self.report.data_plane().namespace(network.id).ok();
         let Some(inside) = inside.filter(|_| network.driver.has_gateway()) else {
             return String::new();
         };
-        let (sandbox, host) = (sandbox.clone(), self.host.clone());
+
+        let sandbox = sandbox.clone();
+        let host = self.host.clone();
         match spawn_blocking(move || follow(&sandbox, [&inside, &host], to, port)).await {
             Ok(Ok(Some(sighting))) => sighting.describe(network),
             Ok(Ok(None)) => "; the request does not leave the container".into(),
@@ -88,29 +91,46 @@ fn follow(
     to: IpAddr,
     port: Option<u16>,
 ) -> Result<Option<Sighting>, EchoError> {
-    // The socket's port also serves as the identifier of a ping.
-    let any: IpAddr =
-        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
-    let any = SocketAddr::new(any, 0);
-    let open = || Ok::<_, EchoError>(Socket::new(Domain::for_address(any), Type::STREAM, None)?);
-    let socket = sandbox.run(open)?;
-    socket.bind(&any.into())?;
-    // The fast path leaves a SYN with this TTL alone.
-    if to.is_ipv4() { socket.set_ttl_v4(255) } else { socket.set_unicast_hops_v6(255) }?;
+    // The socket's port identifies the probe in the captures, even if the probe is a ping.
+    let socket = probe_socket(sandbox, to)?;
     let mark = socket.local_addr()?.as_socket().map_or(0, |address| address.port());
+
     let captures = places.map(|place| place.run(|| Ok::<_, EchoError>(capture(mark)?)));
     match port {
-        // Only the captures matter.
+        // Ignore the result, because only the captures matter.
         Some(port) => drop(socket.connect_timeout(&SocketAddr::new(to, port).into(), WAIT)),
         None => sandbox.run(|| Ok::<_, EchoError>(ping_once(to, mark, WAIT)?))?,
     }
-    let mut all = Vec::new();
+
+    let mut seen = Vec::new();
     for ((place, capture), in_host) in places.into_iter().zip(captures).zip([false, true]) {
         let capture = capture?;
-        all.extend(place.run(|| Ok::<_, EchoError>(sightings(&capture, mark, in_host)))?);
+        seen.extend(place.run(|| Ok::<_, EchoError>(sightings(&capture, mark, in_host)))?);
     }
+
     // A request passes the network's namespace before the host's, and a reply after it.
-    Ok(all.into_iter().max_by_key(|it| (it.is_reply, it.is_reply != it.in_host)))
+    Ok(seen
+        .into_iter()
+        .max_by_key(|sighting| (sighting.is_reply, sighting.is_reply != sighting.in_host)))
+}
+
+/// Opens a TCP socket in `sandbox` for the family of `to`, and binds it to a free port.
+fn probe_socket(sandbox: &Namespace, to: IpAddr) -> Result<Socket, EchoError> {
+    let unspecified: IpAddr =
+        if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let address = SocketAddr::new(unspecified, 0);
+    let open =
+        || Ok::<_, EchoError>(Socket::new(Domain::for_address(address), Type::STREAM, None)?);
+    let socket = sandbox.run(open)?;
+    socket.bind(&address.into())?;
+
+    // The fast path leaves a SYN with this TTL alone, so that the captures see it.
+    if to.is_ipv4() {
+        socket.set_ttl_v4(255)?;
+    } else {
+        socket.set_unicast_hops_v6(255)?;
+    }
+    Ok(socket)
 }
 
 /// Opens a packet socket for all interfaces of the calling thread's namespace. It receives the IP
@@ -120,8 +140,10 @@ fn capture(mark: u16) -> io::Result<Socket> {
         BPF_ABS, BPF_ALU, BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JA, BPF_JEQ, BPF_JMP, BPF_LD,
         BPF_LDX, BPF_MSH, BPF_RET, BPF_RSH,
     };
-    let all = i32::from((libc::ETH_P_ALL as u16).to_be());
-    let socket = Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(all.into()))?;
+    let all_protocols = i32::from((libc::ETH_P_ALL as u16).to_be());
+    let socket =
+        Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(all_protocols.into()))?;
+
     let op = |code: u32, if_true, if_false, k| SockFilter::new(code as u16, if_true, if_false, k);
     socket.attach_filter(&[
         // Load the length of the IP header into X.
@@ -141,6 +163,7 @@ fn capture(mark: u16) -> io::Result<Socket> {
         op(BPF_RET, 0, 0, 0),
         op(BPF_RET, 0, 0, HEADERS as u32),
     ])?;
+
     // Discard the packets that arrived before the filter, which could fill the buffer.
     while recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut [0]).is_ok() {}
     Ok(socket)
@@ -148,7 +171,8 @@ fn capture(mark: u16) -> io::Result<Socket> {
 
 /// Reads the queued captures in order. Must be called in the socket's namespace.
 fn sightings(capture: &Socket, mark: u16, in_host: bool) -> Vec<Sighting> {
-    let (mut all, mut packet) = (Vec::new(), [0; HEADERS]);
+    let mut seen = Vec::new();
+    let mut packet = [0; HEADERS];
     for _ in 0..MAX_CAPTURES {
         let Ok((length, Some(link))) = recvfrom::<LinkAddr>(capture.as_raw_fd(), &mut packet)
         else {
@@ -158,9 +182,9 @@ fn sightings(capture: &Socket, mark: u16, in_host: bool) -> Vec<Sighting> {
         let Ok(name) = if_indextoname(link.ifindex() as u32) else { continue };
         let interface = name.to_string_lossy().into_owned();
         let is_outgoing = link.pkttype() == libc::PACKET_OUTGOING;
-        all.push(Sighting { is_reply, in_host, interface, is_outgoing });
+        seen.push(Sighting { is_reply, in_host, interface, is_outgoing });
     }
-    all
+    seen
 }
 
 /// Returns whether an IP packet is the probe's reply or the probe itself, or `None` if it is neither.

@@ -34,19 +34,21 @@ impl Diagnosis {
     pub(super) async fn vxlan(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let plane = self.report.data_plane();
         let Some(path) = plane.paths().borrow().get(&node).copied() else { return };
-        let (name, fault) =
-            (snapshot.cluster.node_name(node), plane.observed().path_faults.get(&node).cloned());
+        let name = snapshot.cluster.node_name(node);
+        let fault = plane.observed().path_faults.get(&node).cloned();
         let status = path_status(&path, fault.as_ref());
         if path.state == VxlanPathState::Unknown {
             return steps
                 .unknown("vxlan", format!("the VXLAN path to {name} has not been probed yet"));
         }
+
         let loss = match &fault {
             Some(fault) if fault.tcp_lost_since.is_some() => Some(Loss::Tcp),
             Some(_) => Some(Loss::All),
             // The background probes can take minutes to notice a fault on an idle path.
             None => self.probe(node).await,
         };
+
         let to = SocketAddr::new(path.vtep.ip(), path.port);
         let time = round_trip(path.rtt);
         match loss {
@@ -102,8 +104,10 @@ impl Diagnosis {
         let connect = move || Ok::<_, NamespaceError>(TcpStream::connect_timeout(&to, TIMEOUT));
         let (connected, echo) =
             tokio::join!(namespace.run_async(connect), echo(&namespace, to.ip(), SMALL));
+
         let loss = if echo.ok()?.largest.is_some() { Loss::Tcp } else { Loss::All };
-        (connected.ok()?.err()?.kind() == ErrorKind::TimedOut).then_some(loss)
+        let error = connected.ok()?.err()?;
+        (error.kind() == ErrorKind::TimedOut).then_some(loss)
     }
 
     /// Adds the cause to `evidence` of lost UDP packets to the peer `name`. Without a cause, adds the
@@ -118,13 +122,15 @@ impl Diagnosis {
         if let Some(cause) = self.local_cause(snapshot, to).await {
             return Cause { evidence: format!("{evidence}; {}", cause.evidence), ..cause };
         }
-        let Some(interface) = self.udp_route(snapshot, to).await.and_then(|it| it.1.interface)
-        else {
+
+        let route = self.udp_route(snapshot, to).await;
+        let Some(interface) = route.and_then(|(_, route)| route.interface) else {
             return Cause {
                 evidence: format!("{evidence}; this host has no route to {}", to.ip()),
                 remedy: "check the route and the interface with `ip route` and `ip link`".into(),
             };
         };
+
         Cause {
             evidence: format!("{evidence}; this host routes the packets out through {interface}"),
             remedy: format!(

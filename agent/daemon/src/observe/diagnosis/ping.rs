@@ -14,9 +14,14 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_host::checks::Steps;
-use weft_model::{Capability, Chain, Liveness, Network, NodeId};
+use weft_model::{Capability, Chain, Liveness, Network, Node, NodeId};
 
-use super::{Diagnosis, Port, echo::echo, last_seen::unexplained, milliseconds, sandbox_of};
+use super::{
+    Diagnosis, Port,
+    echo::{Echo, echo},
+    last_seen::unexplained,
+    milliseconds, sandbox_of,
+};
 
 /// The maximum number of shared networks, or of containers with the same name, to test.
 const MAX_TARGETS: usize = 4;
@@ -44,6 +49,8 @@ impl Diagnosis {
     pub async fn ping(&self, target: &str, from: Option<&str>) -> Result<Vec<Step>, Refusal> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);
+
+        // A test that starts in a remote container runs on that container's host.
         if let Some(name) = from {
             let starts = self.report.find_endpoints(&snapshot, name);
             let (_, start) = starts.first().ok_or_else(|| not_found(name))?;
@@ -52,6 +59,7 @@ impl Diagnosis {
                 return self.read(&snapshot, start.node, &path).await;
             }
         }
+
         if let Some(member) = lookup::optional_node(&snapshot.cluster, target)? {
             if member.id == snapshot.me {
                 let why = format!("{target} is this host; run `weft check` to test it");
@@ -63,11 +71,12 @@ impl Diagnosis {
             }
             return Ok(steps.into_inner());
         }
-        let found = self.report.find_endpoints(&snapshot, target);
-        if found.is_empty() {
+
+        let containers = self.report.find_endpoints(&snapshot, target);
+        if containers.is_empty() {
             return Err(not_found(target));
         }
-        for (network, placed) in found.into_iter().take(MAX_TARGETS) {
+        for (network, placed) in containers.into_iter().take(MAX_TARGETS) {
             self.ping_container(&mut steps, &snapshot, network, placed, from).await;
         }
         Ok(steps.into_inner())
@@ -81,39 +90,17 @@ impl Diagnosis {
         match &status {
             Ok(status) => {
                 let nodes = self.report.nodes();
-                let time = nodes.iter().find(|its| its.id == node).and_then(|node| node.rtt_ms);
+                let time = nodes.iter().find(|peer| peer.id == node).and_then(|node| node.rtt_ms);
                 let time = time.map_or_else(String::new, |ms| format!(" in {ms:.2} ms"));
                 let address = address.map_or_else(String::new, |address| format!(" ({address})"));
                 steps.passed("agent", format!("the agent on {name}{address} responds{time}"));
                 clock(steps, &name, &status.clock, OffsetDateTime::now_utc());
             }
             Err(refusal) => {
-                let left =
-                    snapshot.cluster.member(node).is_some_and(|m| m.liveness == Liveness::Left);
-                let message = refusal.message.clone();
-                match address {
-                    _ if left => steps.failed(
-                        "agent",
-                        format!("the agent on {name} was stopped: {message}"),
-                        "run `systemctl start weft` on that host",
-                    ),
-                    // A stopped agent and a blocked port look the same from here.
-                    Some(to) if snapshot.cluster.is_alive(node) && self.local_cause(snapshot, to).await.is_none() => steps.failed(
-                        "agent",
-                        message,
-                        format!(
-                            "if the agent on {name} is stopped, run `systemctl start weft` there; \
-                             otherwise allow UDP port {} in its firewall and its provider's",
-                            to.port()
-                        ),
-                    ),
-                    Some(to) => {
-                        steps.caused("agent", self.explain_loss(snapshot, message, &name, to).await);
-                    }
-                    None => steps.failed("agent", message, "run `weft status` on that host"),
-                }
+                self.explain_unreachable_agent(steps, snapshot, node, refusal.message.clone()).await
             }
         }
+
         self.ping_underlay(steps, snapshot, node).await;
         if status.is_ok() {
             let back = format!("/v1/underlay?node={}", snapshot.me);
@@ -122,9 +109,44 @@ impl Diagnosis {
                 Err(refusal) => steps.unknown("underlay", refusal.message),
             }
         }
+
         self.vxlan(steps, snapshot, node).await;
         if shared_networks(snapshot, node).any(|network| network.encrypted) {
             self.tunnel_quality(steps, node);
+        }
+    }
+
+    /// Records the failed step for an agent that did not respond. `message` is the request's error.
+    async fn explain_unreachable_agent(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        node: NodeId,
+        message: String,
+    ) {
+        let cluster = &snapshot.cluster;
+        let name = cluster.node_name(node);
+        if cluster.member(node).is_some_and(|member| member.liveness == Liveness::Left) {
+            return steps.failed(
+                "agent",
+                format!("the agent on {name} was stopped: {message}"),
+                "run `systemctl start weft` on that host",
+            );
+        }
+        let Some(to) = cluster.node(node).map(|peer| peer.address) else {
+            return steps.failed("agent", message, "run `weft status` on that host");
+        };
+
+        if cluster.is_alive(node) && self.local_cause(snapshot, to).await.is_none() {
+            // A stopped agent and a blocked port look the same from here, so name both.
+            let remedy = format!(
+                "if the agent on {name} is stopped, run `systemctl start weft` there; \
+                 otherwise allow UDP port {} in its firewall and its provider's",
+                to.port()
+            );
+            steps.failed("agent", message, remedy);
+        } else {
+            steps.caused("agent", self.explain_loss(snapshot, message, &name, to).await);
         }
     }
 
@@ -153,15 +175,20 @@ impl Diagnosis {
         let Some(peer) = snapshot.cluster.node(node).map(|peer| peer.vtep.ip()) else {
             return steps.into_inner();
         };
+
         if let Some(port) = port {
             self.explain_port(&mut steps, port, peer).await;
-        } else if let Some(cause) =
-            self.local_cause(&snapshot, SocketAddr::new(peer, self.config.vxlan_port)).await
-            // The background probes notice a fault on an idle path late.
-            && (!self.report.data_plane().carries_connections(node)
-                || self.probe(node).await.is_some())
-        {
-            steps.caused("vxlan", cause);
+            return steps.into_inner();
+        }
+
+        let vtep = SocketAddr::new(peer, self.config.vxlan_port);
+        if let Some(cause) = self.local_cause(&snapshot, vtep).await {
+            // Probe again, because the background probes notice a fault on an idle path late.
+            let is_down = !self.report.data_plane().carries_connections(node)
+                || self.probe(node).await.is_some();
+            if is_down {
+                steps.caused("vxlan", cause);
+            }
         }
         steps.into_inner()
     }
@@ -171,8 +198,7 @@ impl Diagnosis {
         self.ping_underlay_for(steps, snapshot, node, &networks).await;
     }
 
-    /// Tests the underlay path that `networks` take to a peer. A narrow path passes if all of them are
-    /// encrypted, and both tunnels cut their packets to fit.
+    /// Tests the underlay path that `networks` take to a peer.
     pub(super) async fn ping_underlay_for(
         &self,
         steps: &mut Steps,
@@ -180,52 +206,19 @@ impl Diagnosis {
         node: NodeId,
         networks: &[&Network],
     ) {
-        let is_encrypted = !networks.is_empty() && networks.iter().all(|network| network.encrypted);
         let Snapshot { cluster, me, .. } = snapshot;
-        let Some((own, peer)) = cluster.node(*me).zip(cluster.node(node)) else {
+        let Some((local, peer)) = cluster.node(*me).zip(cluster.node(node)) else {
             return steps.unknown(
                 "underlay",
                 format!("no record has been received from node {}", node.short()),
             );
         };
-        let (to, name) = (peer.vtep.ip(), &peer.name);
-        let full = own.underlay_mtu.min(peer.underlay_mtu);
-        let is_split = is_encrypted && peer.supports(Capability::FramePieces);
 
-        match echo(&self.host, to, full).await {
-            Ok(echo) if echo.largest == Some(full) => {
-                let time = echo.round_trip.map(milliseconds).unwrap_or_default();
-                steps.passed(
-                    "underlay",
-                    format!("{to} ({name}) replies to a {full}-byte ping in {time}"),
-                );
-            }
-            Ok(echo) => match echo.largest {
-                Some(largest) if is_split && largest >= MIN_ENCRYPTED_PATH_MTU => steps.passed(
-                    "underlay",
-                    format!(
-                        "{to} ({name}) replies to pings of up to {largest} bytes; the encrypted \
-                         tunnel splits larger packets"
-                    ),
-                ),
-                Some(largest) => {
-                    let by = echo.narrow.map_or_else(String::new, |(by, mtu)| {
-                        format!("; router {by} reports MTU {mtu}")
-                    });
-                    steps.failed(
-                        "underlay",
-                        format!(
-                            "{to} ({name}) replies to pings of up to {largest} bytes, but \
-                             both interfaces allow {full}{by}"
-                        ),
-                        format!(
-                            "raise the MTU of the links between the hosts, or set the MTU of \
-                             both interfaces to {largest}; weft then adjusts its networks"
-                        ),
-                    );
-                }
-                None => steps.unknown("underlay", format!("{to} ({name}) does not reply to pings")),
-            },
+        let to = peer.vtep.ip();
+        let name = &peer.name;
+        let link_mtu = local.underlay_mtu.min(peer.underlay_mtu);
+        match echo(&self.host, to, link_mtu).await {
+            Ok(echo) => underlay_step(steps, peer, networks, link_mtu, &echo),
             Err(error) => steps.failed(
                 "underlay",
                 format!("this host cannot send to {to} ({name}): {}", Chain(&error)),
@@ -238,11 +231,12 @@ impl Diagnosis {
     /// container on the peer.
     async fn ping_networks(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let shared = snapshot.cluster.networks().filter_map(|network| {
-            let mut there = snapshot.cluster.endpoints(network.id);
-            let there = there.find(|placed| placed.node == node)?;
-            Some((network, self.start(snapshot, network, None)?, there))
+            let mut remote = snapshot.cluster.endpoints(network.id);
+            let remote = remote.find(|placed| placed.node == node)?;
+            Some((network, self.start(snapshot, network, None)?, remote))
         });
         let shared: Vec<_> = shared.take(MAX_TARGETS).collect();
+
         if shared.is_empty() {
             let name = snapshot.cluster.node_name(node);
             steps.unknown(
@@ -250,8 +244,8 @@ impl Diagnosis {
                 format!("no network has containers on both this host and {name}"),
             );
         }
-        for (network, start, there) in shared {
-            self.ping_across(steps, snapshot, network, start, there).await;
+        for (network, start, remote) in shared {
+            self.ping_across(steps, snapshot, network, start, remote).await;
         }
     }
 
@@ -267,10 +261,12 @@ impl Diagnosis {
         if placed.node != snapshot.me {
             self.ping_node(steps, snapshot, placed.node).await;
         }
+
         match self.check_endpoint(snapshot, placed.node, id, None).await {
             Ok(results) => steps.extend(results),
             Err(refusal) => steps.unknown("container", refusal.message),
         }
+
         match self.start(snapshot, network, from).filter(|start| start.endpoint.id != id) {
             Some(start) => self.ping_across(steps, snapshot, network, start, placed).await,
             None => steps.unknown(
@@ -311,8 +307,10 @@ impl Diagnosis {
         target: Placed<'_>,
     ) {
         let mtu = self.report.mtu(network, &snapshot.cluster);
-        let (from, to) = (&start.endpoint.name, &target.endpoint.name);
+        let from = &start.endpoint.name;
+        let to = &target.endpoint.name;
         let host = snapshot.cluster.node_name(target.node);
+
         let ends = (&start.endpoint, target.endpoint);
         if let Some(policy) = refusing(&snapshot.cluster, network, ends, None) {
             let evidence = format!("policy {policy} blocks pings from {from} to {to}");
@@ -322,37 +320,75 @@ impl Diagnosis {
             Ok(sandbox) => sandbox,
             Err(refusal) => return steps.unknown("network", refusal.message),
         };
+
         for ip in target.endpoint.ips() {
             let route = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
-            let (evidence, remedy) = match echo(&sandbox, ip, mtu).await {
+            match echo(&sandbox, ip, mtu).await {
                 Ok(echo) if echo.largest == Some(mtu) => {
                     let time = echo.round_trip.map(milliseconds).unwrap_or_default();
                     steps.passed("network", format!("{route}: {mtu}-byte ping in {time}"));
-                    continue;
                 }
-                Ok(echo) => match echo.largest {
-                    Some(largest) => (
-                        format!(
-                            "{route}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
-                        ),
-                        "run `ip link` inside both containers to compare their MTUs, and `weft \
-                         status` to see the path MTU between the hosts"
-                            .into(),
-                    ),
-                    None if steps.explains_loss() => (format!("{route}: no reply"), String::new()),
-                    None => {
-                        let seen = self.last_seen(&sandbox, network, (ip, None)).await;
-                        (format!("{route}: no reply{seen}"), unexplained(ip))
-                    }
-                },
-                Err(error) => (
+                Ok(Echo { largest: Some(largest), .. }) => {
+                    let evidence = format!(
+                        "{route}: pings of {largest} bytes succeed, but pings of {mtu} bytes are \
+                         lost"
+                    );
+                    let remedy = "run `ip link` inside both containers to compare their MTUs, and \
+                                  `weft status` to see the path MTU between the hosts";
+                    steps.lost("network", evidence, remedy.into());
+                }
+                Ok(_) if steps.explains_loss() => {
+                    steps.lost("network", format!("{route}: no reply"), String::new())
+                }
+                Ok(_) => {
+                    let seen = self.last_seen(&sandbox, network, ip, None).await;
+                    steps.lost("network", format!("{route}: no reply{seen}"), unexplained(ip));
+                }
+                Err(error) => steps.lost(
+                    "network",
                     format!("{route}: {}", Chain(&error)),
                     format!("run `ip route` inside {from} to check its routes"),
                 ),
-            };
-            steps.lost("network", evidence, remedy);
+            }
         }
     }
+}
+
+/// Records the result of pinging `peer` with packets of up to `link_mtu` bytes. A narrower path
+/// passes if all `networks` are encrypted, and both tunnels cut their packets to fit.
+fn underlay_step(
+    steps: &mut Steps,
+    peer: &Node,
+    networks: &[&Network],
+    link_mtu: u16,
+    echo: &Echo,
+) {
+    let host = format!("{} ({})", peer.vtep.ip(), peer.name);
+    let Some(largest) = echo.largest else {
+        return steps.unknown("underlay", format!("{host} does not reply to pings"));
+    };
+    if largest == link_mtu {
+        let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+        let evidence = format!("{host} replies to a {link_mtu}-byte ping in {time}");
+        return steps.passed("underlay", evidence);
+    }
+
+    let narrow = format!("{host} replies to pings of up to {largest} bytes");
+    let is_encrypted = !networks.is_empty() && networks.iter().all(|network| network.encrypted);
+    if is_encrypted && peer.supports(Capability::FramePieces) && largest >= MIN_ENCRYPTED_PATH_MTU {
+        let evidence = format!("{narrow}; the encrypted tunnel splits larger packets");
+        return steps.passed("underlay", evidence);
+    }
+
+    let mut evidence = format!("{narrow}, but both interfaces allow {link_mtu}");
+    if let Some((router, mtu)) = echo.narrow {
+        evidence += &format!("; router {router} reports MTU {mtu}");
+    }
+    let remedy = format!(
+        "raise the MTU of the links between the hosts, or set the MTU of both interfaces to \
+         {largest}; weft then adjusts its networks"
+    );
+    steps.failed("underlay", evidence, remedy);
 }
 
 /// Returns the overlay networks that both this host and `node` carry.
@@ -389,8 +425,34 @@ pub(super) fn not_found(name: &str) -> Refusal {
 mod tests {
     use time::macros::datetime;
     use weft_api::types::Outcome;
+    use weft_control::fixture::{Builder, network, node_id};
+    use weft_model::Capabilities;
 
     use super::*;
+
+    #[test]
+    fn narrow_path_fails_if_the_peer_cannot_join_pieces() {
+        let encrypted = Network { encrypted: true, ..network(1, "app") };
+        let older = Capability::ALL
+            .iter()
+            .copied()
+            .filter(|capability| *capability != Capability::FramePieces)
+            .collect();
+
+        assert_eq!(narrow_path(1300, older, &[&encrypted]), Outcome::Failed);
+        assert_eq!(narrow_path(1300, Capabilities::all(), &[&encrypted]), Outcome::Passed);
+    }
+
+    #[test]
+    fn narrow_path_needs_encryption_and_the_minimum_mtu() {
+        let encrypted = Network { encrypted: true, ..network(1, "app") };
+        let plain = network(2, "db");
+
+        assert_eq!(narrow_path(1280, Capabilities::all(), &[&encrypted]), Outcome::Passed);
+        assert_eq!(narrow_path(1200, Capabilities::all(), &[&encrypted]), Outcome::Failed);
+        assert_eq!(narrow_path(1280, Capabilities::all(), &[&encrypted, &plain]), Outcome::Failed);
+        assert_eq!(narrow_path(1280, Capabilities::all(), &[]), Outcome::Failed);
+    }
 
     #[test]
     fn large_clock_skew_is_reported() {
@@ -402,5 +464,16 @@ mod tests {
         };
         assert_eq!(outcomes("2026-12-18T12:04:00Z"), []);
         assert_eq!(outcomes("2026-12-18T10:00:00Z"), [Outcome::Failed]);
+    }
+
+    /// Returns the outcome for a peer with `capabilities` that replies up to `largest` of 1500 bytes.
+    fn narrow_path(largest: u16, capabilities: Capabilities, networks: &[&Network]) -> Outcome {
+        let cluster = Builder::default().node(2).build();
+        let peer = Node { capabilities, ..cluster.node(node_id(2)).unwrap().clone() };
+        let echo = Echo { largest: Some(largest), ..Echo::default() };
+
+        let mut steps = Steps::new("h1".parse().unwrap());
+        underlay_step(&mut steps, &peer, networks, 1500, &echo);
+        steps.into_inner()[0].outcome
     }
 }

@@ -35,16 +35,18 @@ impl Diagnosis {
     ) -> Result<T, Refusal> {
         let name = snapshot.cluster.node_name(node);
         let failed = |why: String| Refusal::new(RefusalKind::Unavailable, why);
-        let known = snapshot.cluster.node(node);
-        let known =
-            known.ok_or_else(|| failed(format!("no record has been received from node {name}")))?;
-        let read = self.carrier.read(node, known.address, path).await;
+        let peer = snapshot.cluster.node(node);
+        let peer =
+            peer.ok_or_else(|| failed(format!("no record has been received from node {name}")))?;
+
+        let read = self.carrier.read(node, peer.address, path).await;
         let text = read.map_err(|why| {
-            failed(format!("request to the agent on {name} ({}) failed: {why}", known.address))
+            failed(format!("request to the agent on {name} ({}) failed: {why}", peer.address))
         })?;
         if text.len() > max_bytes {
             return Err(failed(format!("the response from {name} exceeds {max_bytes} bytes")));
         }
+
         let parsed = serde_json::from_str(&text).map(printable);
         let parsed = parsed.and_then(serde_json::from_value);
         parsed.map_err(|_| {

@@ -31,34 +31,39 @@ impl Diagnosis {
         exited: &[Endpoint],
         docker: Option<&docker::Handle>,
     ) -> Vec<String> {
-        let (snapshot, mut unseen, mut unread) =
-            (self.report.snapshot(), BTreeSet::new(), BTreeSet::new());
+        let snapshot = self.report.snapshot();
+        let mut unseen = BTreeSet::new();
+        let mut unread = BTreeSet::new();
         for network in networks {
             let query =
                 StartQuery { network: network.id, since: since.unwrap_or(FLOW_HISTORY.as_secs()) };
             let mut nodes =
                 peers(&snapshot, &[network], &FlowQuery::all_of(network.id.to_string()));
             nodes.insert(snapshot.me);
-            let reads =
-                Vec::from_iter(nodes.iter().map(|it| self.starts(&snapshot, *it, docker, query)));
-            let (reads, mut all) = (future::join_all(reads).await, Starts::default());
+            let reads = Vec::from_iter(
+                nodes.iter().map(|node| self.starts(&snapshot, *node, docker, query)),
+            );
+            let reads = future::join_all(reads).await;
+
+            let mut merged = Starts::default();
             for (node, read) in nodes.into_iter().zip(reads) {
-                if read.as_ref().is_none_or(|it| it.incomplete) {
+                if read.as_ref().is_none_or(|starts| starts.incomplete) {
                     unread.insert(snapshot.cluster.node_name(node));
                 }
                 let Starts { seen, stopped, .. } = read.unwrap_or_default();
-                all.seen.extend(seen);
-                all.stopped.extend(stopped);
+                merged.seen.extend(seen);
+                merged.stopped.extend(stopped);
             }
-            unseen.extend(all.unseen(&snapshot.cluster, network.id, exited));
+            unseen.extend(merged.unseen(&snapshot.cluster, network.id, exited));
         }
+
         let mut warnings = Vec::new();
         if !unseen.is_empty() {
             warnings.push(format!(
                 "the audit did not see the start of {}; the file may deny connections that they \
                  need only then, so recreate them, as with `docker compose up -d \
                  --force-recreate`, and suggest again",
-                Vec::from_iter(unseen.iter().map(|it| readable(it))).join(", ")
+                Vec::from_iter(unseen.iter().map(|service| readable(service))).join(", ")
             ));
         }
         if !unread.is_empty() {

@@ -2,55 +2,51 @@
 
 use std::net::IpAddr;
 
-use weft_control::projection::{
-    Ruling, Target, decide, decide_named, host_addresses, host_ports, own_addresses,
-    published_ranges, refusing_name,
+use weft_control::{
+    cluster::Cluster,
+    projection::{
+        Ruling, Target, decide, decide_named, host_addresses, own_addresses, published_ranges,
+        refusing_name,
+    },
 };
 use weft_host::container::labels::readable;
 use weft_model::{
-    Domain, Endpoint, Family, Network, Node, PolicyPort, Publication, command, is_admissible,
+    Domain, Endpoint, Family, Network, Node, NodeId, PolicyPort, Publication, command,
+    is_admissible,
 };
 use weft_vxlan::Verdict;
 
-use super::Trace;
+use super::{Attachment, Trace, published::is_bound_to};
 use crate::observe::flows::selector;
+
+/// The destination of a connection, as policies see it.
+struct Destination {
+    name: String,
+    /// The option of `weft policy allow` that selects the destination.
+    option: &'static str,
+    /// The value of that option.
+    selector: String,
+    ruling: Option<Ruling>,
+}
 
 impl Trace<'_> {
     /// Reports the policy that decides a connection. Returns whether the connection may proceed.
     pub(super) fn policy(
         &mut self,
         network: &Network,
-        (from, to): (&Endpoint, Target<'_>),
+        from: &Endpoint,
+        to: Target<'_>,
         port: Option<PolicyPort>,
     ) -> bool {
-        let cluster = &self.snapshot.cluster;
-        let (name, (option, destination), ruling) = match to {
-            Target::Endpoint(target) => {
-                let name = self.selector(target);
-                let exception = ("to", name.clone());
-                (name, exception, decide(cluster, network, from, to, port))
-            }
-            Target::Outside(ip) | Target::Host(ip) => {
-                let names = self.diagnosis.report.listeners.lookups().names(from.id, ip);
-                let ruling = decide_named(cluster, network, from, (ip, &names), port);
-                let by_range = ("to-cidr", ip.to_string());
-                match self.domain.as_ref().filter(|name| names.contains(&name.to_string())) {
-                    Some(name) if is_admissible(ip) && !host_addresses(cluster).contains(&ip) => {
-                        (format!("{name} ({ip})"), ("to-domain", name.to_string()), ruling)
-                    }
-                    Some(name) => {
-                        let name = format!("{name} ({ip}, which no domain policy can admit)");
-                        (name, by_range, ruling)
-                    }
-                    None => (ip.to_string(), by_range, ruling),
-                }
-            }
-        };
-        let source = self.selector(from);
+        let Destination { name, option, selector, ruling } =
+            self.destination(network, from, to, port);
         let Some(Ruling { verdict, policy, is_certain }) = ruling else { return true };
+
+        let source = self.selector(from);
         let policy = format!("policy {policy} on network {}", network.name);
         let connections = format!("connections from {} to {}", readable(&source), readable(&name));
         let reason = if is_certain { "" } else { INCOMPLETE };
+
         match verdict {
             Verdict::Allowed => {
                 self.steps.passed("policy", format!("{policy} allows {connections}"))
@@ -62,8 +58,7 @@ impl Trace<'_> {
             Verdict::Denied => {
                 let remedy = if is_certain {
                     let allow = command!("weft policy allow {} --from {}", network.name, source);
-                    let allow =
-                        allow.option(option, destination).option("port", port.map(port_text));
+                    let allow = allow.option(option, selector).option("port", port.map(port_text));
                     format!(
                         "run `weft policy ls` to review the policy, or add an exception with `{allow}`"
                     )
@@ -83,20 +78,58 @@ impl Trace<'_> {
         true
     }
 
+    /// Decides a connection, and chooses the narrowest lasting way to select its destination.
+    fn destination(
+        &self,
+        network: &Network,
+        from: &Endpoint,
+        to: Target<'_>,
+        port: Option<PolicyPort>,
+    ) -> Destination {
+        let cluster = &self.snapshot.cluster;
+        let ip = match to {
+            Target::Endpoint(target) => {
+                let selector = self.selector(target);
+                let ruling = decide(cluster, network, from, to, port);
+                return Destination { name: selector.clone(), option: "to", selector, ruling };
+            }
+            Target::Outside(ip) | Target::Host(ip) => ip,
+        };
+
+        let resolved = self.diagnosis.report.listeners.lookups().names(from.id, ip);
+        let ruling = decide_named(cluster, network, from, (ip, &resolved), port);
+        let domain =
+            self.domain.as_ref().map(Domain::to_string).filter(|name| resolved.contains(name));
+
+        let name = match domain {
+            Some(domain) if is_admissible(ip) && !host_addresses(cluster).contains(&ip) => {
+                let name = format!("{domain} ({ip})");
+                return Destination { name, option: "to-domain", selector: domain, ruling };
+            }
+            Some(domain) => format!("{domain} ({ip}, which no domain policy can admit)"),
+            None => ip.to_string(),
+        };
+        Destination { name, option: "to-cidr", selector: ip.to_string(), ruling }
+    }
+
     /// Reports the policy for which DNS refuses the traced name. Returns whether there is one.
     pub(super) fn refused_name(&mut self, port: Option<PolicyPort>) -> bool {
-        let (cluster, sandbox) = (&self.snapshot.cluster, &self.local.endpoint.sandbox);
         // A single label is more likely a container's name than a domain.
         let name = self.domain.as_ref().map(Domain::to_string).filter(|name| name.contains('.'));
         let Some(name) = name else { return false };
+
         let lookups = self.diagnosis.report.listeners.lookups();
-        let own = self.snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
-        let found = own.filter(|own| own.sandbox == *sandbox).find_map(|own| {
-            let network = cluster.network(own.network)?;
-            lookups.refused(network.id).iter().find(|it| it.source == own.id && it.name == name)?;
-            Some((refusing_name(cluster, network, own, &name)?, &network.name, own))
+        let refusal = self.attachments().into_iter().find_map(|Attachment { local, network }| {
+            let from = &local.endpoint;
+            let refused = lookups.refused(network.id);
+            if !refused.iter().any(|query| query.source == from.id && query.name == name) {
+                return None;
+            }
+            let policy = refusing_name(&self.snapshot.cluster, network, from, &name)?;
+            Some((policy, &network.name, from))
         });
-        let Some((policy, network, from)) = found else { return false };
+        let Some((policy, network, from)) = refusal else { return false };
+
         let source = self.selector(from);
         let allow =
             command!("weft policy allow {} --from {} --to-domain {}", network, source, name);
@@ -120,10 +153,10 @@ impl Trace<'_> {
 
     /// Checks a connection that leaves the container by its default route.
     pub(super) fn follow_outside(&mut self, ip: IpAddr, port: Option<PolicyPort>) {
-        let Self { snapshot, local, .. } = *self;
-        if let Some((port, network)) =
-            port.and_then(|port| Some((port.port, self.ipv4_publisher(ip, port)?)))
+        if let Some(port) = port
+            && let Some(network) = self.ipv4_publisher(ip, port)
         {
+            let port = port.port;
             return self.steps.failed(
                 "published",
                 format!(
@@ -133,50 +166,72 @@ impl Trace<'_> {
                 "connect over IPv4, or move the container to a network with IPv6",
             );
         }
-        let own = snapshot.state.endpoints.by_id.values();
-        for own in own.filter(|its| its.endpoint.sandbox == local.endpoint.sandbox) {
-            let Some(network) = snapshot.cluster.network(own.endpoint.network) else { continue };
-            let from = &own.endpoint;
-            if own.default_route {
-                if !(self.published(network, from, &[ip], port)
-                    && self.policy(network, (from, Target::Outside(ip)), port))
-                {
-                    return;
-                }
-            } else if let Some(Ruling {
-                verdict: Verdict::Denied | Verdict::Audited, policy, ..
-            }) = decide(&snapshot.cluster, network, from, Target::Outside(ip), port)
-            {
-                let evidence = format!(
-                    "policy {policy} matches {ip} but is bypassed, because the default route of {} \
-                     does not use network {}",
-                    from.name, network.name
-                );
-                self.steps.unknown("policy", evidence);
+
+        for Attachment { local, network } in self.attachments() {
+            let from = &local.endpoint;
+            if !local.default_route {
+                self.bypassed_policy(network, from, ip, port);
+                continue;
+            }
+            let is_allowed = self.published(network, from, &[ip], port)
+                && self.policy(network, from, Target::Outside(ip), port);
+            if !is_allowed {
+                return;
             }
         }
+
         if let Some(port) = port {
             self.allow_from(ip, port);
         }
     }
 
+    /// Reports a policy that would restrict the connection if `network` had the default route.
+    fn bypassed_policy(
+        &mut self,
+        network: &Network,
+        from: &Endpoint,
+        ip: IpAddr,
+        port: Option<PolicyPort>,
+    ) {
+        let ruling = decide(&self.snapshot.cluster, network, from, Target::Outside(ip), port);
+        if let Some(Ruling { verdict: Verdict::Denied | Verdict::Audited, policy, .. }) = ruling {
+            let evidence = format!(
+                "policy {policy} matches {ip} but is bypassed, because the default route of {} \
+                 does not use network {}",
+                from.name, network.name
+            );
+            self.steps.unknown("policy", evidence);
+        }
+    }
+
     /// Returns the IPv4-only network that publishes `port`, if `ip` is an IPv6 address of a host.
     fn ipv4_publisher(&self, ip: IpAddr, port: PolicyPort) -> Option<Network> {
-        let (snapshot, cluster) = (self.snapshot, &self.snapshot.cluster);
-        let has_ip = |node| ip.is_ipv6() && own_addresses(node).any(|own| own == ip);
-        let host = cluster.members().find(|it| it.node.as_ref().is_some_and(has_ip))?;
-        let publishes = |network: &Network| {
-            let mut own = snapshot.state.endpoints.of(network.id).flat_map(|it| &it.ports);
-            let mut shared = cluster.services(network.id).flat_map(|it| it.published());
-            host.id == snapshot.me
-                && own.any(|it| (it.protocol, it.host_port) == (port.protocol, port.port.get()))
-                || shared.any(|it| {
-                    it.protocol == port.protocol && it.ports().numbers().contains(&port.port.get())
-                })
-        };
-        let all = Vec::from_iter(cluster.networks().filter(|it| publishes(it)));
-        let lacks_ipv6 = all.iter().all(|it| it.pool(Family::V6).is_none());
-        all.first().filter(|_| lacks_ipv6).map(|it| Network::clone(it))
+        let cluster = &self.snapshot.cluster;
+        let has_ip = |node| ip.is_ipv6() && own_addresses(node).any(|address| address == ip);
+        let host = cluster.members().find(|member| member.node.as_ref().is_some_and(has_ip))?;
+
+        let publishers: Vec<_> =
+            cluster.networks().filter(|network| self.publishes(network, host.id, port)).collect();
+        if publishers.iter().any(|network| network.pool(Family::V6).is_some()) {
+            return None;
+        }
+        publishers.first().map(|network| Network::clone(network))
+    }
+
+    /// Returns whether `network` publishes `port` on `host`. The ports of single containers are
+    /// known only for this host.
+    fn publishes(&self, network: &Network, host: NodeId, port: PolicyPort) -> bool {
+        let snapshot = self.snapshot;
+        let mut container_ports =
+            snapshot.state.endpoints.of(network.id).flat_map(|local| &local.ports);
+        let by_container = host == snapshot.me
+            && container_ports.any(|published| {
+                published.protocol == port.protocol && published.host_port == port.port.get()
+            });
+
+        let mut service_ports =
+            snapshot.cluster.services(network.id).flat_map(|service| service.published());
+        by_container || service_ports.any(|publication| includes(publication, port))
     }
 
     /// Applies the policies for the backends of a port that is published on one of `ips`. Returns
@@ -193,18 +248,23 @@ impl Trace<'_> {
         for path in ranges.iter().filter_map(|range| range.at(port?)) {
             let Some(ip) = ips.iter().find(|ip| path.addresses.contains(ip)) else { continue };
             let target = Some(path.target);
-            let verdict = |to: &Endpoint| {
-                let ruling = decide(&snapshot.cluster, network, from, Target::Endpoint(to), target);
-                ruling.map(|ruling| ruling.verdict)
+
+            // Report the backend with the strictest verdict, because any may get the connection.
+            let backend_with = |verdict| {
+                let mut others = path.backends.iter().copied().filter(|to| to.id != from.id);
+                others.find(|to| {
+                    decide(&snapshot.cluster, network, from, Target::Endpoint(to), target)
+                        .is_some_and(|ruling| ruling.verdict == verdict)
+                })
             };
-            let others = || path.backends.iter().copied().filter(|to| to.id != from.id);
-            let with = |wanted| others().find(|to| verdict(to) == Some(wanted));
-            if let Some(to) = with(Verdict::Denied).or_else(|| with(Verdict::Audited)) {
-                let evidence = format!("{ip} publishes port {} of {}", path.target.port, to.name);
-                self.steps.passed("published", evidence);
-                if !self.policy(network, (from, Target::Endpoint(to)), target) {
-                    return false;
-                }
+            let strictest =
+                backend_with(Verdict::Denied).or_else(|| backend_with(Verdict::Audited));
+            let Some(to) = strictest else { continue };
+
+            let evidence = format!("{ip} publishes port {} of {}", path.target.port, to.name);
+            self.steps.passed("published", evidence);
+            if !self.policy(network, from, Target::Endpoint(to), target) {
+                return false;
             }
         }
         true
@@ -213,24 +273,15 @@ impl Trace<'_> {
     /// Reports whether a restricted port at `ip` admits the container.
     fn allow_from(&mut self, ip: IpAddr, port: PolicyPort) {
         let Self { snapshot, local, .. } = *self;
-        let (cluster, from) = (&snapshot.cluster, &local.endpoint.name);
-        let Some(here) = cluster.node(snapshot.me) else { return };
-        let mut nodes = cluster.members().filter_map(|member| member.node.as_ref());
-        if !nodes.any(|node| addresses(node).any(|own| own == ip)) {
+        let from = &local.endpoint.name;
+        let Some(here) = snapshot.cluster.node(snapshot.me) else { return };
+        let Some((service, publication)) = publication_at(&snapshot.cluster, ip, port) else {
+            return;
+        };
+        if !publication.is_restricted() {
             return;
         }
-        let listens = |it: &&Publication| {
-            it.protocol == port.protocol
-                && it.ports().numbers().contains(&port.port.get())
-                && host_ports(it.host_ip, it.protocol, it.port.get())
-                    .any(|at| at.family == Family::of(ip) && at.ip.is_none_or(|own| own == ip))
-        };
-        let mut services = cluster.networks().flat_map(|network| cluster.services(network.id));
-        let found = services
-            .find_map(|view| Some((view.name.as_service(), view.published().find(listens)?)));
-        let Some((service, publication)) = found.filter(|(_, it)| it.is_restricted()) else {
-            return;
-        };
+
         let ranges = publication.allow_from.ranges();
         let list: Vec<_> = ranges.iter().map(ToString::to_string).collect();
         let rule = format!(
@@ -239,12 +290,13 @@ impl Trace<'_> {
             port.protocol,
             list.join(", ")
         );
-        if addresses(here).any(|own| own == ip) {
+        if addresses(here).any(|address| address == ip) {
             let evidence = format!("{rule}; {from} arrives with an address internal to this host");
             return self.steps.unknown("allow-from", evidence);
         }
-        let mut sources = addresses(here).filter(|own| Family::of(*own) == Family::of(ip));
-        if sources.any(|own| ranges.iter().any(|range| range.contains(own))) {
+
+        let mut sources = addresses(here).filter(|address| Family::of(*address) == Family::of(ip));
+        if sources.any(|address| ranges.iter().any(|range| range.contains(address))) {
             let evidence = format!("{rule}, which includes an address of {}", here.name);
             self.steps.passed("allow-from", evidence);
         } else {
@@ -257,6 +309,31 @@ impl Trace<'_> {
             );
         }
     }
+}
+
+/// Returns the name and the publication of the service that a host publishes at `ip` and `port`.
+fn publication_at(
+    cluster: &Cluster,
+    ip: IpAddr,
+    port: PolicyPort,
+) -> Option<(String, &Publication)> {
+    let nodes = cluster.members().filter_map(|member| member.node.as_ref());
+    if !nodes.flat_map(addresses).any(|address| address == ip) {
+        return None;
+    }
+
+    let listens = |publication: &&Publication| {
+        includes(publication, port)
+            && is_bound_to(publication.host_ip, (publication.protocol, publication.port.get()), ip)
+    };
+    let mut services = cluster.networks().flat_map(|network| cluster.services(network.id));
+    services
+        .find_map(|service| Some((service.name.as_service(), service.published().find(listens)?)))
+}
+
+fn includes(publication: &Publication, port: PolicyPort) -> bool {
+    publication.protocol == port.protocol
+        && publication.ports().numbers().contains(&port.port.get())
 }
 
 fn port_text(port: PolicyPort) -> String {

@@ -13,15 +13,20 @@ pub(super) fn explain(
     steps: &mut Steps,
     snapshot: &Snapshot,
     network: &Network,
-    (ip, port): (IpAddr, Option<Port>),
+    ip: IpAddr,
+    port: Option<Port>,
 ) -> bool {
     if !network.driver.has_gateway() || network.pools.iter().all(|pool| pool.gateway != ip) {
         return false;
     }
+
     let fact = format!("{ip} is the gateway of network {}, and not the host", network.name);
-    let is_bound =
-        |it: &PublishedPort| it.host_ip == Some(ip) && Some((it.protocol, it.host_port)) == port;
-    let owner = snapshot.state.endpoints.by_id.values().find(|it| it.ports.iter().any(is_bound));
+    let is_bound = |published: &PublishedPort| {
+        published.host_ip == Some(ip) && Some((published.protocol, published.host_port)) == port
+    };
+    let owner =
+        snapshot.state.endpoints.by_id.values().find(|local| local.ports.iter().any(is_bound));
+
     match (port, owner) {
         (Some((_, number)), Some(owner)) => steps.failed(
             "gateway",

@@ -17,16 +17,19 @@ impl Diagnosis {
         steps: &mut Steps,
         snapshot: &Snapshot,
         network: &Network,
-        (ip, port): (IpAddr, Option<Port>),
+        ip: IpAddr,
+        port: Option<Port>,
     ) -> bool {
-        if gateway::explain(steps, snapshot, network, (ip, port)) && steps.has_failed() {
+        if gateway::explain(steps, snapshot, network, ip, port) && steps.has_failed() {
             return false;
         }
+
         let is_exposed =
-            snapshot.state.endpoints.of(network.id).any(|it| it.sandbox == Sandbox::Host);
+            snapshot.state.endpoints.of(network.id).any(|local| local.sandbox == Sandbox::Host);
         if is_exposed || !network.driver.has_gateway() {
             return true;
         }
+
         if let Err(cause) = self.check_access(snapshot, network, ip).await {
             steps.caused("network", cause);
             return false;
@@ -36,25 +39,30 @@ impl Diagnosis {
         true
     }
 
+    /// Checks each condition under which the host reaches `ip` as the gateway of `network`.
     async fn check_access(
         &self,
         snapshot: &Snapshot,
         network: &Network,
         ip: IpAddr,
     ) -> Result<(), Cause> {
-        let (host, name) = (snapshot.cluster.node_name(snapshot.me), &network.name);
+        let host = snapshot.cluster.node_name(snapshot.me);
+        let name = &network.name;
         let expose = format!("run `{}` on {host}", command!("weft expose {}", name));
         let closed = |reason: &str, remedy: String| Cause {
             evidence: format!("{host} cannot reach {ip} on network {name}, because {reason}"),
             remedy,
         };
+
         if !host_access::is_marked(network) {
             let reason = "the network was not created for Docker with weft as its gateway, by \
                           release 0.6.0 or later";
             return Err(closed(reason, expose));
         }
-        let mut local = snapshot.state.endpoints.of(network.id).map(|it| &it.endpoint);
-        let Some(target) = local.find(|it| it.ips().any(|own| own == ip)) else {
+
+        let mut endpoints = snapshot.state.endpoints.of(network.id).map(|local| &local.endpoint);
+        let Some(target) = endpoints.find(|endpoint| endpoint.ips().any(|address| address == ip))
+        else {
             return Err(closed("none of its own containers has that address", expose));
         };
         if let Some(policy) = refusing_host(&snapshot.cluster, network, target) {
@@ -64,6 +72,7 @@ impl Diagnosis {
                 format!("{expose}, then trace again to check the policies"),
             ));
         }
+
         let is_uplink = |link: &String| link.ends_with(&network.id.short());
         let route = self.route(RouteQuery::ToNetwork { to: ip }).await;
         if route.is_some_and(|route| !route.interface.iter().any(is_uplink)) {

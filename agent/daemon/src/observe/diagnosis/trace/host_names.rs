@@ -12,7 +12,10 @@ use tokio::{
 use weft_api::{client::encode, types::Step};
 use weft_control::{
     Snapshot,
-    cluster::lookup::{self, Reference},
+    cluster::{
+        Cluster,
+        lookup::{self, Reference},
+    },
     refusal::{Refusal, RefusalKind},
 };
 use weft_host::checks::Steps;
@@ -30,9 +33,9 @@ impl Trace<'_> {
         name: &str,
         port: Option<Port>,
     ) -> Vec<IpAddr> {
-        let found = self.resolve(name, port).await;
+        let addresses = self.resolve(name, port).await;
         // A host's own resolver often returns a loopback address for its name.
-        if found.iter().all(IpAddr::is_loopback)
+        if addresses.iter().all(IpAddr::is_loopback)
             && let Some(ip) = address_of_host(self.snapshot, name)
             && self.diagnosis.report.why(name).is_ok_and(|why| why.records.is_empty())
         {
@@ -42,7 +45,7 @@ impl Trace<'_> {
             self.steps.unknown("name", evidence);
             return vec![ip];
         }
-        found
+        addresses
     }
 }
 
@@ -69,19 +72,17 @@ impl Diagnosis {
                 refusal
             });
         }
-        let has = |network: &Network, ip| {
-            cluster.services(network.id).any(|it| it.vips.contains(&ip))
-                || network.driver.has_gateway() && network.pools.iter().any(|it| it.gateway == ip)
-                || cluster.endpoints(network.id).any(|it| it.endpoint.ips().any(|own| own == ip))
-        };
+
         // Subnets may overlap, so prefer the network in which `to` is a container.
         let named = lookup::endpoints(cluster, to);
         let network_of = |ip| {
-            let all = cluster.networks().map(|network| &**network);
-            named.iter().map(|it| it.0).chain(all).find(|network| has(network, ip))
+            let preferred = named.iter().map(|(network, _)| *network);
+            let others = cluster.networks().map(|network| &**network);
+            preferred.chain(others).find(|network| is_in_use(cluster, network, ip))
         };
         let mut addresses = self.resolve_on_host(snapshot, to).await;
         addresses.retain(|ip| host_at(snapshot, *ip).is_some() || network_of(*ip).is_some());
+
         let mut steps = self.steps(snapshot);
         if addresses.is_empty() {
             steps.failed(
@@ -90,17 +91,19 @@ impl Diagnosis {
                 "start the trace in a container to test other destinations",
             );
         }
+
         for ip in addresses.into_iter().take(MAX_FOLLOWED) {
             if let Some(network) = network_of(ip)
-                && !self.enter(&mut steps, snapshot, network, (ip, port)).await
+                && !self.enter(&mut steps, snapshot, network, ip, port).await
             {
                 continue;
             }
             self.follow_published(&mut steps, snapshot, ip, port).await;
             if let Some((_, placed)) = lookup::endpoints(cluster, &ip.to_string()).first() {
-                self.check_backend(&mut steps, snapshot, (placed.node, placed.endpoint.id), port)
+                self.check_backend(&mut steps, snapshot, placed.node, placed.endpoint.id, port)
                     .await;
             }
+
             let remedy = match network_of(ip) {
                 Some(network) => format!(
                     "connect to a published port, or run `{}` on {} to give it access to the network",
@@ -122,15 +125,15 @@ impl Diagnosis {
         if let Some(ip) = name.parse().ok().or_else(|| address_of_host(snapshot, name)) {
             return vec![ip];
         }
-        let mut all: Vec<_> = match self.report.resolve(name, None) {
-            Ok(resolved) => resolved.answers.iter().map(|it| it.address).collect(),
+        let mut addresses: Vec<_> = match self.report.resolve(name, None) {
+            Ok(resolved) => resolved.answers.iter().map(|answer| answer.address).collect(),
             Err(_) => match timeout(TIMEOUT, lookup_host((name, 0))).await {
-                Ok(Ok(found)) => found.map(|it| it.ip()).collect(),
+                Ok(Ok(sockets)) => sockets.map(|socket| socket.ip()).collect(),
                 Ok(Err(_)) | Err(_) => Vec::new(),
             },
         };
-        all.dedup();
-        all
+        addresses.dedup();
+        addresses
     }
 
     /// Attempts a TCP handshake if a TCP port is given, otherwise a ping.
@@ -142,13 +145,15 @@ impl Diagnosis {
         remedy: String,
     ) {
         let Some((Protocol::Tcp, number)) = port else {
-            return match echo(&self.host, ip, SMALL).await.ok().and_then(|it| it.round_trip) {
+            return match echo(&self.host, ip, SMALL).await.ok().and_then(|echo| echo.round_trip) {
                 Some(time) => steps
                     .passed("probe", format!("{ip} replies to a ping in {}", milliseconds(time))),
                 None => steps.unknown("probe", format!("{ip} does not reply to pings")),
             };
         };
-        let (target, started) = (SocketAddr::new(ip, number), Instant::now());
+
+        let target = SocketAddr::new(ip, number);
+        let started = Instant::now();
         let connected = timeout(TIMEOUT, TcpStream::connect(target)).await;
         match connected.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(_) => {
@@ -160,6 +165,16 @@ impl Diagnosis {
             }
         }
     }
+}
+
+/// Returns whether `ip` belongs to a service, the gateway or a container of `network`.
+fn is_in_use(cluster: &Cluster, network: &Network, ip: IpAddr) -> bool {
+    let is_gateway =
+        network.driver.has_gateway() && network.pools.iter().any(|pool| pool.gateway == ip);
+    let mut container_ips = cluster.endpoints(network.id).flat_map(|placed| placed.endpoint.ips());
+    is_gateway
+        || cluster.services(network.id).any(|service| service.vips.contains(&ip))
+        || container_ips.any(|address| address == ip)
 }
 
 fn address_of_host(snapshot: &Snapshot, name: &str) -> Option<IpAddr> {

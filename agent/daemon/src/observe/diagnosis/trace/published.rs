@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use weft_api::types::EndpointStatus;
 use weft_control::{
     Snapshot,
-    cluster::ServiceView,
+    cluster::{Backend, ServiceView},
     projection::{host_ports, is_local_only, own_addresses},
 };
 use weft_host::checks::Steps;
@@ -14,7 +14,8 @@ use weft_model::{EndpointId, Family, Node, NodeId, Publication, command};
 use super::{Diagnosis, MAX_FOLLOWED, OUTBOUND_ONLY_CHECKS, Port};
 
 impl Diagnosis {
-    /// Adds no step unless a host publishes `port` at `ip`, and no earlier step has failed.
+    /// Follows `port` to the container or service for which a host publishes it at `ip`. Adds no step
+    /// if there is none, or if an earlier step has failed.
     pub(super) async fn follow_published(
         &self,
         steps: &mut Steps,
@@ -22,39 +23,38 @@ impl Diagnosis {
         ip: IpAddr,
         port: Option<Port>,
     ) {
-        let found = host_at(snapshot, ip).zip(port).filter(|_| !steps.has_failed());
-        let Some(((host, ip), (protocol, number))) = found else { return };
-        let listens = |host_ip, own| {
-            own == protocol
-                && host_ports(host_ip, own, number)
-                    .any(|at| at.family == Family::of(ip) && at.ip.is_none_or(|own| own == ip))
-        };
+        let Some(port @ (protocol, number)) = port else { return };
+        let Some((host, ip)) = host_at(snapshot, ip) else { return };
+        if steps.has_failed() {
+            return;
+        }
         let cluster = &snapshot.cluster;
         let forwards = format!("{} forwards port {number}/{protocol} to", cluster.node_name(host));
+
+        // A container's own port takes precedence over that of a service.
         for endpoint in self.endpoints_on(snapshot, host).await {
-            let mut ports = endpoint.ports.iter();
-            if let Some(own) =
-                ports.find(|it| it.host_port == number && listens(it.host_ip, it.protocol))
-            {
-                let target = own.container_port;
+            let published = endpoint.ports.iter().find(|published| {
+                (published.protocol, published.host_port) == port
+                    && is_bound_to(published.host_ip, port, ip)
+            });
+            if let Some(published) = published {
+                let target = published.container_port;
                 steps.passed("published", format!("{forwards} port {target} of {}", endpoint.name));
                 return self
-                    .check_backend(steps, snapshot, (host, endpoint.id), Some((protocol, target)))
+                    .check_backend(steps, snapshot, host, endpoint.id, Some((protocol, target)))
                     .await;
             }
         }
-        let networks = cluster.networks().filter(|it| host == snapshot.me || !it.driver.is_local());
-        let found = networks.flat_map(|it| cluster.services(it.id)).find_map(|service| {
-            service.published().filter(|it| listens(it.host_ip, it.protocol)).find_map(|it| {
-                let (_, target) = it.pairs().find(|(port, _)| *port == number)?;
-                Some((service, target, backends(service, it, host)?))
-            })
-        });
-        let Some((service, target, backends)) = found else { return };
+
+        let Some(ServicePort { service, target, backends }) =
+            service_port(snapshot, host, ip, port)
+        else {
+            return;
+        };
         let name = service.name.as_service();
         steps.passed("published", format!("{forwards} port {target} of service {name}"));
         if backends.is_empty() {
-            let network = cluster.network(service.network).map(|it| &it.name);
+            let network = cluster.network(service.network).map(|network| &network.name);
             let inspect = command!("weft service inspect {}", name).option("network", network);
             steps.failed(
                 "backend",
@@ -62,8 +62,8 @@ impl Diagnosis {
                 format!("run `{inspect}` to see the state of its backends"),
             );
         }
-        for backend in backends {
-            self.check_backend(steps, snapshot, backend, Some((protocol, target))).await;
+        for Backend { node, endpoint, .. } in backends {
+            self.check_backend(steps, snapshot, node, endpoint.id, Some((protocol, target))).await;
         }
     }
 
@@ -72,7 +72,8 @@ impl Diagnosis {
         &self,
         steps: &mut Steps,
         snapshot: &Snapshot,
-        (node, id): (NodeId, EndpointId),
+        node: NodeId,
+        id: EndpointId,
         port: Option<Port>,
     ) {
         match self.check_endpoint(snapshot, node, id, port).await {
@@ -99,23 +100,76 @@ impl Diagnosis {
 /// Returns the host that receives packets for `ip`, and their destination after any NAT. This host
 /// comes first, because hosts can share an address such as that of `docker0`.
 pub(super) fn host_at(snapshot: &Snapshot, ip: IpAddr) -> Option<(NodeId, IpAddr)> {
-    let local = |node: &Node| {
+    let destination = |node: &Node| {
         let translated = node.public_addresses.contains(&ip).then(|| node.vtep.ip());
-        translated.or_else(|| own_addresses(node).find(|own| *own == ip))
+        translated.or_else(|| own_addresses(node).find(|address| *address == ip))
     };
-    let hosts =
-        snapshot.cluster.members().filter_map(|it| Some((it.id, local(it.node.as_ref()?)?)));
+    let hosts = snapshot
+        .cluster
+        .members()
+        .filter_map(|member| Some((member.id, destination(member.node.as_ref()?)?)));
     hosts.min_by_key(|(id, _)| *id != snapshot.me)
+}
+
+/// Returns whether a port that is published on `host_ip`, or on all addresses, is open at `ip`.
+pub(super) fn is_bound_to(host_ip: Option<IpAddr>, (protocol, number): Port, ip: IpAddr) -> bool {
+    host_ports(host_ip, protocol, number)
+        .any(|port| port.family == Family::of(ip) && port.ip.is_none_or(|bound| bound == ip))
+}
+
+/// The destination of a host port that a service publishes.
+struct ServicePort<'a> {
+    service: ServiceView<'a>,
+    /// The port on which the backends listen.
+    target: u16,
+    backends: Vec<Backend<'a>>,
+}
+
+/// Finds the service to which `host` forwards `port` at `ip`.
+fn service_port(
+    snapshot: &Snapshot,
+    host: NodeId,
+    ip: IpAddr,
+    port: Port,
+) -> Option<ServicePort<'_>> {
+    let (protocol, number) = port;
+    let cluster = &snapshot.cluster;
+    let networks =
+        cluster.networks().filter(|network| host == snapshot.me || !network.driver.is_local());
+
+    for service in networks.flat_map(|network| cluster.services(network.id)) {
+        for publication in service.published() {
+            if publication.protocol == protocol
+                && is_bound_to(publication.host_ip, port, ip)
+                && let Some((_, target)) = publication.pairs().find(|(port, _)| *port == number)
+                && let Some(backends) = backends(service, publication, host)
+            {
+                return Some(ServicePort { service, target, backends });
+            }
+        }
+    }
+    None
 }
 
 /// Returns the first backends that get connections to `port` on `host`, or `None` if the port is
 /// open only on other hosts.
-fn backends(
-    service: ServiceView<'_>,
+fn backends<'a>(
+    service: ServiceView<'a>,
     port: &Publication,
     host: NodeId,
-) -> Option<Vec<(NodeId, EndpointId)>> {
-    let all = || service.backends_of(port).filter(|it| !is_local_only(port) || it.node == host);
-    let used = all().filter(|it| service.is_used(it)).map(|it| (it.node, it.endpoint.id));
-    (!is_local_only(port) || all().next().is_some()).then(|| used.take(MAX_FOLLOWED).collect())
+) -> Option<Vec<Backend<'a>>> {
+    let mut backends: Vec<_> = service.backends_of(port).collect();
+    if is_local_only(port) {
+        backends.retain(|backend| backend.node == host);
+        if backends.is_empty() {
+            return None;
+        }
+    }
+    Some(
+        backends
+            .into_iter()
+            .filter(|backend| service.is_used(backend))
+            .take(MAX_FOLLOWED)
+            .collect(),
+    )
 }

@@ -33,26 +33,28 @@ use crate::{encryption::findings_of, engines::audit, findings::Found};
 /// Returns all findings, most severe first.
 pub(super) fn derive(readings: &Readings) -> Vec<Finding> {
     let Readings { snapshot, dns, observed, plane, .. } = readings;
-    let (me, cluster) = (snapshot.me, &snapshot.cluster);
-    let mut all = readings.reported.clone();
-    all.extend(host::findings(readings));
-    all.extend(host_firewall::findings(snapshot, plane, observed));
-    all.extend(underlay::findings(cluster, me));
-    all.extend(uplinks::findings(snapshot, observed));
-    all.extend(membership::findings(readings));
-    all.extend(peers::findings(readings));
-    all.extend(paths::findings(readings));
-    all.extend(records::unpublished(snapshot));
-    all.extend(networks::findings(readings));
-    all.extend(subnets::findings(cluster, me));
-    all.extend(findings_of(&readings.encryption));
-    all.extend(policies::learning(cluster));
-    all.extend(policies::unreadable(cluster));
-    all.extend(services::findings(readings));
-    all.extend(containers::findings(snapshot, plane));
-    all.extend(audit::invalid_labels(snapshot));
-    all.extend(projects::findings(snapshot, &dns.collisions));
-    all.extend(dns::findings(cluster, &dns.failures));
+    let me = snapshot.me;
+    let cluster = &snapshot.cluster;
+
+    let mut problems = readings.reported.clone();
+    problems.extend(host::findings(readings));
+    problems.extend(host_firewall::findings(snapshot, plane, observed));
+    problems.extend(underlay::findings(cluster, me));
+    problems.extend(uplinks::findings(snapshot, observed));
+    problems.extend(membership::findings(readings));
+    problems.extend(peers::findings(readings));
+    problems.extend(paths::findings(readings));
+    problems.extend(records::unpublished(snapshot));
+    problems.extend(networks::findings(readings));
+    problems.extend(subnets::findings(cluster, me));
+    problems.extend(findings_of(&readings.encryption));
+    problems.extend(policies::learning(cluster));
+    problems.extend(policies::unreadable(cluster));
+    problems.extend(services::findings(readings));
+    problems.extend(containers::findings(snapshot, plane));
+    problems.extend(audit::invalid_labels(snapshot));
+    problems.extend(projects::findings(snapshot, &dns.collisions));
+    problems.extend(dns::findings(cluster, &dns.failures));
 
     let node = label(cluster, me);
     let finding = |Found { id, subject, problem, remedy }| Finding {
@@ -63,7 +65,7 @@ pub(super) fn derive(readings: &Readings) -> Vec<Finding> {
         problem,
         remedy,
     };
-    let mut findings = Vec::from_iter(all.into_iter().map(finding));
+    let mut findings = Vec::from_iter(problems.into_iter().map(finding));
     findings.sort();
     findings
 }

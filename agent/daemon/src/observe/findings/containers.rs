@@ -76,7 +76,9 @@ fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found
         let label = match network.pool_of(*ip) {
             Some(pool) if pool.is_auxiliary(*ip) => format!("weft.floating={ip}"),
             // The container probably had this address recently, or has it on another network.
-            _ if snapshot.cluster.networks().any(|any| any.pool_of(*ip).is_some()) => return None,
+            _ if snapshot.cluster.networks().any(|other| other.pool_of(*ip).is_some()) => {
+                return None;
+            }
             _ => "weft.forward=true".to_owned(),
         };
         let name = &endpoint.name;

@@ -51,7 +51,7 @@ fn finding(cluster: &Cluster, failure: &QueryFailure) -> Option<Found> {
 fn container(cluster: &Cluster, (network, address): ClientKey) -> Option<String> {
     let name = &cluster.network(network)?.name;
     let Some(address) = address else { return Some(format!("a client on network {name}")) };
-    let mut all = cluster.endpoints(network).map(|placed| placed.endpoint);
-    let endpoint = all.find(|endpoint| endpoint.ips().any(|own| own == address))?;
+    let mut endpoints = cluster.endpoints(network).map(|placed| placed.endpoint);
+    let endpoint = endpoints.find(|endpoint| endpoint.ips().any(|ip| ip == address))?;
     Some(format!("container {} in network {name}", endpoint.name))
 }

@@ -12,10 +12,10 @@ use crate::{
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     let Readings { snapshot, tables, .. } = readings;
-    let mut all = [kernel(tables), published_ports(readings)].concat();
-    all.extend(disk(snapshot));
-    all.extend(drained(snapshot));
-    all
+    let mut findings = [kernel(tables), published_ports(readings)].concat();
+    findings.extend(disk(snapshot));
+    findings.extend(drained(snapshot));
+    findings
 }
 
 fn disk(snapshot: &Snapshot) -> Option<Found> {
@@ -53,10 +53,12 @@ fn published_ports(Readings { plane, observed, .. }: &Readings) -> Vec<Found> {
     let runs = weft_desired::port_runs(&plane.services.host.taken).into_iter();
     let taken = runs.map(|(first, ports, owner)| {
         let port = first.to_string().replace(&format!(":{}/", first.port), &format!(":{ports}/"));
-        let (subject, holder) = (format!("port {port}"), PortHolder::Process(owner));
+        let subject = format!("port {port}");
+        let holder = PortHolder::Process(owner);
         let problem = holder.has(format_args!("published {subject}")) + " on this host";
         found(FindingId::PortTaken, subject, problem, holder.remedy("publish a different port"))
     });
+
     let full = observed.full_proxies.iter().map(|port| {
         found(
             FindingId::LimitReached,

@@ -13,33 +13,45 @@ use crate::{
 };
 
 pub(super) fn findings(snapshot: &Snapshot, status: &Status, observed: &PlaneStatus) -> Vec<Found> {
-    let blocks = &observed.firewall_blocks;
-    let finding = |subject: String, Cause { evidence, remedy }| {
-        found(FindingId::HostFirewall, subject, evidence, remedy)
-    };
+    let mut findings = blocked_ports(status, observed);
+    findings.extend(blocked_egress(snapshot, observed));
+    findings.extend(observed.forwarding_resets.iter().cloned().map(forwarding_reset));
+    findings
+}
+
+fn blocked_ports(status: &Status, observed: &PlaneStatus) -> Vec<Found> {
     // A port that another process has taken has its own finding.
     let is_open = |port: &HostPort| status.services.host.open.contains(port);
-    let blocked = blocks.ports.iter().filter(|(port, _)| is_open(port));
+    let blocked = observed.firewall_blocks.ports.iter().filter(|(port, _)| is_open(port));
     let ports = port_runs(blocked).into_iter().map(|(port, ports, rule)| {
         let subject = format!("port {ports}/{}", port.protocol);
         let cause = Cause::firewall(&format!("connections to published {subject}"), rule);
         finding(subject, cause)
     });
-    let mut all: Vec<_> = ports.collect();
-    all.sort_by(|a, b| a.subject.cmp(&b.subject));
-    all.dedup_by(|a, b| a.subject == b.subject);
 
-    // Docker's containers normally leave through `docker_gwbridge` instead.
-    let is_used = |id: NetworkId| snapshot.state.endpoints.of(id).any(|it| it.default_route);
-    let blocked = || blocks.egress.iter().filter(|(id, _)| is_used(**id));
-    if let Some((_, rule)) = blocked().next() {
-        let networks = blocked().filter(|(_, its)| *its == rule);
-        let names = networks.filter_map(|(id, _)| Some(&snapshot.cluster.network(*id)?.name));
-        let traffic = format!("the egress of containers on {}", list(names));
-        all.push(finding("egress".into(), Cause::firewall(&traffic, rule)));
-    }
-    all.extend(observed.forwarding_resets.iter().cloned().map(forwarding_reset));
-    all
+    // Report a port once, even if it is blocked on several addresses.
+    let mut findings: Vec<_> = ports.collect();
+    findings.sort_by(|a, b| a.subject.cmp(&b.subject));
+    findings.dedup_by(|a, b| a.subject == b.subject);
+    findings
+}
+
+/// Reports the first rule that drops a network's egress, with all networks that it affects.
+fn blocked_egress(snapshot: &Snapshot, observed: &PlaneStatus) -> Option<Found> {
+    // Skip networks without a default route. Docker's containers may use `docker_gwbridge` instead.
+    let is_used = |id: NetworkId| snapshot.state.endpoints.of(id).any(|local| local.default_route);
+    let blocked: Vec<_> =
+        observed.firewall_blocks.egress.iter().filter(|(id, _)| is_used(**id)).collect();
+    let &(_, first_rule) = blocked.first()?;
+
+    let networks = blocked.into_iter().filter(|(_, rule)| *rule == first_rule);
+    let names = networks.filter_map(|(id, _)| Some(&snapshot.cluster.network(*id)?.name));
+    let traffic = format!("the egress of containers on {}", list(names));
+    Some(finding("egress".into(), Cause::firewall(&traffic, first_rule)))
+}
+
+fn finding(subject: String, Cause { evidence, remedy }: Cause) -> Found {
+    found(FindingId::HostFirewall, subject, evidence, remedy)
 }
 
 fn forwarding_reset(sysctl: String) -> Found {

@@ -27,25 +27,35 @@ use crate::{
 /// The remaining certificate lifetime below which renewal must have failed repeatedly.
 const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
 
-pub(super) fn findings(Readings { snapshot, membership: own, now, .. }: &Readings) -> Vec<Found> {
-    let (cluster, mut recent) = (&snapshot.cluster, own.failures.clone());
+pub(super) fn findings(Readings { snapshot, membership, now, .. }: &Readings) -> Vec<Found> {
+    let cluster = &snapshot.cluster;
+    let mut recent = membership.failures.clone();
     recent.retain(|_, last| (*now - last.at).abs() < FAILURE_WINDOW);
-    let own_expired = (own.certificate_expires <= *now).then_some(snapshot.me);
+    let own_expired = (membership.certificate_expires <= *now).then_some(snapshot.me);
     let (expiries, skews) = certificate_failures(&recent, own_expired);
 
-    let mut all: Vec<_> = expiries.into_iter().map(expired).collect();
-    all.extend(certificate(own.certificate_expires, *now));
-    all.extend(clocks(own, &skews));
-    all.extend(isolated(own, cluster, &recent));
-    all.extend(blocked(own));
-    all.extend(own.statements.undone_removals().filter_map(|removal| undone(cluster, removal)));
-    all.extend(ca_key_removed(own));
-    all.extend(own.shared_names.iter().map(name_conflict));
-    all.extend(no_issuer(own, snapshot, &recent).filter(|_| own.needs_issuer));
-    all.extend(is_removed(snapshot.me, &own.statements, &own.failures).then(removed));
-    all.extend(own.has_foreign_records.then(foreign_records));
-    all.extend(copied(&recent));
-    all
+    let mut findings: Vec<_> = expiries.into_iter().map(expired).collect();
+    findings.extend(certificate(membership.certificate_expires, *now));
+    findings.extend(clocks(membership, &skews));
+    findings.extend(isolated(membership, cluster, &recent));
+    findings.extend(blocked(membership));
+    findings.extend(
+        membership.statements.undone_removals().filter_map(|removal| undone(cluster, removal)),
+    );
+    findings.extend(ca_key_removed(membership));
+    findings.extend(membership.shared_names.iter().map(name_conflict));
+
+    if membership.needs_issuer {
+        findings.extend(no_issuer(membership, snapshot, &recent));
+    }
+    if is_removed(snapshot.me, &membership.statements, &membership.failures) {
+        findings.push(removed());
+    }
+    if membership.has_foreign_records {
+        findings.push(foreign_records());
+    }
+    findings.extend(copied(&recent));
+    findings
 }
 
 /// Returns whether the node `me` has been removed from the cluster.
@@ -117,15 +127,16 @@ fn copied(recent: &Failures) -> Vec<Found> {
 }
 
 fn no_issuer(
-    own: &Membership,
+    membership: &Membership,
     Snapshot { me, cluster, .. }: &Snapshot,
     recent: &Failures,
 ) -> Option<Found> {
     let is_reachable = |member: &Member| {
         let fails = member.node.as_ref().is_some_and(|node| recent.contains_key(&node.address));
-        cluster.agent(member.id).is_running() && (!fails || own.sessions.contains(&member.id))
+        cluster.agent(member.id).is_running()
+            && (!fails || membership.sessions.contains(&member.id))
     };
-    let mut issuers = cluster.members().filter(|one| one.id != *me && may_be_issuer(one));
+    let mut issuers = cluster.members().filter(|member| member.id != *me && may_be_issuer(member));
     (!issuers.any(is_reachable)).then(|| {
         found(
             FindingId::NoIssuer,
@@ -136,16 +147,16 @@ fn no_issuer(
                 "start the agent on an issuer, or restore a backup on a new host with `{}` and \
                  start its agent; until then, you can lock out a node by running `weft node \
                  block NODE` on every host",
-                command!("weft init --restore FILE --peer {}", own.address)
+                command!("weft init --restore FILE --peer {}", membership.address)
             ),
         )
     })
 }
 
 /// Reports that this host, which is an issuer, has removed the CA key's last host.
-fn ca_key_removed(own: &Membership) -> Option<Found> {
-    let name = &own.name;
-    own.removed_ca_key.then(|| {
+fn ca_key_removed(membership: &Membership) -> Option<Found> {
+    let name = &membership.name;
+    membership.removed_ca_key.then(|| {
         found(
             FindingId::CaKeyRemoved,
             "cluster CA",
@@ -154,7 +165,7 @@ fn ca_key_removed(own: &Membership) -> Option<Found> {
             format!(
                 "restore a backup on a new host with `{}`; to keep the key offline, run `{}` on \
                  {name} with the backup or the removed host's identity/ca.key",
-                command!("weft init --restore FILE --peer {}", own.address),
+                command!("weft init --restore FILE --peer {}", membership.address),
                 command!("weft issuer add {} --authority-key FILE", name)
             ),
         )
@@ -162,8 +173,8 @@ fn ca_key_removed(own: &Membership) -> Option<Found> {
 }
 
 /// Reports a node that was restored from a backup and has never reached another member.
-fn isolated(own: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Found> {
-    let marker = own.restored_marker.as_ref()?;
+fn isolated(membership: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Found> {
+    let marker = membership.restored_marker.as_ref()?;
     (cluster.members().count() == 1).then(|| {
         let last = recent.iter().next();
         let last = last.map(|(address, last)| format!(" ({address}: {})", last.failure));
@@ -183,9 +194,9 @@ fn isolated(own: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Fo
     })
 }
 
-fn blocked(own: &Membership) -> Vec<Found> {
-    let mut blocked = own.blocked.clone();
-    blocked.retain(|node, _| !own.statements.removed().contains_key(node));
+fn blocked(membership: &Membership) -> Vec<Found> {
+    let mut blocked = membership.blocked.clone();
+    blocked.retain(|node, _| !membership.statements.removed().contains_key(node));
     let finding = |name| {
         found(
             FindingId::NodeBlocked,
@@ -202,16 +213,17 @@ fn blocked(own: &Membership) -> Vec<Found> {
 }
 
 /// Reports clock skew, from the clocks of connected peers and from rejected certificates.
-fn clocks(own: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Option<Found> {
-    let measured = own.peers.iter().filter_map(|peer| {
+fn clocks(membership: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Option<Found> {
+    let measured = membership.peers.iter().filter_map(|peer| {
         let offset = peer.clock_offset.filter(|offset| offset.abs() > BACKDATING)?;
         let direction = if offset.is_positive() { "ahead" } else { "behind" };
         Some((peer.address, format!("that host is {} {direction}", offset.abs())))
     });
     let rejected = skews.iter().map(|(address, last)| (*address, last.failure.to_string()));
-    let all: BTreeMap<_, _> = rejected.chain(measured).collect_tree();
-    let (address, detail) = all.first_key_value()?;
-    let more = match all.len() - 1 {
+    let skewed: BTreeMap<_, _> = rejected.chain(measured).collect_tree();
+
+    let (address, detail) = skewed.first_key_value()?;
+    let more = match skewed.len() - 1 {
         0 => String::new(),
         more => format!(" (and {more} others)"),
     };
@@ -272,7 +284,7 @@ fn certificate_failures(
     let failures = recent.iter().filter(|(_, last)| reasons.contains(&last.failure.reason));
     failures.map(|(address, last)| (*address, last)).partition(|(_, last)| {
         last.failure.reason == FailureReason::Expired
-            || own_expired.is_some_and(|own| last.failure.text.contains(&own.to_string()))
+            || own_expired.is_some_and(|me| last.failure.text.contains(&me.to_string()))
     })
 }
 

@@ -23,7 +23,9 @@ pub(super) fn findings(
 ) -> Vec<Found> {
     let peers = membership.peers.iter().filter(|peer| !peer.relayed);
     let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect_tree();
-    let (me, cluster, faults) = (snapshot.me, &snapshot.cluster, &observed.path_faults);
+    let cluster = &snapshot.cluster;
+    let paths = Paths { me: snapshot.me, cluster, paths, faults: &observed.path_faults, seen };
+
     let unprobed = observed.probe_error.as_ref().map(|error| {
         found(
             FindingId::KernelTable,
@@ -32,7 +34,7 @@ pub(super) fn findings(
             "the agent keeps retrying; run `weft check` to test for missing kernel features",
         )
     });
-    Paths { me, cluster, paths, faults, seen }.findings().chain(unprobed).collect()
+    paths.findings().chain(unprobed).collect()
 }
 
 /// The inputs from which VXLAN path findings are computed.
@@ -76,32 +78,43 @@ impl<'a> Paths<'a> {
     }
 
     fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
-        let seen = self.seen.get(&node);
+        // Different ports have their own finding.
         let settings = self.cluster.node(node).and_then(|node| node.settings.as_ref());
-        let fault = self.faults.get(&node);
-        let tcp_lost = fault.filter(|fault| fault.tcp_lost_since.is_some());
-        let tcp_lost =
-            tcp_lost.map(|it| Fault::TcpLost { interface: it.route.interface.as_deref() });
-        let diverted = fault.map(|fault| &fault.route).filter(|route| route.detour.is_some());
-        match path.state {
-            // Different ports have their own finding.
-            _ if settings.is_some_and(|settings| settings.vxlan_port != path.port) => None,
-            VxlanPathState::Unknown => None,
-            VxlanPathState::Works if tcp_lost.is_some() => tcp_lost,
-            VxlanPathState::NotReceived | VxlanPathState::NotDelivered if diverted.is_some() => {
-                diverted.map(Fault::Diverted)
-            }
-            VxlanPathState::Works => path
-                .narrow
-                .then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu }),
-            VxlanPathState::NotReceived | VxlanPathState::NotDelivered
-                if seen.is_some_and(|seen| *seen != path.vtep.ip()) =>
-            {
-                Some(Fault::BehindNat)
-            }
-            VxlanPathState::NotReceived => Some(Fault::NotReceived),
-            VxlanPathState::NotDelivered => Some(Fault::NotDelivered),
+        if settings.is_some_and(|settings| settings.vxlan_port != path.port) {
+            return None;
         }
+
+        match path.state {
+            VxlanPathState::Unknown => None,
+            VxlanPathState::Works => self.partial_loss(node, path),
+            VxlanPathState::NotReceived => {
+                self.cause_of_loss(node, path).or(Some(Fault::NotReceived))
+            }
+            VxlanPathState::NotDelivered => {
+                self.cause_of_loss(node, path).or(Some(Fault::NotDelivered))
+            }
+        }
+    }
+
+    /// Returns the fault of a path that carries small probes, but loses TCP or large packets.
+    fn partial_loss(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
+        if let Some(fault) = self.faults.get(&node)
+            && fault.tcp_lost_since.is_some()
+        {
+            return Some(Fault::TcpLost { interface: fault.route.interface.as_deref() });
+        }
+        path.narrow.then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu })
+    }
+
+    /// Returns the detour or the NAT that explains why a path loses all packets.
+    fn cause_of_loss(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
+        if let Some(fault) = self.faults.get(&node)
+            && fault.route.detour.is_some()
+        {
+            return Some(Fault::Diverted(&fault.route));
+        }
+        let is_translated = self.seen.get(&node).is_some_and(|seen| *seen != path.vtep.ip());
+        is_translated.then_some(Fault::BehindNat)
     }
 
     fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
@@ -109,24 +122,17 @@ impl<'a> Paths<'a> {
         let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
         let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));
         let port = hosts.first().map_or(0, |(_, path)| path.port);
-        let own = self.cluster.node(self.me).map(|node| node.vtep.to_string());
-        let own = own.unwrap_or_else(|| "this host".into());
+        let local = self.cluster.node(self.me).map(|node| node.vtep.to_string());
+        let local = local.unwrap_or_else(|| "this host".into());
         let unreached = format!("{} cannot reach {names}", self.networks(&nodes));
         let caused =
             |id, Cause { evidence, remedy }| (id, format!("{unreached}: {evidence}"), remedy);
-        let unexplained = |required: String| {
-            let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
-            format!(
-                "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
-                 {required}, and in any firewall between the hosts{}",
-                command!("weft ping {}", first),
-                self.hints(&nodes)
-            )
-        };
+
         let (id, problem, remedy) = match fault {
             Fault::Diverted(route) => {
                 let is_ipv6 = hosts.iter().any(|(_, path)| path.vtep.ip().is_ipv6());
-                let cause = Cause::detour("VXLAN packets", route, &format!("from {own}"), is_ipv6);
+                let cause =
+                    Cause::detour("VXLAN packets", route, &format!("from {local}"), is_ipv6);
                 caused(FindingId::VxlanUnreachable, cause.expect("a diverted route has a detour"))
             }
             Fault::TcpLost { interface } => {
@@ -137,7 +143,7 @@ impl<'a> Paths<'a> {
                 (
                     FindingId::VxlanNat,
                     format!(
-                        "{unreached}: there is a NAT between {own} and {addresses} (packets \
+                        "{unreached}: there is a NAT between {local} and {addresses} (packets \
                          arrive from {seen})"
                     ),
                     "VXLAN does not work through a NAT, but encrypted networks do; run \
@@ -149,7 +155,11 @@ impl<'a> Paths<'a> {
             Fault::NotReceived => (
                 FindingId::VxlanUnreachable,
                 format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
-                unexplained(format!("from {addresses} on this host and from {own} on {names}")),
+                self.unexplained(
+                    &nodes,
+                    port,
+                    &format!("from {addresses} on this host and from {local} on {names}"),
+                ),
             ),
             Fault::NotDelivered => (
                 FindingId::VxlanUnreachable,
@@ -157,7 +167,7 @@ impl<'a> Paths<'a> {
                     "{unreached}: VXLAN packets from this host do not arrive at {addresses}, \
                      although the reverse direction works"
                 ),
-                unexplained(format!("from {own} on {names}")),
+                self.unexplained(&nodes, port, &format!("from {local} on {names}")),
             ),
             Fault::Narrow { link_mtu, path_mtu } => (
                 FindingId::VxlanNarrow,
@@ -181,19 +191,28 @@ impl<'a> Paths<'a> {
         found(id, format!("node {names}"), problem, remedy)
     }
 
+    /// Returns the remedy for a loss without a known cause. `required` states where `port` must be open.
+    fn unexplained(&self, nodes: &BTreeSet<NodeId>, port: u16, required: &str) -> String {
+        let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
+        format!(
+            "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
+             {required}, and in any firewall between the hosts{}",
+            command!("weft ping {}", first),
+            self.hints(nodes)
+        )
+    }
+
     /// Returns further checks for lost packets to `nodes`, as clauses.
     fn hints(&self, nodes: &BTreeSet<NodeId>) -> String {
         let mut hints = String::new();
-        if nodes
-            .iter()
-            .filter_map(|node| self.cluster.node(*node))
-            .any(|node| node.settings.is_none())
-        {
+        let mut peers = nodes.iter().filter_map(|node| self.cluster.node(*node));
+        if peers.any(|peer| peer.settings.is_none()) {
             hints += "; check that `vxlan_port` is the same on the hosts";
         }
+
         let routes = nodes.iter().filter_map(|node| Some(&self.faults.get(node)?.route));
         let mut used = routes.map(|route| route.interface.clone());
-        if let Some(interface) = self.cluster.node(self.me).and_then(|own| own.pinned_interface)
+        if let Some(interface) = self.cluster.node(self.me).and_then(|node| node.pinned_interface)
             && used.any(|used| used != Some(interface.to_string()))
         {
             hints += &format!("; check that the routes to the hosts use {interface}");
@@ -204,7 +223,10 @@ impl<'a> Paths<'a> {
     /// Returns a phrase, such as `network app`, that names the unencrypted networks that this node
     /// shares with any of `nodes`.
     fn networks(&self, nodes: &BTreeSet<NodeId>) -> String {
-        let plain = self.cluster.networks().filter(|n| !n.encrypted && !n.driver.is_local());
+        let plain = self
+            .cluster
+            .networks()
+            .filter(|network| !network.encrypted && !network.driver.is_local());
         let shared = plain.filter(|network| {
             let carriers = self.cluster.carriers(network.id);
             carriers.contains(&self.me) && !carriers.is_disjoint(nodes)

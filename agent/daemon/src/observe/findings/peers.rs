@@ -6,26 +6,29 @@ use weft_gossip::{
     OverBudget,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{AgentLiveness, Liveness, NodeId, command};
+use weft_model::{AgentLiveness, Liveness, Node, NodeId, command};
 
 use super::{Readings, readings::FAILURE_WINDOW};
 use crate::findings::{Found, found};
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
-    let (cluster, membership) = (&readings.snapshot.cluster, &readings.membership);
-    let mut all = [members(cluster, readings.snapshot.me), agents(readings)].concat();
-    all.extend(outdated(cluster, membership.statements.iter().next().is_some()));
-    all.extend(membership.over_budget.iter().map(over_budget));
-    all
+    let cluster = &readings.snapshot.cluster;
+    let membership = &readings.membership;
+
+    let mut findings = [members(cluster, readings.snapshot.me), agents(readings)].concat();
+    findings.extend(outdated(cluster, membership.statements.iter().next().is_some()));
+    findings.extend(membership.over_budget.iter().map(over_budget));
+    findings
 }
 
 fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for member in cluster.members().filter(|member| member.id != me) {
         let Some(node) = &member.node else { continue };
         let subject = format!("node {}", node.name);
+
         if member.liveness == Liveness::Suspect {
-            all.push(found(
+            findings.push(found(
                 FindingId::NodeSilent,
                 &subject,
                 format!("node {} ({}) is unreachable", node.name, node.address),
@@ -38,8 +41,9 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 ),
             ));
         }
+
         if node.underlay_mtu < MIN_UNDERLAY_MTU {
-            all.push(found(
+            findings.push(found(
                 FindingId::NodeMtu,
                 &subject,
                 format!(
@@ -51,9 +55,10 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                  to the node are lost",
             ));
         }
+
         let unknown = member.unknown_keys + member.undecodable;
         if unknown > 0 {
-            all.push(found(
+            findings.push(found(
                 FindingId::NodeNewer,
                 &subject,
                 format!(
@@ -64,50 +69,58 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
             ));
         }
     }
-    all
+    findings
 }
 
 /// Reports live nodes whose agent has stopped, or to which this node cannot connect, either directly
 /// or through a relay.
-fn agents(Readings { snapshot, membership, now, .. }: &Readings) -> Vec<Found> {
-    let (cluster, me, now) = (&snapshot.cluster, snapshot.me, *now);
-    let others = cluster.members().filter(|member| member.id != me);
-    let others = others.filter(|member| member.liveness == Liveness::Alive);
-    let unreached = others.filter_map(|member| {
-        let node = member.node.as_ref()?;
-        // Require repeated failures, because a single attempt can fail at random and may not be
-        // retried soon.
-        let is_recent =
-            |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < FAILURE_WINDOW;
-        let last = membership.failures.get(&node.address).filter(is_recent);
+fn agents(readings: &Readings) -> Vec<Found> {
+    let snapshot = &readings.snapshot;
+    let peers = snapshot.cluster.members().filter(|member| member.id != snapshot.me);
+
+    let mut findings = Vec::new();
+    for member in peers.filter(|member| member.liveness == Liveness::Alive) {
+        let Some(node) = &member.node else { continue };
+        let Some(why) = connection_failure(readings, member.id, node) else { continue };
+        findings.push(found(
+            FindingId::AgentUnreachable,
+            format!("node {}", node.name),
+            format!(
+                "cannot connect to the agent on {} at {}: {}; its containers keep \
+                 running, but this host may miss updates about them",
+                node.name, node.address, why
+            ),
+            format!(
+                "if the agent there is stopped, run `systemctl start weft`; if it is running, \
+                 check that the firewalls of both hosts allow UDP port {}",
+                node.address.port()
+            ),
+        ));
+    }
+    findings
+}
+
+/// Returns the reason why a peer's agent counts as unreachable, if it does.
+fn connection_failure(readings: &Readings, id: NodeId, node: &Node) -> Option<String> {
+    let Readings { snapshot, membership, now, .. } = readings;
+
+    // Require repeated failures, because a single attempt can fail at random and may not be
+    // retried soon.
+    let is_repeated =
+        |last: &&LastFailure| last.count > 1 && (*now - last.at).abs() < FAILURE_WINDOW;
+    if let Some(last) = membership.failures.get(&node.address).filter(is_repeated) {
+        // Other failures have their own findings.
         let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
-        let why = match last {
-            // Other failures have their own findings.
-            Some(last) if !silent.contains(&last.failure.reason) => None,
-            Some(last) if !membership.sessions.contains(&member.id) => {
-                Some(last.failure.to_string())
-            }
-            Some(_) | None => (cluster.agent(member.id) == AgentLiveness::Stopped)
-                .then(|| "it does not respond".to_owned()),
-        };
-        why.map(|why| {
-            found(
-                FindingId::AgentUnreachable,
-                format!("node {}", node.name),
-                format!(
-                    "cannot connect to the agent on {} at {}: {}; its containers keep \
-                     running, but this host may miss updates about them",
-                    node.name, node.address, why
-                ),
-                format!(
-                    "if the agent there is stopped, run `systemctl start weft`; if it is running, \
-                     check that the firewalls of both hosts allow UDP port {}",
-                    node.address.port()
-                ),
-            )
-        })
-    });
-    unreached.collect()
+        if !silent.contains(&last.failure.reason) {
+            return None;
+        }
+        if !membership.sessions.contains(&id) {
+            return Some(last.failure.to_string());
+        }
+    }
+
+    let is_stopped = snapshot.cluster.agent(id) == AgentLiveness::Stopped;
+    is_stopped.then(|| "it does not respond".to_owned())
 }
 
 /// Reports nodes that lack a capability which the cluster already uses.

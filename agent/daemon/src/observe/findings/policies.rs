@@ -1,60 +1,74 @@
 //! Findings about policies that apply differently than the others.
 
-use std::sync::Arc;
-
 use time::OffsetDateTime;
 use weft_api::{text::rfc3339, types::FindingId};
 use weft_control::cluster::Cluster;
-use weft_model::{Network, PolicyTarget, command};
+use weft_model::{Label, PolicyRule, PolicyTarget, command};
 
 use crate::findings::{Found, found};
 
 /// Reports the learning policies, because they lift a network's default deny.
 pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
-    let of_network = |network: &Arc<Network>| {
-        let (policies, network) = (cluster.rules(network.id), &network.name);
-        Vec::from_iter(policies.filter_map(|(name, policy)| {
-            let PolicyTarget::Learning { until } = policy.target else { return None };
-            let until = until.try_into().ok()?;
-            let (from, until) = (&policy.from, OffsetDateTime::from_unix_timestamp(until).ok()?);
-            Some(found(
-                FindingId::PolicyLearning,
-                format!("policy {name} in network {network}"),
-                format!(
-                    "learning lifts the default deny of network {network} for {from} until {}",
-                    rfc3339(until)
-                ),
-                format!(
-                    "use the application, and apply the output of `{}`; to end the learning \
-                     early, run `{}`",
-                    command!("weft policy suggest {}", network),
-                    command!("weft policy rm {} {}", network, name)
-                ),
-            ))
-        }))
-    };
-    cluster.networks().flat_map(of_network).collect()
+    of_policies(cluster, learning_policy)
 }
 
 /// Reports the deny policies that this release applies more widely than a newer one intended.
 pub(super) fn unreadable(cluster: &Cluster) -> Vec<Found> {
-    let of_network = |network: &Arc<Network>| {
-        let widened = cluster.rules(network.id).filter(|(_, rule)| rule.is_widened);
-        Vec::from_iter(widened.map(|(name, rule)| {
-            let (from, network) = (&rule.from, &network.name);
-            let to = rule.to().map_or_else(|| "outside addresses".to_owned(), ToString::to_string);
-            found(
-                FindingId::NodeNewer,
-                format!("policy {name} in network {network}"),
-                format!(
-                    "this version of weft cannot read all of policy {name} in network {network}, so \
-                     this host applies it to connections from {from} to {to}"
-                ),
-                format!(
-                    "upgrade weft on this host, or run `{}` and add a policy that every host can \
-                     read", command!("weft policy rm {} {}", network, name)),
-            )
-        }))
-    };
-    cluster.networks().flat_map(of_network).collect()
+    of_policies(cluster, widened_policy)
+}
+
+/// Calls `check` with the network's name, the name and the rule of every policy.
+fn of_policies(
+    cluster: &Cluster,
+    check: fn(&Label, &Label, &PolicyRule) -> Option<Found>,
+) -> Vec<Found> {
+    let mut findings = Vec::new();
+    for network in cluster.networks() {
+        for (name, rule) in cluster.rules(network.id) {
+            findings.extend(check(&network.name, name, rule));
+        }
+    }
+    findings
+}
+
+fn learning_policy(network: &Label, name: &Label, rule: &PolicyRule) -> Option<Found> {
+    let PolicyTarget::Learning { until } = rule.target else { return None };
+    let until = OffsetDateTime::from_unix_timestamp(until.try_into().ok()?).ok()?;
+    let from = &rule.from;
+
+    Some(found(
+        FindingId::PolicyLearning,
+        format!("policy {name} in network {network}"),
+        format!(
+            "learning lifts the default deny of network {network} for {from} until {}",
+            rfc3339(until)
+        ),
+        format!(
+            "use the application, and apply the output of `{}`; to end the learning \
+             early, run `{}`",
+            command!("weft policy suggest {}", network),
+            command!("weft policy rm {} {}", network, name)
+        ),
+    ))
+}
+
+fn widened_policy(network: &Label, name: &Label, rule: &PolicyRule) -> Option<Found> {
+    if !rule.is_widened {
+        return None;
+    }
+    let from = &rule.from;
+    let to = rule.to().map_or_else(|| "outside addresses".to_owned(), ToString::to_string);
+
+    Some(found(
+        FindingId::NodeNewer,
+        format!("policy {name} in network {network}"),
+        format!(
+            "this version of weft cannot read all of policy {name} in network {network}, so \
+             this host applies it to connections from {from} to {to}"
+        ),
+        format!(
+            "upgrade weft on this host, or run `{}` and add a policy that every host can read",
+            command!("weft policy rm {} {}", network, name)
+        ),
+    ))
 }

@@ -18,19 +18,23 @@ pub(super) fn findings(
     collisions: &[(ClientKey, Collision, Label)],
 ) -> Vec<Found> {
     let local = || snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
-    let mut all = BTreeMap::new();
+    let mut by_subject = BTreeMap::new();
     for ((network, address), collision, name) in collisions {
-        let is_client =
-            |it: &&Endpoint| it.network == *network && it.ips().any(|ip| Some(ip) == *address);
+        let is_client = |endpoint: &&Endpoint| {
+            endpoint.network == *network && endpoint.ips().any(|ip| Some(ip) == *address)
+        };
         let Some(client) = local().find(is_client) else { continue };
-        let mut attached = local().filter(|it| it.sandbox == client.sandbox);
-        let found = attached.find_map(|client| match collision {
+
+        let mut attached = local().filter(|endpoint| endpoint.sandbox == client.sandbox);
+        let finding = attached.find_map(|client| match collision {
             Collision::Ambiguous => ambiguous(&snapshot.cluster, client, name),
             Collision::Withheld => withheld(&snapshot.cluster, client, name),
         });
-        all.extend(found.map(|found| ((found.id, found.subject.clone()), found)));
+        if let Some(finding) = finding {
+            by_subject.insert((finding.id, finding.subject.clone()), finding);
+        }
     }
-    all.into_values().chain(outdated_hosts(&snapshot.cluster)).collect()
+    by_subject.into_values().chain(outdated_hosts(&snapshot.cluster)).collect()
 }
 
 /// Returns the qualified names of the containers that have `name`, by project.
@@ -40,70 +44,85 @@ fn holders(
     name: &Label,
 ) -> BTreeMap<Option<String>, String> {
     let endpoints = cluster.endpoints(network).map(|placed| placed.endpoint);
-    let named = endpoints.filter(|it| !it.is_one_off()).filter(|it| {
-        it.service.as_ref() == Some(name) || it.names().any(|own| own.as_str() == name.as_str())
+    let named = endpoints.filter(|endpoint| !endpoint.is_one_off()).filter(|endpoint| {
+        endpoint.service.as_ref() == Some(name)
+            || endpoint.names().any(|alias| alias.as_str() == name.as_str())
     });
-    let qualified = |it: &Endpoint| {
-        let service = it.service.as_ref().and_then(|service| QualifiedName::within(service, it));
-        let unique = || if it.name == *name { it.id.short() } else { it.name.to_string() };
-        service.map_or_else(unique, |name| name.to_string())
-    };
-    named.map(|endpoint| (endpoint.project(), qualified(endpoint))).collect_tree()
+    named.map(|endpoint| (endpoint.project(), unambiguous_name(endpoint, name))).collect_tree()
+}
+
+/// Returns a name that clients can use for `endpoint` in place of the `shared` one.
+fn unambiguous_name(endpoint: &Endpoint, shared: &Label) -> String {
+    match endpoint.service.as_ref().and_then(|service| QualifiedName::within(service, endpoint)) {
+        Some(qualified) => qualified.to_string(),
+        None if endpoint.name == *shared => endpoint.id.short(),
+        None => endpoint.name.to_string(),
+    }
 }
 
 fn choices(holders: &BTreeMap<Option<String>, String>) -> String {
     Vec::from_iter(holders.values().map(String::as_str)).join(" or ")
 }
 
+/// Reports that `name` can lead `client` to the containers of several projects.
 fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found> {
-    let (network, holders) =
-        (&cluster.network(client.network)?.name, holders(cluster, client.network, name));
+    let network = &cluster.network(client.network)?.name;
+    let holders = holders(cluster, client.network, name);
     let project = client.project();
-    let service = cluster.service_for(client, name).filter(|it| it.definition().is_some());
-    let (problem, remedy) = match service {
-        Some(service) if service.scope().is_some() => return None,
-        Some(_) => {
-            let own = QualifiedName::within(name, client)?;
-            holders.keys().find(|holder| holder.is_some() && **holder != project)?;
-            (
-                format!(
-                    "service {name} is declared for all projects, so {} can reach {}",
-                    client.name,
-                    choices(&holders)
-                ),
-                format!("run `{}`", command!("weft service create {} --network {}", own, network)),
-            )
-        }
-        None if holders.keys().flatten().count() < 2
-            || project.is_some() && holders.contains_key(&project) =>
-        {
+    let declared =
+        cluster.service_for(client, name).filter(|service| service.definition().is_some());
+
+    let (problem, remedy) = if let Some(service) = declared {
+        let has_other_project = holders.keys().any(|holder| holder.is_some() && *holder != project);
+        if service.scope().is_some() || !has_other_project {
             return None;
         }
-        None => (
+        let qualified = QualifiedName::within(name, client)?;
+        (
+            format!(
+                "service {name} is declared for all projects, so {} can reach {}",
+                client.name,
+                choices(&holders)
+            ),
+            format!(
+                "run `{}`",
+                command!("weft service create {} --network {}", qualified, network)
+            ),
+        )
+    } else {
+        let is_in_own_project = project.is_some() && holders.contains_key(&project);
+        if is_in_own_project || holders.keys().flatten().count() < 2 {
+            return None;
+        }
+        (
             format!("{} uses the name {name}, which leads to several projects", client.name),
             format!("use {} instead", choices(&holders)),
-        ),
+        )
     };
-    let within = project.map(|it| format!(" in project {it}")).unwrap_or_default();
+
+    let within = project.map(|project| format!(" in project {project}")).unwrap_or_default();
     let subject = format!("name {name}{within} of network {network}");
     Some(found(FindingId::NameAmbiguous, subject, format!("network {network}: {problem}"), remedy))
 }
 
+/// Reports that `client` gets no address for `name`, because only other projects are running it.
 fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found> {
-    let (network, holders) =
-        (&cluster.network(client.network)?.name, holders(cluster, client.network, name));
+    let network = &cluster.network(client.network)?.name;
+    let holders = holders(cluster, client.network, name);
     let project = client.project()?;
     if holders.is_empty() || holders.contains_key(&Some(project.clone())) {
         return None;
     }
+
     let mut project_lists = ProjectLists::default();
     project_lists.update(cluster.members());
     let hosts = project_lists.iter().filter(|(_, project_list)| {
         [&project_list.present, &project_list.seen]
             .iter()
-            .any(|it| it.get(&project).is_some_and(|it| it.contains(name)))
+            .any(|projects| projects.get(&project).is_some_and(|names| names.contains(name)))
     });
     let hosts: Vec<_> = hosts.map(|(node, _)| cluster.node_name(node)).collect();
+
     Some(found(
         FindingId::NameWithheld,
         format!("name {name} in project {project} of network {network}"),
@@ -124,23 +143,21 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
 /// Reports each older agent that serves a project whose service shares its name with another's.
 fn outdated_hosts(cluster: &Cluster) -> Vec<Found> {
     let members = cluster.members().filter(|member| member.liveness != Liveness::Left);
-    let old = members.filter_map(|it| Some((it.id, it.node.as_ref()?)));
-    let mut old: BTreeMap<_, _> =
-        old.filter(|(_, node)| !node.supports(Capability::Projects)).collect_tree();
-    let mut all = Vec::new();
+    let outdated = members.filter_map(|member| Some((member.id, member.node.as_ref()?)));
+    let mut outdated: BTreeMap<_, _> =
+        outdated.filter(|(_, node)| !node.supports(Capability::Projects)).collect_tree();
+
+    let mut findings = Vec::new();
     for network in cluster.networks() {
-        if old.is_empty() {
+        if outdated.is_empty() {
             break;
         }
         let shared = shared_names(cluster, network);
         for placed in cluster.endpoints(network.id) {
-            let Some((project, name)) =
-                placed.endpoint.project().and_then(|it| shared.get_key_value(&it))
-            else {
-                continue;
-            };
-            let Some(node) = old.remove(&placed.node) else { continue };
-            all.push(found(
+            let Some(project) = placed.endpoint.project() else { continue };
+            let Some(name) = shared.get(&project) else { continue };
+            let Some(node) = outdated.remove(&placed.node) else { continue };
+            findings.push(found(
                 FindingId::NameAmbiguous,
                 format!("node {}", node.name),
                 format!(
@@ -152,7 +169,7 @@ fn outdated_hosts(cluster: &Cluster) -> Vec<Found> {
             ));
         }
     }
-    all
+    findings
 }
 
 /// Returns, for each project, a service name that another project has too.
@@ -165,7 +182,7 @@ fn shared_names<'a>(cluster: &'a Cluster, network: &Network) -> BTreeMap<String,
     }
     let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
     shared
-        .flat_map(|(name, projects)| projects.into_iter().map(move |it| (it, name)))
+        .flat_map(|(name, projects)| projects.into_iter().map(move |project| (project, name)))
         .collect_tree()
 }
 

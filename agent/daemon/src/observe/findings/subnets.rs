@@ -23,12 +23,15 @@ pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     let assigned = containers.chain(vips).filter(|ip| is_dynamic(ip) && layout.is_usable(*ip));
     let assigned: BTreeSet<IpAddr> = assigned.collect_tree();
+
     let of_pool = |pool: &Pool| {
-        let (family, net) = (pool.subnet.family(), pool.subnet.net());
+        let family = pool.subnet.family();
+        let net = pool.subnet.net();
         let blocks = layout.blocks(family)?;
         let mut reserved = BTreeSet::from([net.network(), net.broadcast(), pool.gateway]);
         reserved.extend(pool.aux.values());
         reserved.retain(|ip| is_dynamic(ip) && !layout.is_usable(*ip));
+
         let used = assigned.iter().filter(|ip| Family::of(**ip) == family).count() as u64;
         let limit = u64::from(blocks.count()) * u64::from(blocks.size()) - reserved.len() as u64;
         Some((family, Usage { used, limit }))
@@ -39,23 +42,33 @@ pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)
 /// Reports the subnets that have few addresses left, or none for the node `me`.
 pub(crate) fn findings(cluster: &Cluster, me: NodeId) -> impl Iterator<Item = Found> {
     cluster.networks().flat_map(move |network| {
-        usage(cluster, network).into_iter().filter_map(move |(family, Usage { used, limit })| {
-            let name = &network.name;
-            let mut problem =
-                format!("network {name} uses {used} of its {limit} {family} addresses");
-            if used * 100 <= limit * WARNING_PERCENT {
-                is_starved(network, family, me, &cluster.space_view(network.id)).then_some(())?;
-                let node = cluster.node_name(me);
-                problem +=
-                    &format!(", but {node} can get none: other nodes use all remaining blocks");
-            }
-            Some(found(
-                FindingId::AddressesLow,
-                format!("{family} subnet of network {name}"),
-                problem,
-                "remove unused containers and services, or move them to a network with a larger \
-                 subnet",
-            ))
-        })
+        let subnets = usage(cluster, network).into_iter();
+        subnets.filter_map(move |(family, usage)| shortage(cluster, me, network, family, usage))
     })
+}
+
+fn shortage(
+    cluster: &Cluster,
+    me: NodeId,
+    network: &Network,
+    family: Family,
+    Usage { used, limit }: Usage,
+) -> Option<Found> {
+    let is_nearly_full = used * 100 > limit * WARNING_PERCENT;
+    if !is_nearly_full && !is_starved(network, family, me, &cluster.space_view(network.id)) {
+        return None;
+    }
+
+    let name = &network.name;
+    let mut problem = format!("network {name} uses {used} of its {limit} {family} addresses");
+    if !is_nearly_full {
+        let node = cluster.node_name(me);
+        problem += &format!(", but {node} can get none: other nodes use all remaining blocks");
+    }
+    Some(found(
+        FindingId::AddressesLow,
+        format!("{family} subnet of network {name}"),
+        problem,
+        "remove unused containers and services, or move them to a network with a larger subnet",
+    ))
 }

@@ -43,21 +43,21 @@ const SETTINGS: [Setting; 3] = [
 ];
 
 pub(super) fn findings(cluster: &Cluster, me: NodeId) -> Vec<Found> {
-    let Some(own) = cluster.node(me) else { return Vec::new() };
-    let differing = SETTINGS.iter().filter_map(|setting| difference(setting, cluster, own));
-    missing_address(own).into_iter().chain(differing).collect()
+    let Some(local) = cluster.node(me) else { return Vec::new() };
+    let differing = SETTINGS.iter().filter_map(|setting| difference(setting, cluster, local));
+    missing_address(local).into_iter().chain(differing).collect()
 }
 
-fn missing_address(own: &Node) -> Option<Found> {
-    let interface = own.pinned_interface.map(|name| format!("interface {name}"));
+fn missing_address(local: &Node) -> Option<Found> {
+    let interface = local.pinned_interface.map(|name| format!("interface {name}"));
     let interface = interface.unwrap_or_else(|| "its interface".into());
-    (!has_underlay_address(own)).then(|| {
+    (!has_underlay_address(local)).then(|| {
         found(
             FindingId::UnderlayMissing,
             "this host",
             format!(
                 "this host has lost its underlay address {}, so it cannot reach other hosts",
-                own.vtep
+                local.vtep
             ),
             format!(
                 "bring up {interface}; to use another one, set `advertise` in the configuration \
@@ -67,15 +67,16 @@ fn missing_address(own: &Node) -> Option<Found> {
     })
 }
 
-fn difference(setting: &Setting, cluster: &Cluster, own: &Node) -> Option<Found> {
+fn difference(setting: &Setting, cluster: &Cluster, local: &Node) -> Option<Found> {
     let Setting { key, value, consequence, remedy } = setting;
-    let ours = value(own)?;
+    let ours = value(local)?;
     let mut others: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for node in cluster.members().filter_map(|member| member.node.as_ref()) {
         if let Some(theirs) = value(node).filter(|theirs| *theirs != ours) {
             others.entry(theirs).or_default().push(node.name.to_string());
         }
     }
+
     (!others.is_empty()).then(|| {
         let others =
             list(others.iter().map(|(value, names)| format!("{value} on {}", list(names))));

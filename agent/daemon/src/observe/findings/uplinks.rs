@@ -25,6 +25,7 @@ pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found
             new_pool(snapshot),
         )
     });
+
     let overlap = range.and_then(|range| overlap(snapshot, range, is_shared));
     let hidden = with_uplink(snapshot).filter_map(|network| hides_site(snapshot, network, &ranges));
     let twins = snapshot.cluster.networks().filter_map(|network| same_subnet(snapshot, network));
@@ -40,6 +41,7 @@ fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> 
     let other = alias_conflict(cluster, cluster.node(*me)?, range, is_shared);
     let other = other.map(|conflict| conflict.to_string());
     let other = other.or_else(|| Some(format!("network {}", network?.name)))?;
+
     Some(found(
         FindingId::UplinkOverlap,
         "this host",
@@ -64,11 +66,17 @@ fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
 /// Reports a subnet that hides a part of the site from this host's containers.
 fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Option<Found> {
     let Snapshot { me, cluster, state, .. } = snapshot;
-    state.endpoints.of(network.id).next().filter(|_| !network.internal)?;
-    let (node, name) = (cluster.node(*me)?, &network.name);
+    let has_containers = state.endpoints.of(network.id).next().is_some();
+    if network.internal || !has_containers {
+        return None;
+    }
+
+    let node = cluster.node(*me)?;
+    let name = &network.name;
     let mut subnets = network.pools.iter().map(|pool| pool.subnet);
-    let (subnet, conflict) =
-        subnets.find_map(|it| Some((it, subnet_conflict(cluster, node, it, aliases)?)))?;
+    let (subnet, conflict) = subnets
+        .find_map(|subnet| Some((subnet, subnet_conflict(cluster, node, subnet, aliases)?)))?;
+
     let problem = format!(
         "subnet {subnet} of network {name} overlaps {conflict}, so this host's containers in that \
          network cannot reach the addresses that both have"
@@ -79,7 +87,8 @@ fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Opti
 /// Reports one of two networks that were created at once and got the same subnet.
 fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
     let other = twin(&snapshot.cluster, network).filter(|other| other.name < network.name)?;
-    let (name, other) = (&network.name, &other.name);
+    let name = &network.name;
+    let other = &other.name;
     let problem = format!(
         "networks {other} and {name} were created at once and have the same subnet, so no \
          container can join both"
@@ -106,7 +115,9 @@ fn too_narrow(snapshot: &Snapshot, network: &Network) -> Option<Found> {
     if network.options.mtu.is_some() || !local.any(|local| local.default_route) {
         return None;
     }
-    let (name, mtu) = (&network.name, local_mtu(snapshot.me, network, &snapshot.cluster));
+
+    let name = &network.name;
+    let mtu = local_mtu(snapshot.me, network, &snapshot.cluster);
     (mtu < QUIC_PACKET_BYTES).then(|| {
         found(
             FindingId::QuicMtu,

@@ -8,7 +8,7 @@ use weft_control::{
     cluster::{Backend, Cluster, Readiness, ServiceView},
 };
 use weft_host::container::labels::VOLUME;
-use weft_model::{Endpoint, Liveness, Network, Prefer, command};
+use weft_model::{Endpoint, Label, Liveness, Network, Prefer, command};
 
 use super::clients::Clients;
 use crate::{
@@ -24,14 +24,14 @@ use crate::{
 
 /// Reports services that have an unconfirmed VIP or an option without effect.
 pub(super) fn unusable_settings(cluster: &Cluster) -> Vec<Found> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
-            all.extend(unconfirmed_vip(network, &service));
-            all.extend(unused_preference(network, &service));
+            findings.extend(unconfirmed_vip(network, &service));
+            findings.extend(unused_preference(network, &service));
         }
     }
-    all
+    findings
 }
 
 /// Reports services that have no working backend.
@@ -42,46 +42,65 @@ pub(super) fn findings(Readings { snapshot, crashes, dns, .. }: &Readings) -> Ve
         return Vec::new();
     }
     let clients = Clients::of(&snapshot.state, &dns.unresolved);
-    let mut all = unready(&snapshot.cluster, &clients, crashes);
-    all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, crashes)));
-    all
+    let mut findings = unready(&snapshot.cluster, &clients, crashes);
+    findings.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, crashes)));
+    findings
 }
 
 /// Reports services whose backends exist but are not ready.
 fn unready(cluster: &Cluster, clients: &Clients, crashes: &[Crash]) -> Vec<Found> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
-            all.extend(outages(cluster, network, &service, clients, crashes));
+            findings.extend(outages(cluster, network, &service, clients, crashes));
         }
     }
-    all
+    findings
 }
 
 /// Reports a service whose last working backend has crashed on this host.
-fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
-    let Crash { group, endpoint, engine, failure, keeps_restarting, is_gone } = crash;
+fn crashed(snapshot: &Snapshot, crash: &Crash, crashes: &[Crash]) -> Option<Found> {
+    let Crash { group, endpoint, failure, keeps_restarting, .. } = crash;
     let network = &snapshot.cluster.network(group.network)?.name;
-    let (name, node) = (&endpoint.name, snapshot.cluster.node_name(snapshot.me));
+    let name = &endpoint.name;
+    let node = snapshot.cluster.node_name(snapshot.me);
     let service = format!("service {} of network {network}", group.service.as_service());
+
     // As in the other outages, only a service that several projects have names its project.
-    let view = snapshot.cluster.service(group.network, &group.service);
-    let running = view.iter().flat_map(|it| it.backends()).map(|it| it.endpoint.project());
-    let same = all
-        .iter()
-        .filter(|it| (it.group.network, &it.group.service) == (group.network, &group.service));
-    let mut projects = running.chain(same.map(|it| it.group.project.clone()));
     let subject = match &group.project {
-        Some(project) if projects.any(|it| it != group.project) => {
+        Some(project) if spans_projects(&snapshot.cluster, crash, crashes) => {
             format!("{service} in project {project}")
         }
         _ => service.clone(),
     };
+
     let restarts = if *keeps_restarting { "keeps restarting, and last " } else { "" };
     let problem = format!(
         "{service}{}: no backend works, because container {name} {restarts}{failure} on {node}",
         in_project(endpoint)
     );
+    Some(found(FindingId::ServiceDown, subject, problem, crash_remedy(crash, network, &node)))
+}
+
+/// Returns whether another project has a running or crashed backend of the crashed service.
+fn spans_projects(cluster: &Cluster, crash: &Crash, crashes: &[Crash]) -> bool {
+    let group = &crash.group;
+    let service = cluster.service(group.network, &group.service);
+    let mut running = service.iter().flat_map(|service| service.backends());
+    let mut crashed = crashes
+        .iter()
+        .map(|other| &other.group)
+        .filter(|other| other.network == group.network && other.service == group.service);
+
+    running.any(|backend| backend.endpoint.project() != group.project)
+        || crashed.any(|other| other.project != group.project)
+}
+
+/// Explains how to restart a crashed container, and how to dismiss its finding instead.
+fn crash_remedy(crash: &Crash, network: &Label, node: &str) -> String {
+    let Crash { endpoint, engine, failure, is_gone, .. } = crash;
+    let name = &endpoint.name;
+
     let logs = engine.map(|engine| match (engine, unit::of(&endpoint.labels)) {
         (Engine::Docker, _) => command!("docker logs {}", name),
         (Engine::Podman, None) => command!("podman logs {}", name),
@@ -91,7 +110,8 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
         Some(logs) => format!("find the cause with `{logs}` on {node}, then start"),
         None => "start".to_owned(),
     };
-    // `weft detach` would disconnect a container that is running.
+
+    // Suggest `weft detach` only if the container is gone, because it would disconnect a running one.
     let dismiss = if *is_gone {
         let exists = engine.is_some() && unit::of(&endpoint.labels).is_none();
         let remove = if exists { "remove it, or " } else { "" };
@@ -102,8 +122,7 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
     } else {
         "stop it".to_owned()
     };
-    let remedy = format!("{repair} the container again; if you no longer need it, {dismiss}");
-    Some(found(FindingId::ServiceDown, subject, problem, remedy))
+    format!("{repair} the container again; if you no longer need it, {dismiss}")
 }
 
 fn in_project(endpoint: &Endpoint) -> String {
@@ -143,7 +162,8 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
 
 /// Reports a declared service that prefers local backends but balances no connections.
 fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
-    let definition = service.definition().filter(|it| it.prefer == Prefer::Local)?;
+    let definition =
+        service.definition().filter(|definition| definition.prefer == Prefer::Local)?;
     (definition.vips.is_empty() && definition.published.is_empty()).then(|| {
         let name = subject(network, service);
         found(
@@ -176,46 +196,66 @@ fn outages(
     if service.backends().all(|backend| service.readiness(&backend).reason().is_none()) {
         return Vec::new();
     }
+
     let mut projects: BTreeMap<Option<String>, Vec<Backend<'_>>> = BTreeMap::new();
     for backend in service.backends() {
         let project = backend.endpoint.project().filter(|_| service.definition().is_none());
         projects.entry(project).or_default().push(backend);
     }
+
     let name = subject(network, service);
-    let down = |subject: String, heading: String, backends: &[Backend<'_>]| {
-        let (problem, remedy) = outage(cluster, network, service, backends)?;
-        Some(found(FindingId::ServiceDown, subject, format!("{heading}: {problem}"), remedy))
-    };
-    let has_crashed = |project: &Option<String>| {
-        let mut groups = crashes.iter().map(|crash| &crash.group);
-        groups
-            .any(|it| (it.network, &it.service, &it.project) == (network.id, service.name, project))
-    };
-    let of_projects = projects.iter().filter_map(|(project, backends)| {
+    let mut findings = Vec::new();
+    for (project, backends) in &projects {
+        if has_crashed(crashes, service, project) {
+            continue;
+        }
         // A client whose project has no such service gets the backends of the other projects.
         let has_clients = || {
-            let mut own = clients.projects(network.id, service.short_name());
-            own.any(|own| own == project || !projects.contains_key(own))
+            clients
+                .projects(network.id, service.short_name())
+                .any(|client| client == project || !projects.contains_key(client))
         };
-        let is_idle = || !has_port(service, backends) && !has_clients();
-        if has_crashed(project) || are_drained(cluster, service, backends) && is_idle() {
-            return None;
+        if are_drained(cluster, service, backends) && !has_port(service, backends) && !has_clients()
+        {
+            continue;
         }
+        let Some(outage) = outage(cluster, network, service, backends) else { continue };
+
         let heading = match project {
             Some(project) => format!("{name} in project {project}"),
             None => name.clone(),
         };
-        down(if projects.len() > 1 { &heading } else { &name }.clone(), heading, backends)
-    });
-    let mut all: Vec<Found> = of_projects.collect();
-    if all.is_empty() && service.is_from_labels() && !projects.keys().any(has_crashed) {
-        all.extend(service.published().filter_map(|port| {
-            let backends: Vec<_> = service.backends_of(port).collect();
-            let subject = format!("{name} on port {}/{}", port.ports(), port.protocol);
-            down(subject.clone(), subject, &backends)
-        }));
+        let subject = if projects.len() > 1 { &heading } else { &name };
+        findings.push(outage.finding(subject, &heading));
     }
-    all
+
+    let has_crash = projects.keys().any(|project| has_crashed(crashes, service, project));
+    if findings.is_empty() && service.is_from_labels() && !has_crash {
+        return port_outages(cluster, network, service);
+    }
+    findings
+}
+
+/// Reports each port from a label whose containers are all unready.
+fn port_outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> Vec<Found> {
+    let name = subject(network, service);
+    let mut findings = Vec::new();
+    for port in service.published() {
+        let backends: Vec<_> = service.backends_of(port).collect();
+        if let Some(outage) = outage(cluster, network, service, &backends) {
+            let subject = format!("{name} on port {}/{}", port.ports(), port.protocol);
+            findings.push(outage.finding(&subject, &subject));
+        }
+    }
+    findings
+}
+
+fn has_crashed(crashes: &[Crash], service: &ServiceView<'_>, project: &Option<String>) -> bool {
+    crashes.iter().any(|Crash { group, .. }| {
+        group.network == service.network
+            && group.service == *service.name
+            && group.project == *project
+    })
 }
 
 /// Returns whether the operator has taken all of `backends` out of service.
@@ -228,9 +268,24 @@ fn are_drained<'a>(cluster: &Cluster, service: &ServiceView<'a>, backends: &[Bac
 
 /// Returns whether clients can reach `backends` through a VIP or a port of the service.
 fn has_port(service: &ServiceView<'_>, backends: &[Backend<'_>]) -> bool {
-    let is_own = |other: Backend<'_>| backends.iter().any(|it| it.endpoint.id == other.endpoint.id);
-    service.definition().is_some_and(|it| !it.vips.is_empty() || !it.ports.is_empty())
-        || service.published().any(|port| service.backends_of(port).any(is_own))
+    let is_listed = |other: Backend<'_>| {
+        backends.iter().any(|backend| backend.endpoint.id == other.endpoint.id)
+    };
+    service
+        .definition()
+        .is_some_and(|definition| !definition.vips.is_empty() || !definition.ports.is_empty())
+        || service.published().any(|port| service.backends_of(port).any(is_listed))
+}
+
+struct Outage {
+    problem: String,
+    remedy: String,
+}
+
+impl Outage {
+    fn finding(self, subject: &str, heading: &str) -> Found {
+        found(FindingId::ServiceDown, subject, format!("{heading}: {}", self.problem), self.remedy)
+    }
 }
 
 /// Returns the problem and the remedy if none of `backends` is ready or starting. Containers that
@@ -240,7 +295,7 @@ fn outage<'a>(
     network: &Network,
     service: &ServiceView<'a>,
     backends: &[Backend<'a>],
-) -> Option<(String, String)> {
+) -> Option<Outage> {
     let mut failed = Vec::new();
     for backend in backends {
         match service.readiness(backend) {
@@ -249,23 +304,44 @@ fn outage<'a>(
             readiness => failed.push((backend, readiness)),
         }
     }
+
     let (backend, readiness) = *failed.first()?;
-    let (name, node) = (&backend.endpoint.name, cluster.node_name(backend.node));
+    let name = &backend.endpoint.name;
+    let node = cluster.node_name(backend.node);
     let others =
         if failed.len() > 1 { format!(", and {} more", failed.len() - 1) } else { String::new() };
     let lacks_agent = readiness == Readiness::HostUnreachable && cluster.is_alive(backend.node);
     let reason = if lacks_agent { AGENT_STOPPED } else { explain(readiness)? };
     let problem = format!("no backend is ready ({name} on {node}: {reason}{others})");
-    let remedy = match readiness {
-        _ if lacks_agent => format!("start the agent on {node}, or a replica on another host"),
+
+    let remedy = if lacks_agent {
+        format!("start the agent on {node}, or a replica on another host")
+    } else {
+        unready_remedy(network, service, backend, &node)
+    };
+    Some(Outage { problem, remedy })
+}
+
+/// Explains how to restore a service whose first failed `backend` is on `node`.
+fn unready_remedy<'a>(
+    network: &Network,
+    service: &ServiceView<'a>,
+    backend: &Backend<'a>,
+    node: &str,
+) -> String {
+    let name = &backend.endpoint.name;
+    let readiness = service.readiness(backend);
+
+    match readiness {
         Readiness::Withdrawn => format!(
             "restore the backend that took over, or send its clients back with `{}`",
             command!("weft drain {} --undo", node)
         ),
+        // Do not suggest another replica, which would lack the volume's data.
         Readiness::HostDrained | Readiness::Drained
             if backend.endpoint.labels.contains_key(VOLUME) =>
         {
-            let target = if readiness == Readiness::Drained { name.as_str() } else { &node };
+            let target = if readiness == Readiness::Drained { name.as_str() } else { node };
             format!("run `{}` on {node}", command!("weft drain {} --undo", target))
         }
         Readiness::HostDrained => {
@@ -293,8 +369,7 @@ fn outage<'a>(
                 network.name
             )
         ),
-    };
-    Some((problem, remedy))
+    }
 }
 
 #[cfg(test)]

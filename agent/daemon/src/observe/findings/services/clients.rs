@@ -6,25 +6,43 @@ use weft_control::state::LocalState;
 use weft_dns::ClientKey;
 use weft_model::{Label, NetworkId};
 
-/// The network and the name of each service that was queried, with the client's project.
-pub(super) struct Clients(BTreeSet<(NetworkId, String, Option<String>)>);
+/// The services that local containers have failed to resolve.
+pub(super) struct Clients(BTreeSet<Query>);
+
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Query {
+    network: NetworkId,
+    service: String,
+    /// The client's project.
+    project: Option<String>,
+}
 
 impl Clients {
     /// Attributes each query to all networks of its container. Skips containers that have exited.
     pub(super) fn of(state: &LocalState, queries: &[(ClientKey, String)]) -> Self {
-        let mut all = BTreeSet::new();
+        let mut attributed = BTreeSet::new();
         for ((network, address), name) in queries {
+            // The service is the first label after `tasks.`, or after an SRV query's `_http._tcp.`.
             let service = name.strip_prefix("tasks.").unwrap_or(name);
-            let service = service.split('.').find(|it| !it.starts_with('_')).unwrap_or(service);
+            let service =
+                service.split('.').find(|label| !label.starts_with('_')).unwrap_or(service);
+
             let mut local = state.endpoints.of(*network).map(|local| &local.endpoint);
-            let Some(client) = local.find(|it| it.ips().any(|ip| Some(ip) == *address)) else {
+            let Some(client) = local.find(|endpoint| endpoint.ips().any(|ip| Some(ip) == *address))
+            else {
                 continue;
             };
+
             let endpoints = state.endpoints.by_id.values().map(|local| &local.endpoint);
-            let own = endpoints.filter(|endpoint| endpoint.sandbox == client.sandbox);
-            all.extend(own.map(|it| (it.network, service.to_owned(), it.project())));
+            for endpoint in endpoints.filter(|endpoint| endpoint.sandbox == client.sandbox) {
+                attributed.insert(Query {
+                    network: endpoint.network,
+                    service: service.to_owned(),
+                    project: endpoint.project(),
+                });
+            }
         }
-        Self(all)
+        Self(attributed)
     }
 
     /// Returns the projects of a service's clients.
@@ -33,7 +51,9 @@ impl Clients {
         network: NetworkId,
         service: &Label,
     ) -> impl Iterator<Item = &Option<String>> {
-        let own = self.0.iter().filter(move |it| it.0 == network && it.1 == service.as_str());
-        own.map(|(.., project)| project)
+        self.0
+            .iter()
+            .filter(move |query| query.network == network && query.service == service.as_str())
+            .map(|query| &query.project)
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_api::types::FindingId;
 use weft_control::{
     Snapshot,
-    cluster::{Cluster, LostChange},
+    cluster::{Cluster, LostChange, ServiceView},
     projection::is_local_only,
     services::port_index::PortIndex,
 };
@@ -21,13 +21,13 @@ const MAX_LISTED: usize = 8;
 
 pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
-    let mut all = ports(snapshot);
+    let mut findings = ports(snapshot);
     for network in cluster.networks() {
         let changes = cluster.lost_changes(network.id);
         let objects = changes.chunk_by(|a, b| a.object == b.object);
-        all.extend(objects.map(|changes| lost(cluster, network, changes)));
+        findings.extend(objects.map(|changes| lost(cluster, network, changes)));
     }
-    all
+    findings
 }
 
 /// Reports the lost changes to one object.
@@ -41,10 +41,12 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
             None => format!("{host} removed it, but it still applies"),
         }
     };
+
     let mut listed: Vec<_> = changes.iter().take(MAX_LISTED).map(describe).collect();
     if changes.len() > MAX_LISTED {
         listed.push(format!("and {} more", changes.len() - MAX_LISTED));
     }
+
     found(
         FindingId::ChangeLost,
         &subject,
@@ -59,12 +61,10 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
 /// Reports the declared ports that lead to another service, or on this host to a container.
 fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
     let containers = PortIndex::of_containers(state);
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
             for (publication, holder) in service.declared_ports() {
-                let Publication { protocol, .. } = *publication;
-                let (port, target) = (publication.ports(), publication.targets());
                 let holder =
                     holder.map(|holder| PortHolder::service(cluster, holder)).or_else(|| {
                         let owner = containers.overlapping(publication)?;
@@ -73,32 +73,38 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
                         is_served_here.then_some(PortHolder::Container(&owner.name))
                     });
                 let Some(holder) = holder else { continue };
-                let (name, within) = (service.name.as_service(), reference(cluster, network));
-                let subject =
-                    format!("port {port}/{protocol} of service {name} of network {}", network.name);
-                let change = format!(
-                    "run `{}` and publish another port",
-                    command!(
-                        "weft unpublish {} {} --port {} --protocol {} --network {}",
-                        name,
-                        target,
-                        port,
-                        protocol,
-                        within
-                    )
-                );
-                all.push(found(
-                    FindingId::PortConflict,
-                    &subject,
-                    holder.has(&subject),
-                    holder.remedy(&change),
-                ));
+                findings.push(port_conflict(cluster, network, &service, publication, &holder));
             }
         }
     }
+
     let mut seen = BTreeSet::new();
-    all.retain(|finding| seen.insert(finding.subject.clone()));
-    all
+    findings.retain(|finding| seen.insert(finding.subject.clone()));
+    findings
+}
+
+fn port_conflict(
+    cluster: &Cluster,
+    network: &Network,
+    service: &ServiceView<'_>,
+    publication: &Publication,
+    holder: &PortHolder<'_>,
+) -> Found {
+    let name = service.name.as_service();
+    let port = publication.ports();
+    let protocol = publication.protocol;
+    let subject = format!("port {port}/{protocol} of service {name} of network {}", network.name);
+
+    let unpublish = command!(
+        "weft unpublish {} {} --port {} --protocol {} --network {}",
+        name,
+        publication.targets(),
+        port,
+        protocol,
+        reference(cluster, network)
+    );
+    let change = format!("run `{unpublish}` and publish another port");
+    found(FindingId::PortConflict, &subject, holder.has(&subject), holder.remedy(&change))
 }
 
 /// Returns the network's name, or its id if the name may belong to another network.

@@ -21,30 +21,39 @@ const OTHER_PORT: &str = "choose another port in the label weft.publish";
 /// Returns one finding for each service and port, even if its replicas have different faults.
 pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
-    let mut all: Vec<_> = cluster.label_faults().iter().map(|it| describe(cluster, it)).collect();
-    all.extend(replaced_ports(snapshot));
+    let mut findings: Vec<_> =
+        cluster.label_faults().iter().map(|fault| describe(cluster, fault)).collect();
+    findings.extend(replaced_ports(snapshot));
+
     let mut seen = BTreeSet::new();
-    all.retain(|finding| seen.insert((finding.id, finding.subject.clone())));
-    all
+    findings.retain(|finding| seen.insert((finding.id, finding.subject.clone())));
+    findings
 }
 
 fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
-    let (name, network) = (service.name.as_service(), network_name(cluster, service.network));
+    let name = service.name.as_service();
+    let network = network_name(cluster, service.network);
     let subject = service_name(cluster, service);
     let of_port = |port| format!("port {} of {subject}", port_name(port));
+
     let (id, subject, problem, remedy) = match kind {
         LabelFaultKind::NotEnabled => (
             FindingId::LabelIgnored,
             subject,
             "its containers have service labels, but the network does not allow them".to_owned(),
-            format!("allow them with `{}`", command!("weft network update {} --label-ports PORTS", network)),
+            format!(
+                "allow them with `{}`",
+                command!("weft network update {} --label-ports PORTS", network)
+            ),
         ),
         LabelFaultKind::PortNotAllowed(port) => (
             FindingId::LabelIgnored,
             of_port(port),
             "the network does not allow this port in the label weft.publish".to_owned(),
             format!(
-                "allow it with `{}`", command!("weft network update {} --label-ports-add {}", network, port_name(port))),
+                "allow it with `{}`",
+                command!("weft network update {} --label-ports-add {}", network, port_name(port))
+            ),
         ),
         LabelFaultKind::PortUnusable(why) => (
             FindingId::LabelIgnored,
@@ -57,20 +66,24 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
             subject,
             "its containers' labels differ from its declaration, which takes precedence".to_owned(),
             format!(
-                "remove the labels, or the declaration with `{}`", command!("weft service rm {} --network {}", name, network)),
+                "remove the labels, or the declaration with `{}`",
+                command!("weft service rm {} --network {}", name, network)
+            ),
         ),
         LabelFaultKind::PortHeld(port, holder) if holder == service => (
             FindingId::LabelConflict,
             of_port(port),
-            "its containers claim the port with different settings or from different projects, and \
-             only those that match the oldest one receive connections"
+            "its containers claim the port with different settings or from different projects, \
+             and only those that match the oldest one receive connections"
                 .to_owned(),
             format!("{OTHER_PORT}, or remove the other containers"),
         ),
         LabelFaultKind::PortHeld(port, other) => {
-            let (subject, holder) = (of_port(port), PortHolder::service(cluster, other));
+            let subject = of_port(port);
+            let holder = PortHolder::service(cluster, other);
             let remedy = if other.name == service.name {
-                "to move the port, drain the containers of the old network, then remove them".to_owned()
+                "to move the port, drain the containers of the old network, then remove them"
+                    .to_owned()
             } else {
                 holder.remedy(OTHER_PORT)
             };
@@ -79,7 +92,8 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
         LabelFaultKind::PreferenceDiffers => (
             FindingId::LabelConflict,
             subject,
-            "its containers differ in the label weft.prefer, so the most restrictive value applies"
+            "its containers differ in the label weft.prefer, so the most restrictive value \
+             applies"
                 .to_owned(),
             "give all replicas the same value".to_owned(),
         ),
@@ -94,15 +108,16 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
     if services.is_empty() {
         return Vec::new();
     }
+
     let containers = PortIndex::of_containers(state);
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
     for service in services {
         for port in service.published() {
             let Some(owner) = containers.overlapping(port) else { continue };
             let key = ServiceKey { network: service.network, name: service.name.clone() };
             let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
             let holder = PortHolder::Container(&owner.name);
-            all.push(found(
+            findings.push(found(
                 FindingId::LabelConflict,
                 &subject,
                 holder.has(&subject),
@@ -110,7 +125,7 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
             ));
         }
     }
-    all
+    findings
 }
 
 /// Formats the host port as `--label-ports` accepts it.

@@ -1,5 +1,5 @@
-//! Words the causes of problems with services once, as [`Cause`] does for lost packets.
-//! Findings, the status and diagnostics share these texts.
+//! The texts for the causes of problems with services, which findings, the status and diagnostics
+//! share. [`Cause`] has those for lost packets.
 
 use std::fmt;
 

@@ -29,11 +29,16 @@ const MAX_TEXT: usize = 1000;
 impl Report {
     /// Returns the findings that this host gives to its peers.
     pub(crate) fn findings_for_peers(&self) -> Vec<Finding> {
-        let (mut findings, mut counts) = (self.findings(&self.encryption()), BTreeMap::new());
-        findings.retain(|finding| {
-            *counts.entry(finding.id).and_modify(|count| *count += 1).or_insert(1) <= MAX_PER_ID
-        });
-        findings
+        let mut counts = BTreeMap::new();
+        let mut shared = Vec::new();
+        for finding in self.findings(&self.encryption()) {
+            let count = counts.entry(finding.id).or_insert(0);
+            *count += 1;
+            if *count <= MAX_PER_ID {
+                shared.push(finding);
+            }
+        }
+        shared
     }
 }
 
@@ -44,24 +49,30 @@ impl Diagnosis {
         let snapshot = self.report.snapshot();
         let rtts = self.carrier.peers().into_iter().map(|peer| (peer.node, peer.rtt));
         let rtts: BTreeMap<NodeId, Duration> = rtts.collect_tree();
+
         let mut reads = JoinSet::new();
         for member in members.into_iter().filter(|member| member.id != snapshot.me) {
-            let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));
+            let this = self.clone();
+            let snapshot = Arc::clone(&snapshot);
             let timeout = PEER_TIMEOUT + 2 * rtts.get(&member.id).copied().unwrap_or_default();
             reads.spawn(async move {
                 let read = this.findings_of(&snapshot, &member, timeout).await;
                 (member.name, read)
             });
         }
-        let own = self.report.findings(&self.report.encryption());
-        let (mut all, mut unknown) = (Vec::from_iter(own.into_iter().map(Finding::split)), vec![]);
+
+        let local = self.report.findings(&self.report.encryption());
+        let mut findings = Vec::from_iter(local.into_iter().map(Finding::split));
+        let mut unknown = Vec::new();
         for (node, read) in reads.join_all().await {
             match read {
-                Ok(found) => all.extend(found.into_iter().map(|it| (shortened(it), node.clone()))),
+                Ok(texts) => {
+                    findings.extend(texts.into_iter().map(|text| (shortened(text), node.clone())))
+                }
                 Err(reason) => unknown.push(UnknownNode { node, reason: shorten(&reason) }),
             }
         }
-        ClusterFindings::merge(all, unknown)
+        ClusterFindings::merge(findings, unknown)
     }
 
     async fn findings_of(
@@ -99,8 +110,9 @@ impl Diagnosis {
             Err(refusal) if refusal.message.contains(NOT_READABLE) => {
                 let status: FormerStatus =
                     self.read_at_most(snapshot, peer.id, "/v1/status", MAX_BYTES).await?;
-                let own = status.findings.into_iter().filter(|it| it.node == peer.name);
-                Ok(own.map(|finding| finding.text).collect())
+                let of_peer =
+                    status.findings.into_iter().filter(|finding| finding.node == peer.name);
+                Ok(of_peer.map(|finding| finding.text).collect())
             }
             read => read,
         }

@@ -35,27 +35,27 @@ pub(crate) async fn report(snapshots: Snapshots, findings: Reporter) {
 
 /// Returns the entries whose keys are in every sample.
 async fn lasting<K: Ord, V>(sample: impl Fn() -> BTreeMap<K, V>) -> BTreeMap<K, V> {
-    let mut all = sample();
+    let mut entries = sample();
     for _ in 0..CONFIRMATIONS {
-        if all.is_empty() {
+        if entries.is_empty() {
             break;
         }
         time::sleep(CONFIRMATION_INTERVAL).await;
         let later = sample();
-        all.retain(|key, _| later.contains_key(key));
+        entries.retain(|key, _| later.contains_key(key));
     }
-    all
+    entries
 }
 
 fn denials(cluster: &Cluster) -> BTreeMap<(NetworkId, NodeId), Found> {
-    let mut all = BTreeMap::new();
+    let mut findings = BTreeMap::new();
     for network in cluster.networks() {
         for (node, count) in cluster.refused(network) {
             let finding = finding(&cluster.node_name(node), &network.name, count);
-            all.insert((network.id, node), finding);
+            findings.insert((network.id, node), finding);
         }
     }
-    all
+    findings
 }
 
 fn finding(node: &str, network: &Label, count: u64) -> Found {

@@ -35,7 +35,7 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: u32 = 10;
 /// The maximum number of containers that the engines are asked about in one tick.
 const MAX_QUESTIONS: usize = 8;
-/// The time before an exit in which a request to Podman explains it.
+/// A stop request to Podman explains an exit that follows within this many seconds.
 const PODMAN_STOP_SECONDS: u64 = 15;
 
 /// A handle to the exits of this host's backends. Clones share them.
@@ -71,13 +71,17 @@ impl Exits {
         if previous.has_rebooted {
             ledger.lose_all(now());
         }
-        let (ledger, has_exits) = (Mutex::new(ledger), Notify::new());
-        Self(Arc::new(Shared { snapshots, file, ledger, has_exits }))
+        Self(Arc::new(Shared {
+            snapshots,
+            file,
+            ledger: Mutex::new(ledger),
+            has_exits: Notify::new(),
+        }))
     }
 
     /// Follows the local endpoints until `stop` is cancelled.
     pub(crate) async fn run(self, docker: Option<docker::Handle>, stop: CancellationToken) {
-        // A short run must be seen even while an engine is slow to respond.
+        // Follow the snapshots concurrently, so that a slow engine cannot hide a container's short run.
         let follow = async {
             let mut snapshots = self.0.snapshots.clone();
             loop {
@@ -121,7 +125,7 @@ impl Exits {
     /// Deletes the crashes of the container `name`. Returns whether there were any.
     pub(crate) fn dismiss(&self, name: &str, network: Option<&str>) -> bool {
         let cluster = Arc::clone(&self.0.snapshots.borrow().cluster);
-        let network = network.map(|text| lookup::network(&cluster, text).map(|it| it.id));
+        let network = network.map(|text| lookup::network(&cluster, text).map(|network| network.id));
         let Ok(network) = network.transpose() else { return false };
         self.change(|ledger| ledger.dismiss(name, network))
     }
@@ -134,10 +138,12 @@ impl Exits {
                 self.0.has_exits.notified().await;
             }
             time::sleep(TICK).await;
+
             let mut open = self.change(|ledger| ledger.open_exits(now()));
             due.retain(|id, _| open.iter().any(|exit| exit.endpoint.id == *id));
             open.retain(|exit| due.get(&exit.endpoint.id).is_none_or(|at| *at <= Instant::now()));
             open.sort_by_key(|exit| due.get(&exit.endpoint.id).copied());
+
             for exit in open.iter().take(MAX_QUESTIONS) {
                 let pause = self.ask(exit, docker).await;
                 due.insert(exit.endpoint.id, Instant::now() + pause);
@@ -150,24 +156,26 @@ impl Exits {
         let endpoint = &exit.endpoint;
         let (account, pause) = match (exit.engine, docker, engine_of(&endpoint.labels)) {
             (Some(Engine::Docker), Some(docker), _) => match docker.account(endpoint).await {
-                // Docker closes its API before it stops its containers.
+                // Docker closes its API before it stops its containers, so this exit is no crash.
                 Err(docker::NoAccount::Stopped) if exit.failure.is_none() => (Ok(None), TICK),
                 account => (account.map_err(|why| why.to_string()), TICK),
             },
-            // Each question starts two processes.
+            // Ask Podman less often, because each question starts two processes.
             (Some(Engine::Podman), _, Some((_, id))) => {
                 let since = (exit.at / 1000).saturating_sub(PODMAN_STOP_SECONDS);
                 (podman::exit::account(id, &endpoint.labels, since).await, 10 * TICK)
             }
             _ => (Ok(None), TICK),
         };
+
         match account {
             Ok(account) => self.change(|ledger| ledger.explain(endpoint, account)),
             Err(why) => {
                 tracing::debug!(name = %endpoint.name, %why, "failed to read an exit status")
             }
         }
-        // An old exit rarely changes.
+
+        // Back off as the exit ages, because an old exit rarely changes.
         let age = Duration::from_millis(now().saturating_sub(exit.at));
         (age / 30).clamp(pause, pause * MAX_BACKOFF)
     }

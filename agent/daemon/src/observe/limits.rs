@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     num::NonZeroU32,
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -79,11 +79,13 @@ impl Sample {
         if !self.is_near_limit {
             return None;
         }
+
         let Usage { used, limit } = self.usage;
         let place = self.network.as_ref().map(|(_, name)| format!("network {name}"));
         let place = place.unwrap_or_else(|| "this host".to_owned());
         let sysctl =
             |settings| format!("run `sysctl -w {settings}`, and add the same to /etc/sysctl.d");
+
         let (problem, remedy) = match self.resource {
             Resource::Neighbours(family) => {
                 let prefix = format!("net.{family}.neigh.default.gc_thresh").to_lowercase();
@@ -122,6 +124,7 @@ impl Sample {
                 "move containers to another host or network; Linux cannot raise this limit".into(),
             ),
         };
+
         let subject = format!("{} of {place}", self.resource.as_str());
         Some(found(FindingId::LimitNear, subject, problem, remedy))
     }
@@ -129,16 +132,19 @@ impl Sample {
 
 fn connection_limit_reached(
     cluster: &Cluster,
-    (network, ip): (NetworkId, IpAddr),
+    network: NetworkId,
+    ip: IpAddr,
     limit: NonZeroU32,
 ) -> Option<Found> {
-    let owner =
-        cluster.endpoints(network).find(|placed| placed.endpoint.ips().any(|own| own == ip));
+    let owner = cluster
+        .endpoints(network)
+        .find(|placed| placed.endpoint.ips().any(|address| address == ip));
     // A container that forwards traffic also sends from other addresses.
     let subject = owner.map_or_else(
         || format!("address {ip}"),
         |placed| format!("container {}", placed.endpoint.name),
     );
+
     let network = &cluster.network(network)?.name;
     let problem = format!(
         "new egress connections of {subject} on network {network} were dropped in the last five \
@@ -188,26 +194,14 @@ impl Limits {
         let refreshed = async {
             let mut sampler = Arc::clone(&self.sampler).lock_owned().await;
             let cluster = Arc::clone(&self.snapshots.borrow().cluster);
-            let (runtime_dir, latest) = (self.runtime_dir.clone(), self.latest.clone());
+            let runtime_dir = self.runtime_dir.clone();
+            let latest = self.latest.clone();
             let limit = self.connection_limit;
-            let sample = move || {
-                let (mut samples, mut limited) = (sampler.host(), Vec::new());
-                for network in cluster.networks() {
-                    // A network that this host does not use has no namespace.
-                    let path = runtime_dir.join(namespace_name(network.id));
-                    let Ok(namespace) = Namespace::open(path) else { continue };
-                    let own = sample_network(&namespace, (network.id, network.name.clone()));
-                    samples.extend(own.unwrap_or_default());
-                    let sources = limits::limited_sources(&namespace).unwrap_or_default();
-                    limited.extend(sources.into_iter().map(|ip| (network.id, ip)));
-                }
-                let limited = limited.into_iter();
-                let limited =
-                    limited.filter_map(|it| connection_limit_reached(&cluster, it, limit));
-                sampler.findings.set(samples.iter().filter_map(Sample::finding).chain(limited));
+            spawn_blocking(move || {
+                let samples = sampler.sample(&cluster, &runtime_dir, limit);
                 latest.send_replace(samples.into());
-            };
-            spawn_blocking(sample).await
+            })
+            .await
         };
         let _ = timeout(REFRESH_TIMEOUT, refreshed).await;
     }
@@ -228,23 +222,51 @@ struct Sampler {
 }
 
 impl Sampler {
+    /// Samples the host and each of its networks, and updates the findings. Blocks.
+    fn sample(
+        &mut self,
+        cluster: &Cluster,
+        runtime_dir: &Path,
+        connection_limit: NonZeroU32,
+    ) -> Vec<Sample> {
+        let mut samples = self.host();
+        let mut limited = Vec::new();
+        for network in cluster.networks() {
+            // A network that this host does not use has no namespace.
+            let path = runtime_dir.join(namespace_name(network.id));
+            let Ok(namespace) = Namespace::open(path) else { continue };
+
+            let of_network = sample_network(&namespace, (network.id, network.name.clone()));
+            samples.extend(of_network.unwrap_or_default());
+            for ip in limits::limited_sources(&namespace).unwrap_or_default() {
+                limited.extend(connection_limit_reached(cluster, network.id, ip, connection_limit));
+            }
+        }
+
+        self.findings.set(samples.iter().filter_map(Sample::finding).chain(limited));
+        samples
+    }
+
     fn host(&mut self) -> Vec<Sample> {
-        let own = [
-            (Resource::OpenFiles, limits::open_files().ok()),
-            (Resource::Conntrack, limits::conntrack()),
-        ];
-        let own = own.into_iter().filter_map(|(kind, usage)| Some(Sample::new(kind, None, usage?)));
-        let neighbours = [Family::V4, Family::V6].into_iter().filter_map(|family| {
-            let table = limits::neighbour_table(family).ok()??;
+        let mut samples = Vec::new();
+        if let Ok(usage) = limits::open_files() {
+            samples.push(Sample::new(Resource::OpenFiles, None, usage));
+        }
+        if let Some(usage) = limits::conntrack() {
+            samples.push(Sample::new(Resource::Conntrack, None, usage));
+        }
+
+        for family in [Family::V4, Family::V6] {
+            let Ok(Some(table)) = limits::neighbour_table(family) else { continue };
             let history = self.neighbours.entry(family).or_default();
-            Some(Sample {
+            samples.push(Sample {
                 resource: Resource::Neighbours(family),
                 network: None,
                 usage: Usage { used: table.entries, limit: table.limit },
                 is_near_limit: history.is_near_limit(table, Instant::now()),
-            })
-        });
-        own.chain(neighbours).collect()
+            });
+        }
+        samples
     }
 }
 
@@ -281,10 +303,12 @@ impl NeighbourHistory {
     fn is_near_limit(&mut self, table: NeighbourTable, now: Instant) -> bool {
         let last = self.last.replace(table).unwrap_or(table);
         if table.limit != last.limit {
-            (self.is_crowded, self.overflowed) = (false, None);
+            self.is_crowded = false;
+            self.overflowed = None;
         } else if table.overflows != last.overflows {
             self.overflowed = Some(now);
         }
+
         self.is_crowded = is_high(Usage { used: table.entries, limit: table.limit })
             && (self.is_crowded || table.forced_collections != last.forced_collections);
         self.is_crowded || self.overflowed.is_some_and(|at| now - at < OVERFLOW_WINDOW)

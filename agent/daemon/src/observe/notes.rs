@@ -44,15 +44,18 @@ impl Diagnosis {
         let snapshot = self.report.snapshot();
         let cluster = &snapshot.cluster;
         let peers = cluster.members().map(|member| member.id).filter(|id| *id != snapshot.me);
+
         let mut reads = JoinSet::new();
         for peer in peers.filter(|peer| cluster.agent(*peer).is_running()) {
-            let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));
+            let this = self.clone();
+            let snapshot = Arc::clone(&snapshot);
             reads.spawn(async move {
                 let read = this.read_at_most(&snapshot, peer, "/v1/notes/local", MAX_BYTES);
                 let notes = time::timeout(PEER_TIMEOUT, read).await.ok().and_then(Result::ok);
                 (label(&snapshot.cluster, peer), notes.unwrap_or_default())
             });
         }
+
         let mut by_host = reads.join_all().await;
         by_host.push((label(cluster, snapshot.me), self.report.local_notes()));
         clear_text::note(cluster).into_iter().chain(merge(by_host)).collect()

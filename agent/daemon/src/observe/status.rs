@@ -78,14 +78,16 @@ impl Report {
         let snapshot = self.snapshot();
         let connected = self.carrier.peers().into_iter();
         let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect_tree();
-        let (paths, faults) =
-            (Arc::clone(&self.plane.paths().borrow()), self.plane.observed().path_faults);
+        let paths = Arc::clone(&self.plane.paths().borrow());
+        let faults = self.plane.observed().path_faults;
+
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for network in snapshot.cluster.networks() {
             for placed in snapshot.cluster.endpoints(network.id) {
                 *counts.entry(placed.node).or_default() += 1;
             }
         }
+
         let mut nodes: Vec<NodeStatus> = snapshot
             .cluster
             .members()
@@ -95,7 +97,9 @@ impl Report {
                     endpoints: counts.get(&member.id).copied().unwrap_or(0),
                     rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
                     relayed: peer.is_some_and(|peer| peer.relayed),
-                    vxlan: paths.get(&member.id).map(|it| path_status(it, faults.get(&member.id))),
+                    vxlan: paths
+                        .get(&member.id)
+                        .map(|path| path_status(path, faults.get(&member.id))),
                     ..node_status(member, snapshot.me)?
                 })
             })
@@ -160,6 +164,7 @@ impl Report {
         let gone = || Refusal::missing(format!("endpoint {} not found on this host", id.short()));
         let local = snapshot.state.endpoints.by_id.get(&id).ok_or_else(gone)?;
         let network = snapshot.cluster.network(local.endpoint.network).ok_or_else(gone)?;
+
         Ok(Attached {
             endpoint: endpoint_status(&snapshot, network, snapshot.me, &local.endpoint, true),
             resolvers: match local.sandbox {
@@ -167,9 +172,11 @@ impl Report {
                 Sandbox::Pid(_) | Sandbox::Path(_) | Sandbox::Engine(_) => vec![RESOLVER.into()],
             },
             gateways: projection::gateway_ips(network),
-            gateway_resolver: (network.driver.has_gateway())
-                .then(|| projection::gateway_ips(network).first().copied())
-                .flatten(),
+            gateway_resolver: if network.driver.has_gateway() {
+                projection::gateway_ips(network).first().copied()
+            } else {
+                None
+            },
             mtu: if network.driver.is_local() {
                 self.mtu(network, &snapshot.cluster)
             } else {
@@ -206,11 +213,13 @@ impl Report {
     /// Returns a network's MTU. A macvlan network without an explicit MTU uses that of its parent
     /// interface.
     pub fn mtu(&self, network: &Network, cluster: &Cluster) -> u16 {
-        let default_mtu = network.options.macvlan.filter(|_| network.options.mtu.is_none());
-        let parent = default_mtu.and_then(|macvlan| macvlan.parent);
-        let found = parent.and_then(|parent| self.parents.mtu(parent));
-        let found = found.map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX));
-        found.unwrap_or_else(|| projection::mtu(network, cluster))
+        if network.options.mtu.is_none()
+            && let Some(parent) = network.options.macvlan.and_then(|macvlan| macvlan.parent)
+            && let Some(mtu) = self.parents.mtu(parent)
+        {
+            return u16::try_from(mtu).unwrap_or(u16::MAX);
+        }
+        projection::mtu(network, cluster)
     }
 
     pub fn certificate_expires(&self) -> OffsetDateTime {
@@ -237,6 +246,7 @@ impl Report {
         for node in &nodes {
             *states.entry(node.state).or_default() += 1;
         }
+
         let expires = self.certificate_expires();
         let encryption = self.encryption();
         let findings = self.findings(&encryption);
@@ -273,10 +283,13 @@ impl Report {
                 is_probed.then(|| "probes".parse().expect("`probes` is a valid label"))
             });
             // The internal probe network is not a user's network, so list only its failed tables.
-            let tables =
-                network.tables.iter().filter(move |(_, its)| !is_probed || its.error.is_some());
+            let tables = network
+                .tables
+                .iter()
+                .filter(move |(_, status)| !is_probed || status.error.is_some());
             tables.map(move |(table, status)| (name.clone(), table, status))
         });
+
         let tables = host.chain(networks).map(|(network, table, status)| TableStatus {
             table: table.as_str().into(),
             network,
@@ -288,19 +301,26 @@ impl Report {
         tables.chain(self.service_tables()).collect()
     }
 
+    /// Returns, by network name, the reason why the flow cache or its tunnel shortcut is off.
     fn flow_cache_off(&self) -> BTreeMap<String, String> {
-        let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
+        let plane = self.plane.status().borrow().clone();
+        let snapshot = self.snapshot();
         let observed = self.plane.observed();
         let peers: Vec<_> = observed.checksummed.iter().map(ToString::to_string).collect();
         let tunnel = observed.tunnel_shortcut_off.or_else(|| {
             let reason = "drops VXLAN packets without a UDP checksum";
             (!peers.is_empty()).then(|| format!("the path to {} {reason}", peers.join(", ")))
         });
+
         let networks = plane.networks.iter().filter_map(|(id, network)| {
-            let tunnel =
-                tunnel.as_ref().filter(|_| network.carriage == Some(weft_vxlan::Carriage::Vxlan));
-            let tunnel = tunnel.map(|reason| format!("only the tunnel shortcut, because {reason}"));
-            let reason = network.flow_cache_off.clone().or(tunnel)?;
+            let uses_vxlan = network.carriage == Some(weft_vxlan::Carriage::Vxlan);
+            let reason = match (&network.flow_cache_off, &tunnel) {
+                (Some(reason), _) => reason.clone(),
+                (None, Some(reason)) if uses_vxlan => {
+                    format!("only the tunnel shortcut, because {reason}")
+                }
+                (None, _) => return None,
+            };
             Some((snapshot.cluster.network(*id)?.name.to_string(), reason))
         });
         networks.collect_tree()
@@ -374,6 +394,7 @@ fn endpoint_status(
         IpNet::new(ip, length).expect("the prefix length comes from the address's subnet")
     };
     let local = snapshot.state.endpoints.by_id.get(&endpoint.id);
+
     EndpointStatus {
         id: endpoint.id,
         name: endpoint.name.clone(),

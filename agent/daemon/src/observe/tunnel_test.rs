@@ -27,10 +27,13 @@ const SWITCH_TIMEOUT: Duration = Duration::from_secs(30);
 impl Diagnosis {
     /// Makes this host's tunnel probe all peers, and returns the results of the earlier probes.
     pub(crate) async fn probe_tunnel(&self) -> TunnelReading {
-        let (snapshot, status) = (self.report.snapshot(), self.report.encryption());
-        // In a large cluster, two agents may have had no session yet, and therefore no keys.
+        let snapshot = self.report.snapshot();
+        let status = self.report.encryption();
+
+        // In a large cluster, two agents may have had no session yet, and therefore no keys. Send
+        // any request to open one.
         let mut dials = JoinSet::new();
-        for peer in status.peers.iter().filter(|it| !it.confirmed).map(|it| it.node_id) {
+        for peer in status.peers.iter().filter(|peer| !peer.confirmed).map(|peer| peer.node_id) {
             if snapshot.cluster.agent(peer).is_running() && self.carrier.sessions(peer).is_empty() {
                 let this = self.clone();
                 dials.spawn(async move {
@@ -39,6 +42,7 @@ impl Diagnosis {
             }
         }
         let _ = time::timeout(DIAL_TIMEOUT, dials.join_all()).await;
+
         if let Ok(tunnel) = self.report.encryption.tunnel() {
             tunnel.probe_all();
         }
@@ -52,22 +56,29 @@ impl Diagnosis {
         members: &[MemberStatus],
     ) -> TunnelTest {
         let snapshot = self.report.snapshot();
-        let (cluster, me) = (&snapshot.cluster, snapshot.me);
-        let is_able = |id: &NodeId| {
+        let cluster = &snapshot.cluster;
+        let has_tunnel = |id: &NodeId| {
             cluster.agent(*id).is_running()
                 && cluster.node(*id).is_some_and(|node| node.sealing.is_some())
         };
-        let inside: BTreeSet<_> = tested.iter().copied().filter(is_able).collect_tree();
-        let witness = inside.first().filter(|_| !inside.contains(&me)).map_or(me, |first| *first);
+        let participants: BTreeSet<_> = tested.iter().copied().filter(has_tunnel).collect_tree();
+        // The witness also tests the paths to the other members. Prefer this host for that.
+        let witness = match participants.first() {
+            Some(first) if !participants.contains(&snapshot.me) => *first,
+            Some(_) | None => snapshot.me,
+        };
+
         let mut tests = JoinSet::new();
-        for host in (&inside | &BTreeSet::from([witness])).into_iter().filter(is_able) {
-            let (this, mut peers) = (self.clone(), inside.clone());
+        for host in (&participants | &BTreeSet::from([witness])).into_iter().filter(has_tunnel) {
+            let this = self.clone();
+            let mut peers = participants.clone();
             if host == witness {
-                peers.extend(members.iter().map(|member| member.id).filter(is_able));
+                peers.extend(members.iter().map(|member| member.id).filter(has_tunnel));
             }
             peers.remove(&host);
             tests.spawn(async move { (host, this.await_replies(host, peers).await) });
         }
+
         let results = tests.join_all().await.into_iter().collect_tree();
         let names = members.iter().map(|member| (member.id, member.name.clone()));
         verdict::of(cluster, tested, names, &results)
@@ -77,7 +88,8 @@ impl Diagnosis {
     pub(crate) async fn await_switch(&self, network: &Network) -> Vec<HostFault> {
         let mut waits = JoinSet::new();
         for host in hosts(&self.report.snapshot().cluster, network) {
-            let (this, network) = (self.clone(), network.clone());
+            let this = self.clone();
+            let network = network.clone();
             waits.spawn(async move {
                 let reason = this.await_switch_of(host, &network).await.err()?;
                 Some(HostFault { node: label(&this.report.snapshot().cluster, host), reason })
@@ -115,6 +127,7 @@ impl Diagnosis {
         struct FormerStatus {
             encryption: TunnelReading,
         }
+
         let snapshot = self.report.snapshot();
         if host == snapshot.me {
             return Ok(self.probe_tunnel().await);
@@ -122,6 +135,8 @@ impl Diagnosis {
         if !snapshot.cluster.agent(host).is_running() {
             return Err(verdict::silence(&snapshot.cluster, host));
         }
+
+        // An older agent lacks the probe route, so fall back to its status.
         let read = || async {
             match self.read(&snapshot, host, "/v1/encryption/probes").await {
                 Err(refusal) if refusal.message.contains(NOT_READABLE) => {
@@ -131,6 +146,7 @@ impl Diagnosis {
                 read => read,
             }
         };
+
         let deadline = Instant::now() + READ_TIMEOUT;
         while Instant::now() < deadline {
             match time::timeout_at(deadline, read()).await {

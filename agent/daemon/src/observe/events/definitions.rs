@@ -30,57 +30,98 @@ pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>
     }
 }
 
-/// While old records are still arriving, only those written `since` a Unix time are changes.
+/// Returns the changes to definitions between two snapshots. While old records are still arriving,
+/// only those written `since` a Unix time count.
 fn diff(before: &Cluster, after: &Cluster, me: NodeId, since: Option<u64>) -> Vec<Change> {
-    let of_network = |network: &Network, state, by: Option<NodeId>| Change {
-        by: by.map(|node| label(after, node)),
-        ..Change::new("network", network.name.to_string(), state)
-    };
-    let mut changes = Vec::new();
-    let removed = before.networks().filter(|network| after.network(network.id).is_none());
-    for network in removed.filter(|_| since.is_none()) {
-        changes.push(of_network(network, "removed", remover(after, network.id, me)));
+    let mut diff = Diff { before, after, since, changes: Vec::new() };
+    // A network's record has no time, so a starting agent cannot tell whether it is new.
+    let includes_networks = since.is_none();
+
+    if includes_networks {
+        for network in before.networks().filter(|network| after.network(network.id).is_none()) {
+            diff.push(network_change(network, "removed"), remover(after, network.id, me));
+        }
     }
+
     for network in after.networks().filter(|network| !after.shares(before, network.id)) {
-        let is_disabled = after.conflict(network.id).is_some();
+        if includes_networks {
+            diff.compare_network(network);
+        }
+        diff.compare_services(network);
+        diff.compare_policies(network);
+    }
+    diff.changes
+}
+
+/// The state of one call of [`diff`].
+struct Diff<'a> {
+    before: &'a Cluster,
+    after: &'a Cluster,
+    since: Option<u64>,
+    changes: Vec<Change>,
+}
+
+impl Diff<'_> {
+    fn compare_network(&mut self, network: &Network) {
+        let is_disabled = self.after.conflict(network.id).is_some();
+        let was_disabled = self.before.conflict(network.id).is_some();
         let state = if is_disabled { "disabled" } else { "there" };
-        if since.is_some() {
-            // A network's record has no time.
-        } else if before.network(network.id).is_none() {
-            // Any host can revive a network that was removed as unused.
-            let by = (!before.is_removed(network.id)).then_some(network.creator);
-            changes.push(of_network(network, state, by));
-        } else if is_disabled != before.conflict(network.id).is_some() {
-            changes.push(of_network(network, state, None));
+
+        if self.before.network(network.id).is_none() {
+            // Any host can revive a network that was removed as unused, so name none in that case.
+            let creator = (!self.before.is_removed(network.id)).then_some(network.creator);
+            self.push(network_change(network, state), creator);
+        } else if is_disabled != was_disabled {
+            self.push(network_change(network, state), None);
         }
-        let change = |kind, name: &Label, state, writer: Option<NodeId>| Change {
-            by: writer.map(|node| label(after, node)),
-            ..Change::new(kind, format!("{}.{}", name.as_service(), network.name), state)
-        };
+    }
+
+    /// Compares the service records, one of which holds the network's settings.
+    fn compare_services(&mut self, network: &Network) {
         let settings = NetworkSettings::record_name(network.id);
-        let services =
-            edits(before.service_records(network.id), after.service_records(network.id), since);
-        for Edit { name, old, new, writer } in services {
-            changes.push(match (old, new) {
-                _ if *name == settings => of_network(network, "updated", writer),
-                (None, _) => change("service", name, "defined", writer),
-                (Some(_), Some(_)) => change("service", name, "definition changed", writer),
-                (Some(_), None) => change("service", name, "definition removed", writer),
-            });
+        let before = self.before.service_records(network.id);
+        let after = self.after.service_records(network.id);
+
+        for Edit { name, old, new, writer } in edits(before, after, self.since) {
+            if *name == settings {
+                self.push(network_change(network, "updated"), writer);
+                continue;
+            }
+            let state = match (old, new) {
+                (None, _) => "defined",
+                (Some(_), Some(_)) => "definition changed",
+                (Some(_), None) => "definition removed",
+            };
+            self.push(Change::new("service", subject(name, network), state), writer);
         }
-        let policies =
-            edits(before.policy_records(network.id), after.policy_records(network.id), since);
-        for Edit { name, old, new, writer } in policies {
+    }
+
+    fn compare_policies(&mut self, network: &Network) {
+        let before = self.before.policy_records(network.id);
+        let after = self.after.policy_records(network.id);
+
+        for Edit { name, old, new, writer } in edits(before, after, self.since) {
             let state = match (old, new) {
                 (None, _) => "added",
                 (Some(_), Some(_)) => "updated",
                 (Some(_), None) => "removed",
             };
-            let detail = new.or(old).map(describe);
-            changes.push(Change { detail, ..change("policy", name, state, writer) });
+            let change = Change::new("policy", subject(name, network), state);
+            self.push(Change { detail: new.or(old).map(describe), ..change }, writer);
         }
     }
-    changes
+
+    fn push(&mut self, change: Change, writer: Option<NodeId>) {
+        self.changes.push(Change { by: writer.map(|node| label(self.after, node)), ..change });
+    }
+}
+
+fn network_change(network: &Network, state: &str) -> Change {
+    Change::new("network", network.name.to_string(), state)
+}
+
+fn subject(name: &Label, network: &Network) -> String {
+    format!("{}.{}", name.as_service(), network.name)
 }
 
 /// Returns the node that has just removed a network, if that is unambiguous.
@@ -114,15 +155,22 @@ fn edits<'a, T: PartialEq>(
 ) -> Vec<Edit<'a, T>> {
     let mut before: BTreeMap<_, _> =
         before.filter_map(|record| Some((&record.name, record.defined()?))).collect_tree();
+
     let mut edits = Vec::new();
     for record in after {
-        let (old, new) = (before.remove(&record.name), record.defined());
+        let old = before.remove(&record.name);
+        let new = record.defined();
         if old != new && since.is_none_or(|since| record.revision >= since) {
             edits.push(Edit { name: &record.name, old, new, writer: Some(record.writer) });
         }
     }
-    let lost = |(name, old)| Edit { name, old: Some(old), new: None, writer: None };
-    edits.extend(before.into_iter().filter(|_| since.is_none()).map(lost));
+
+    // The remaining definitions have disappeared without a tombstone.
+    if since.is_none() {
+        for (name, old) in before {
+            edits.push(Edit { name, old: Some(old), new: None, writer: None });
+        }
+    }
     edits
 }
 

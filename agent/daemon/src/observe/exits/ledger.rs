@@ -118,7 +118,8 @@ impl Ledger {
 
     /// Returns the exits whose engine can still change the result.
     pub(super) fn open_exits(&self, now: Millis) -> Vec<Exit> {
-        let open = self.exits.iter().filter(|it| it.engine.is_some() && it.recovered.is_none());
+        let open =
+            self.exits.iter().filter(|exit| exit.engine.is_some() && exit.recovered.is_none());
         open.filter(|exit| now.abs_diff(exit.at) >= SETTLE).cloned().collect()
     }
 
@@ -145,18 +146,35 @@ impl Ledger {
 
     fn record_changes(&mut self, before: &LocalState, after: &LocalState, now: Millis) {
         for local in attached(before).filter(|local| !is_attached(after, local.endpoint.id)) {
-            let (endpoint, id) = (&local.endpoint, local.endpoint.id);
-            let is_stopped =
-                [before, after].iter().any(|it| it.endpoints.stopping.contains_key(&id));
-            match engine(local) {
-                _ if self.exits.iter().any(|exit| exit.endpoint.id == id) => {}
-                Some(engine) if !is_stopped => self.add(endpoint, Some(engine), None, now),
-                Some(_) | None => self.exits.retain(|exit| !exit.is_of(endpoint)),
-            }
-            self.started.remove(&id);
+            self.record_departure(local, before, after, now);
+            self.started.remove(&local.endpoint.id);
         }
-        let new = attached(after).map(|it| it.endpoint.id).filter(|id| !is_attached(before, *id));
+
+        let new =
+            attached(after).map(|local| local.endpoint.id).filter(|id| !is_attached(before, *id));
         self.started.extend(new.map(|id| (id, now)));
+    }
+
+    /// Records an endpoint that has left as an exit for its engine to explain. A deliberate stop, or
+    /// one that no engine can explain, deletes the container's earlier exit instead.
+    fn record_departure(
+        &mut self,
+        local: &LocalEndpoint,
+        before: &LocalState,
+        after: &LocalState,
+        now: Millis,
+    ) {
+        let endpoint = &local.endpoint;
+        if self.exits.iter().any(|exit| exit.endpoint.id == endpoint.id) {
+            return;
+        }
+
+        let is_stopped =
+            [before, after].iter().any(|state| state.endpoints.stopping.contains_key(&endpoint.id));
+        match engine(local) {
+            Some(engine) if !is_stopped => self.add(endpoint, Some(engine), None, now),
+            Some(_) | None => self.exits.retain(|exit| !exit.is_of(endpoint)),
+        }
     }
 
     /// Records an exit. It continues the series of an earlier crash of the service, even one of
@@ -171,6 +189,7 @@ impl Ledger {
         if endpoint.is_one_off() {
             return;
         }
+
         let started = self.started.get(&endpoint.id).copied().unwrap_or(0);
         let ran = now.saturating_sub(started);
         let previous = self
@@ -178,12 +197,13 @@ impl Ledger {
             .iter()
             .rfind(|exit| ran < SHORT_RUN && exit.at <= started && exit.precedes(endpoint));
         let ongoing = previous.filter(|exit| exit.recovered.is_none());
+
         let exit = Exit {
             endpoint: endpoint.clone(),
             engine,
             at: now,
-            // The finding must not disappear until the engine has responded.
-            failure: failure.or_else(|| ongoing.filter(|it| it.is_of(endpoint))?.failure),
+            // Inherit the earlier failure, so that its finding stays until the engine has responded.
+            failure: failure.or_else(|| ongoing.filter(|exit| exit.is_of(endpoint))?.failure),
             phase: None,
             is_server: false,
             is_declared: false,
@@ -193,6 +213,7 @@ impl Ledger {
             recovered: None,
             ready: ongoing.map(|exit| exit.ready.clone()).unwrap_or_default(),
         };
+
         self.exits.retain(|exit| !exit.is_of(endpoint));
         self.exits.push(exit);
         self.exits.drain(..self.exits.len().saturating_sub(MAX_EXITS));
@@ -201,16 +222,20 @@ impl Ledger {
     /// Applies the engine's account of the container that had `endpoint`. `None` means that the
     /// engine does not have the container.
     pub(super) fn explain(&mut self, endpoint: &Endpoint, account: Option<Account>) {
-        let is_back = attached(&self.state).any(|it| is_same_container(&it.endpoint, endpoint));
-        self.exits.retain_mut(|exit| match account {
-            _ if !exit.is_of(endpoint) => true,
-            _ if exit.endpoint.id == endpoint.id => exit.explain(account, is_back),
-            // The container has exited again meanwhile.
-            Some(Account { ending: Ending::Failed(failure), .. }) => {
-                exit.failure.get_or_insert(failure);
-                true
+        let is_back =
+            attached(&self.state).any(|local| is_same_container(&local.endpoint, endpoint));
+        self.exits.retain_mut(|exit| {
+            if !exit.is_of(endpoint) {
+                return true;
             }
-            Some(_) | None => true,
+            if exit.endpoint.id == endpoint.id {
+                return exit.explain(account, is_back);
+            }
+            // The container has exited again meanwhile, so keep the newer exit for its own question.
+            if let Some(Account { ending: Ending::Failed(failure), .. }) = account {
+                exit.failure.get_or_insert(failure);
+            }
+            true
         });
     }
 
@@ -227,8 +252,8 @@ impl Ledger {
 
     /// Returns the last crash of each group that has no working backend.
     pub(super) fn crashes(&self, cluster: &Cluster, now: Millis) -> Vec<Crash> {
-        let all = self.exits.iter().filter_map(|exit| exit.crash(cluster, &self.state, now));
-        let last: BTreeMap<_, _> = all.map(|crash| (crash.group.clone(), crash)).collect_tree();
+        let crashes = self.exits.iter().filter_map(|exit| exit.crash(cluster, &self.state, now));
+        let last: BTreeMap<_, _> = crashes.map(|crash| (crash.group.clone(), crash)).collect_tree();
         last.into_values().collect()
     }
 }
@@ -240,15 +265,18 @@ impl Exit {
 
     /// Returns the endpoint of the container, if it is running again.
     fn successor(&self, state: &LocalState) -> Option<EndpointId> {
-        attached(state).map(|local| &local.endpoint).find(|it| self.is_of(it)).map(|it| it.id)
+        attached(state)
+            .map(|local| &local.endpoint)
+            .find(|endpoint| self.is_of(endpoint))
+            .map(|endpoint| endpoint.id)
     }
 
     /// Returns whether `next` is another attempt to run the service after this crash.
     fn precedes(&self, next: &Endpoint) -> bool {
-        let own = &self.endpoint;
-        let is_sibling = own.service.is_some()
-            && (own.network, &own.service) == (next.network, &next.service)
-            && own.project() == next.project();
+        let crashed = &self.endpoint;
+        let is_sibling = crashed.service.is_some()
+            && (crashed.network, &crashed.service) == (next.network, &next.service)
+            && crashed.project() == next.project();
         match self.failure {
             Some(Failure::HostRestarted) => false,
             Some(_) => self.is_of(next) || is_sibling,
@@ -256,18 +284,24 @@ impl Exit {
         }
     }
 
-    /// Returns whether the exit is still relevant.
+    /// Applies the engine's account. Returns whether the exit is still relevant.
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
         let is_lost = self.failure == Some(Failure::HostRestarted);
-        // A container that has outlasted its exit was removed on request.
-        let account = account.filter(|it| !it.is_removed || self.phase.is_none());
+        // If the container still existed at an earlier question, the operator has since removed it.
+        // Treat it as unknown to the engine.
+        let account = account.filter(|account| !account.is_removed || self.phase.is_none());
         let Some(Account { phase, ending, is_server, is_removed }) = account else {
             // If the engine never had the container, the reboot removed it, not the operator.
             self.engine = None;
             return is_lost && self.phase.is_none();
         };
-        (self.phase, self.is_server) = (Some(phase), is_server);
-        self.engine.take_if(|_| is_removed);
+
+        self.phase = Some(phase);
+        self.is_server = is_server;
+        if is_removed {
+            self.engine = None;
+        }
+
         match ending {
             // The container was disconnected from the network.
             _ if phase == Phase::Running && !is_back => false,
@@ -286,45 +320,68 @@ impl Exit {
         if let Some(recovered) = self.recovered {
             return now.abs_diff(recovered) < SHORT_RUN;
         }
+
         let Some(group) = Group::of(cluster, &self.endpoint) else { return false };
         let is_declared = is_declared(cluster, group.network, &group.service);
-        if mem::replace(&mut self.is_declared, is_declared) && !is_declared {
+        let was_declared = mem::replace(&mut self.is_declared, is_declared);
+        if was_declared && !is_declared {
+            // The operator has removed the service.
             return false;
         }
-        let own = self.successor(state);
-        let ready = group.backends(cluster, own).filter(|(_, it)| *it == Readiness::Ready);
+
+        let successor = self.successor(state);
+        let ready = group
+            .backends(cluster, successor)
+            .filter(|(_, readiness)| *readiness == Readiness::Ready);
         let since = |id| self.ready.get(&id).copied().unwrap_or(now);
         self.ready = ready.map(|(id, _)| (id, since(id))).collect_tree();
-        // A container that the engine restarts matters again if its replicas are stopped.
+
+        // Keep the exit open while the engine restarts the container, because it becomes an outage
+        // if the other replicas are stopped.
         let is_stable = |since: &Millis| now.saturating_sub(*since) >= self.stable_after();
         if self.phase != Some(Phase::Restarting) && self.ready.values().any(is_stable) {
             self.recovered = Some(now);
         }
-        !(self.may_be_job() && now.saturating_sub(self.at) >= JOB_RETENTION)
+
+        let is_old_job = self.may_be_job() && now.saturating_sub(self.at) >= JOB_RETENTION;
+        !is_old_job
     }
 
+    /// Returns this exit as a crash, if it has left its group without a backend for the grace time.
     fn crash(&self, cluster: &Cluster, state: &LocalState, now: Millis) -> Option<Crash> {
         let failure = self.failure.filter(|_| self.recovered.is_none())?;
         let group = Group::of(cluster, &self.endpoint)?;
-        let has_lasted = |since: &Millis| {
-            *since <= self.down_since || now.saturating_sub(*since) >= self.stable_after()
-        };
-        let own = self.successor(state);
-        let is_served = group.backends(cluster, own).any(|(id, readiness)| match readiness {
-            _ if self.is_loop() => {
-                readiness == Readiness::Ready && self.ready.get(&id).is_some_and(has_lasted)
-            }
-            Readiness::Ready | Readiness::CheckPending | Readiness::EnginePending => true,
-            _ => false,
-        });
-        (!is_served && now.abs_diff(self.down_since) >= GRACE).then(|| Crash {
+        let successor = self.successor(state);
+        let is_served = group
+            .backends(cluster, successor)
+            .any(|(id, readiness)| self.is_replaced_by(id, readiness, now));
+        if is_served || now.abs_diff(self.down_since) < GRACE {
+            return None;
+        }
+
+        Some(Crash {
             group,
             endpoint: self.endpoint.clone(),
             engine: self.engine,
             failure,
             keeps_restarting: self.is_loop() && self.phase != Some(Phase::Stopped),
-            is_gone: own.is_none() && matches!(self.phase, Some(Phase::Stopped) | None),
+            is_gone: successor.is_none() && matches!(self.phase, Some(Phase::Stopped) | None),
         })
+    }
+
+    /// Returns whether a backend makes up for this exit. In a crash loop, it must have been ready
+    /// before the first crash, or for long enough since. Otherwise a starting backend suffices.
+    fn is_replaced_by(&self, backend: EndpointId, readiness: Readiness<'_>, now: Millis) -> bool {
+        if !self.is_loop() {
+            return matches!(
+                readiness,
+                Readiness::Ready | Readiness::CheckPending | Readiness::EnginePending
+            );
+        }
+        let has_lasted = |since: &Millis| {
+            *since <= self.down_since || now.saturating_sub(*since) >= self.stable_after()
+        };
+        readiness == Readiness::Ready && self.ready.get(&backend).is_some_and(has_lasted)
     }
 
     /// Returns whether a backend that has just started is likely to crash again.
@@ -350,16 +407,9 @@ impl Group {
     /// Returns `None` if `endpoint` backs no service.
     fn of(cluster: &Cluster, endpoint: &Endpoint) -> Option<Self> {
         let network = cluster.network(endpoint.network)?.id;
-        let mut names = endpoint.service_names().filter_map(|name| name.parse().ok());
-        let has_definition = |name: &Label| {
-            cluster.service_for(endpoint, name).is_some_and(|it| it.definition().is_some())
-        };
-        let declared = names.find(has_definition);
-        let is_labelled =
-            || !cluster.settings(network).label_ports.is_empty() && has_service_labels(endpoint);
-        let service = endpoint.service.clone().or(declared);
-        let service = service.or_else(|| is_labelled().then(|| endpoint.name.clone()))?;
-        let service = cluster.service_for(endpoint, &service).map_or(service, |it| it.name.clone());
+        let name = service_name(cluster, endpoint)?;
+        let service =
+            cluster.service_for(endpoint, &name).map_or(name, |service| service.name.clone());
         let project = endpoint.project().filter(|_| !is_declared(cluster, network, &service));
         Some(Self { network, service, project })
     }
@@ -372,10 +422,10 @@ impl Group {
         returned: Option<EndpointId>,
     ) -> impl Iterator<Item = (EndpointId, Readiness<'a>)> {
         cluster.service(self.network, &self.service).into_iter().flat_map(move |service| {
-            let own = service.backends().filter(move |backend| {
+            let members = service.backends().filter(move |backend| {
                 service.definition().is_some() || backend.endpoint.project() == self.project
             });
-            own.map(move |backend| match (backend.endpoint.id, service.readiness(&backend)) {
+            members.map(move |backend| match (backend.endpoint.id, service.readiness(&backend)) {
                 (id, pending @ (Readiness::CheckPending | Readiness::EnginePending)) => {
                     (id, pending)
                 }
@@ -384,6 +434,26 @@ impl Group {
             })
         })
     }
+}
+
+/// Returns the service that `endpoint` backs: the one that it names, a declared service with one of
+/// its names, or the one that its service labels imply.
+fn service_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
+    if let Some(service) = &endpoint.service {
+        return Some(service.clone());
+    }
+
+    for name in endpoint.service_names().filter_map(|name| name.parse::<Label>().ok()) {
+        if cluster
+            .service_for(endpoint, &name)
+            .is_some_and(|service| service.definition().is_some())
+        {
+            return Some(name);
+        }
+    }
+
+    let allows_labels = !cluster.settings(endpoint.network).label_ports.is_empty();
+    (allows_labels && has_service_labels(endpoint)).then(|| endpoint.name.clone())
 }
 
 fn is_declared(cluster: &Cluster, network: NetworkId, name: &Label) -> bool {

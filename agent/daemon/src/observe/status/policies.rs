@@ -18,7 +18,8 @@ impl Report {
             None => snapshot.cluster.networks().collect(),
         };
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
-        let mut found = Vec::new();
+
+        let mut statuses = Vec::new();
         for network in networks {
             let policies = policy_statuses(&snapshot.cluster, network);
             if policies.is_empty() {
@@ -27,12 +28,12 @@ impl Report {
             // Ignore a failure to read the counters, because kernel errors are reported as
             // findings.
             let refused = self.plane.denied(network.id).await.unwrap_or_default();
-            found.extend(policies.into_iter().map(|status| PolicyStatus {
+            statuses.extend(policies.into_iter().map(|status| PolicyStatus {
                 refused: refused.get(&status.name).copied().unwrap_or_default(),
                 ..status
             }));
         }
-        Ok(found)
+        Ok(statuses)
     }
 }
 

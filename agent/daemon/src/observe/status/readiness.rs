@@ -24,12 +24,14 @@ impl Report {
     ///
     /// The reason why the host is not ready.
     pub(crate) fn readiness(&self, only: Option<u16>) -> Result<(), String> {
-        let (snapshot, plane) = (self.snapshot(), Arc::clone(&self.plane.status().borrow()));
+        let snapshot = self.snapshot();
+        let plane = Arc::clone(&self.plane.status().borrow());
         let statements = Arc::clone(&self.gossip.statements().borrow());
         if is_removed(snapshot.me, &statements, &self.carrier.last_failures()) {
             return Err("this node has been removed from the cluster".into());
         }
-        for (port, network, pool) in forwarded(&snapshot, &plane, only)? {
+
+        for Forwarded { port, network, pool } in forwarded(&snapshot, &plane, only)? {
             if only.is_some() {
                 if self.plane.observed().firewall_blocks.ports.contains_key(&port) {
                     return Err(format!("the host's firewall drops port {port}"));
@@ -49,7 +51,8 @@ impl Report {
     ) -> Result<(), &'static str> {
         let ready = pool.backends.values().filter(|backend| backend.weight > 0);
         let mut nodes: Vec<NodeId> = ready.map(|backend| backend.node).collect();
-        // Ignore the backends that are only kept, so that the load balancer tries another host.
+        // A pool keeps unreachable backends as a last resort. Ignore them, so that the load balancer
+        // tries another host.
         nodes.retain(|node| snapshot.warming_up || snapshot.cluster.reach(network, *node).is_up());
 
         if nodes.is_empty() {
@@ -65,15 +68,24 @@ impl Report {
     fn reaches_any(&self, snapshot: &Snapshot, network: NetworkId, nodes: &[NodeId]) -> bool {
         if snapshot.cluster.network(network).is_some_and(|network| network.encrypted) {
             let status = self.encryption();
-            let Some(own) = status.networks.iter().find(|it| it.network_id == network) else {
+            let Some(encrypted) = status.networks.iter().find(|entry| entry.network_id == network)
+            else {
                 return true;
             };
-            let is_reachable =
-                |node: &NodeId| !own.unreachable.contains_key(&label(&snapshot.cluster, *node));
-            return own.carried && nodes.iter().any(is_reachable);
+            let is_reachable = |node: &NodeId| {
+                !encrypted.unreachable.contains_key(&label(&snapshot.cluster, *node))
+            };
+            return encrypted.carried && nodes.iter().any(is_reachable);
         }
         nodes.iter().any(|node| self.plane.carries_connections(*node))
     }
+}
+
+/// A published port that the kernel forwards to the backends in `pool`.
+struct Forwarded<'a> {
+    port: HostPort,
+    network: NetworkId,
+    pool: &'a Pool,
 }
 
 /// Returns the published ports that `only` selects, each with its network and backends. Fails if
@@ -82,10 +94,11 @@ fn forwarded<'a>(
     snapshot: &Snapshot,
     plane: &'a Status,
     only: Option<u16>,
-) -> Result<Vec<(HostPort, NetworkId, &'a Pool)>, String> {
+) -> Result<Vec<Forwarded<'a>>, String> {
     if snapshot.state.endpoints.drains_all {
         return Err("this host is drained".into());
     }
+
     let mut ports = published(snapshot);
     ports.retain(|port| only.is_none_or(|only| port.port == only));
     match only {
@@ -97,12 +110,12 @@ fn forwarded<'a>(
         }
         Some(_) | None => {}
     }
+
     let follow = |port| {
         if plane.services.host.taken.contains_key(&port) {
             return Err(format!("another process is using port {port}"));
         }
-        let found = pool(plane, port).ok_or_else(|| format!("port {port} is not programmed"));
-        found.map(|(network, pool)| (port, network, pool))
+        follow_rules(plane, port).ok_or_else(|| format!("port {port} is not programmed"))
     };
     ports.into_iter().map(follow).collect()
 }
@@ -112,34 +125,44 @@ fn published(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<HostPort> {
     let mut ports = Vec::new();
     for network in carried(cluster, state).into_iter().filter_map(|id| cluster.network(id)) {
         let mut add = |ip, protocol, port| {
-            let all = host_ports(ip, protocol, port);
-            ports.extend(all.filter(|port| network.pool(port.family).is_some()));
+            let families = host_ports(ip, protocol, port);
+            ports.extend(families.filter(|port| network.pool(port.family).is_some()));
         };
+
         for service in cluster.services(network.id) {
-            for it in service.published() {
-                if !is_local_only(it) || service.backends_of(it).any(|one| one.node == *me) {
-                    it.ports().numbers().for_each(|port| add(it.host_ip, it.protocol, port));
+            for publication in service.published() {
+                let is_open_here = !is_local_only(publication)
+                    || service.backends_of(publication).any(|backend| backend.node == *me);
+                if is_open_here {
+                    for port in publication.ports().numbers() {
+                        add(publication.host_ip, publication.protocol, port);
+                    }
                 }
             }
         }
+
         let local = state.endpoints.of(network.id);
         let attached = local.filter(|local| local.state == EndpointState::Attached);
-        for it in attached.flat_map(|local| &local.ports) {
-            add(it.host_ip, it.protocol, it.host_port);
+        for port in attached.flat_map(|local| &local.ports) {
+            add(port.host_ip, port.protocol, port.host_port);
         }
     }
     ports
 }
 
 /// Follows `port` through the applied rules of the host and of a network to its backends.
-fn pool(plane: &Status, port: HostPort) -> Option<(NetworkId, &Pool)> {
+fn follow_rules(plane: &Status, port: HostPort) -> Option<Forwarded<'_>> {
     let host = &plane.services.host;
     let applied = host.applied.as_ref().filter(|_| host.open.contains(&port))?;
     let to = applied.ports.get(&port).or_else(|| applied.proxies.get(&port))?;
     let frontend = Frontend { ip: to.ip(), protocol: port.protocol, port: Some(to.port()) };
-    let forwards =
-        |id: &NetworkId| plane.networks.get(id).is_some_and(|it| it.in_force.forwarding.is_some());
+
+    let forwards = |id: &NetworkId| {
+        plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())
+    };
     let mut networks = plane.services.networks.iter().filter(|(id, _)| forwards(id));
-    networks
-        .find_map(|(id, it)| Some((*id, it.applied.as_ref()?.frontends.get(&frontend)?.as_ref())))
+    networks.find_map(|(&network, tables)| {
+        let pool = tables.applied.as_ref()?.frontends.get(&frontend)?;
+        Some(Forwarded { port, network, pool })
+    })
 }

@@ -20,9 +20,13 @@ const SEARCH_TIME: Duration = Duration::from_secs(5);
 impl Report {
     /// Returns all findings of this node, most severe first.
     pub fn findings(&self, encryption: &EncryptionStatus) -> Vec<Finding> {
-        let (snapshot, now) = (self.snapshot(), OffsetDateTime::now_utc());
-        let parents = snapshot.cluster.networks().filter_map(|it| it.options.macvlan?.parent);
-        let faults = parents.filter_map(|it| Some((it, self.parents.fault(it)?.to_string())));
+        let snapshot = self.snapshot();
+        let now = OffsetDateTime::now_utc();
+        let parents =
+            snapshot.cluster.networks().filter_map(|network| network.options.macvlan?.parent);
+        let faults =
+            parents.filter_map(|parent| Some((parent, self.parents.fault(parent)?.to_string())));
+
         let readings = Readings {
             now,
             reported: [self.control.findings.all(), self.recorder.findings()].concat(),
@@ -45,10 +49,12 @@ impl Report {
     }
 
     fn membership(&self, cluster: &Cluster, now: OffsetDateTime) -> Membership {
-        let (identity, state_dir) = (self.carrier.identity(), &self.local.state_dir);
+        let identity = self.carrier.identity();
+        let state_dir = &self.local.state_dir;
         let statements = Arc::clone(&self.gossip.statements().borrow());
         let names = Names::of(&self.gossip, &self.local);
         let members = cluster.members().map(|member| member.id);
+
         Membership {
             name: identity.name().clone(),
             address: self.carrier.address(),
@@ -56,12 +62,13 @@ impl Report {
             needs_issuer: !can_issue(&identity, now) && self.local.since.elapsed() >= SEARCH_TIME,
             removed_ca_key: ca_key::holders(&identity, cluster, &statements).is_empty()
                 && ca_key::removal_marker(state_dir).exists(),
-            restored_marker: Some(seeds::restored_marker(state_dir)).filter(|it| it.exists()),
+            restored_marker: Some(seeds::restored_marker(state_dir))
+                .filter(|marker| marker.exists()),
             statements,
             blocked: self.local.blocked(),
             shared_names: names
                 .conflicts()
-                .map(|(name, all)| (name.clone(), all.clone()))
+                .map(|(name, nodes)| (name.clone(), nodes.clone()))
                 .collect(),
             peers: self.carrier.peers(),
             sessions: members.filter(|id| self.carrier.session(*id).is_some()).collect_tree(),

@@ -20,21 +20,27 @@ impl Report {
     /// Resolves a name as a container on `network` would, or on all networks if `network` is
     /// `None`.
     pub fn resolve(&self, name: &str, network: Option<&str>) -> Result<Resolved, Refusal> {
-        let (snapshot, served) = (self.snapshot(), self.names.borrow().clone());
+        let snapshot = self.snapshot();
+        let served = self.names.borrow().clone();
         let networks: Vec<&Arc<Network>> = match network {
             Some(text) => vec![lookup::network(&snapshot.cluster, text)?],
             None => snapshot.cluster.networks().collect(),
         };
         let query: DnsName =
             name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
+
         let ask = |zone: &Directory| {
-            Vec::from_iter(networks.iter().flat_map(|it| answers(&snapshot, zone, it, &query)))
+            Vec::from_iter(
+                networks.iter().flat_map(|network| answers(&snapshot, zone, network, &query)),
+            )
         };
         let mut answers = ask(&served);
-        // A script may resolve a name directly after the command that created it.
+        // A script may resolve a name directly after the command that created it, so also try the
+        // names that still wait for the kernel.
         if answers.is_empty() {
             answers = ask(&upcoming_zone(snapshot.me, &snapshot.cluster, &self.domain));
         }
+
         if answers.is_empty() {
             return Err(Refusal::missing(match network {
                 Some(network) => format!("{name} does not resolve on network {network}"),
@@ -51,21 +57,27 @@ impl Report {
         snapshot: &'a Snapshot,
         text: &str,
     ) -> Vec<(&'a Network, Placed<'a>)> {
-        let (cluster, zone) = (&snapshot.cluster, self.names.borrow().clone());
-        let mut found = lookup::endpoints(cluster, text);
-        let Some(query) = text.parse().ok().filter(|_| found.is_empty()) else { return found };
+        let cluster = &snapshot.cluster;
+        let zone = self.names.borrow().clone();
+        let mut matches = lookup::endpoints(cluster, text);
+        if !matches.is_empty() {
+            return matches;
+        }
+
+        let Ok(query) = text.parse() else { return matches };
         for network in cluster.networks() {
             let mut ips = addresses(&zone, network, &query);
             for service in cluster.services(network.id) {
                 if service.vips.iter().any(|vip| ips.contains(vip)) {
-                    ips.extend(service.backends().flat_map(|it| it.endpoint.ips()));
+                    ips.extend(service.backends().flat_map(|backend| backend.endpoint.ips()));
                 }
             }
-            let all = cluster.endpoints(network.id);
-            let named = all.filter(|it| it.endpoint.ips().any(|ip| ips.contains(&ip)));
-            found.extend(named.map(|placed| (network.as_ref(), placed)));
+            let endpoints = cluster.endpoints(network.id);
+            let named =
+                endpoints.filter(|placed| placed.endpoint.ips().any(|ip| ips.contains(&ip)));
+            matches.extend(named.map(|placed| (network.as_ref(), placed)));
         }
-        found
+        matches
     }
 }
 
@@ -76,42 +88,67 @@ fn upcoming_zone(me: NodeId, cluster: &Cluster, domain: &DnsName) -> Directory {
     NamesProjection::new(domain.clone()).directory(me, cluster, &LocalState::default(), kernel)
 }
 
+/// Resolves `query` on `network`, and attributes each address to a service, a container or the host.
 fn answers(
     snapshot: &Snapshot,
     zone: &Directory,
     network: &Network,
     query: &DnsName,
 ) -> Vec<ResolvedAddress> {
-    let (cluster, mut ips) = (&snapshot.cluster, addresses(zone, network, query));
+    let cluster = &snapshot.cluster;
+    let mut unattributed = addresses(zone, network, query);
+    let mut answers = Vec::new();
+    let mut attribute = |address: IpAddr, owner: &Label, node: Option<NodeId>| {
+        if unattributed.remove(&address) {
+            answers.push(ResolvedAddress {
+                address,
+                network: network.name.clone(),
+                endpoint: owner.clone(),
+                node: node.map(|node| label(cluster, node)),
+            });
+        }
+    };
+
+    for service in cluster.services(network.id) {
+        for vip in service.vips {
+            attribute(*vip, service.name, None);
+        }
+    }
+    for Placed { endpoint, node, .. } in cluster.endpoints(network.id) {
+        for ip in endpoint.ips() {
+            attribute(ip, &endpoint.name, Some(node));
+        }
+    }
     let host: Label = "host".parse().expect("`host` is a valid label");
-    let services = cluster.services(network.id);
-    let vips = services.flat_map(|it| it.vips.iter().map(move |ip| (*ip, it.name, None)));
-    let containers = cluster.endpoints(network.id).flat_map(|Placed { endpoint, node, .. }| {
-        endpoint.ips().map(move |ip| (ip, &endpoint.name, Some(node)))
-    });
-    let own = zone.host.iter().map(|ip| (*ip, &host, Some(snapshot.me)));
-    let owners = vips.chain(containers).chain(own).filter(|(ip, ..)| ips.remove(ip));
-    let answers = owners.map(|(address, endpoint, node)| ResolvedAddress {
-        address,
-        network: network.name.clone(),
-        endpoint: endpoint.clone(),
-        node: node.map(|node| label(cluster, node)),
-    });
-    answers.collect()
+    for ip in &zone.host {
+        attribute(*ip, &host, Some(snapshot.me));
+    }
+    answers
 }
 
 /// Queries `zone`. Also accepts the spellings of a service that only commands know, such as the
 /// generated name in the JSON of `weft service ls`.
 fn addresses(zone: &Directory, network: &Network, query: &DnsName) -> BTreeSet<IpAddr> {
+    for name in [query.to_string()].into_iter().chain(full_service_name(zone, network, query)) {
+        if let Ok(answer) = would_answer(zone, network.id, &name)
+            && answer.addresses.iter().any(|ip| !ip.is_loopback())
+        {
+            return answer.addresses.into_iter().collect_tree();
+        }
+    }
+    BTreeSet::new()
+}
+
+/// Reads `query` as a command's name for a service, and returns the fully qualified DNS name.
+fn full_service_name(zone: &Directory, network: &Network, query: &DnsName) -> Option<String> {
     let name = relative_name(query, network, zone.domain());
     let (tasks, bare) = name.strip_prefix("tasks.").map_or(("", name), |bare| ("tasks.", bare));
-    let service = QualifiedName::parse_record_name(bare).ok().map(|it| it.as_service());
-    let service = service.filter(|it| it != bare || bare == query.as_str());
-    let respelled = service.map(|it| format!("{tasks}{it}.{}.{}", network.name, zone.domain()));
-    let names = [query.to_string()].into_iter().chain(respelled);
-    let mut found =
-        names.filter_map(|name| Some(would_answer(zone, network.id, &name).ok()?.addresses));
-    found.find(|ips| ips.iter().any(|ip| !ip.is_loopback())).into_iter().flatten().collect_tree()
+    let service = QualifiedName::parse_record_name(bare).ok()?.as_service();
+
+    let is_respelled = service != bare;
+    let is_unqualified = bare == query.as_str();
+    (is_respelled || is_unqualified)
+        .then(|| format!("{tasks}{service}.{}.{}", network.name, zone.domain()))
 }
 
 #[cfg(test)]

@@ -8,13 +8,13 @@ impl Report {
     /// Returns the traffic counters of each local container, per network.
     pub async fn traffic(&self) -> Vec<ContainerTraffic> {
         let snapshot = self.snapshot();
-        let mut found = Vec::new();
+        let mut containers = Vec::new();
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             // Ignore a failure to read the counters, because kernel errors are reported as
             // findings.
             let ports = self.plane.traffic(id).await.unwrap_or_default();
-            found.extend(ports.into_iter().filter_map(|(id, traffic)| {
+            containers.extend(ports.into_iter().filter_map(|(id, traffic)| {
                 Some(ContainerTraffic {
                     id,
                     name: snapshot.state.endpoints.get(id)?.endpoint.name.clone(),
@@ -26,6 +26,6 @@ impl Report {
                 })
             }));
         }
-        found
+        containers
     }
 }

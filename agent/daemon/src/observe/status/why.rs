@@ -9,7 +9,7 @@ use std::{
 use weft_api::types::{NameRecord, NetworkAnswer, Why};
 use weft_control::{
     Snapshot,
-    cluster::{Backend, BackendState, Reach, ServiceView},
+    cluster::{Backend, BackendState, Reach, ServiceView, lookup::Reference},
     refusal::Refusal,
 };
 use weft_dns::{Directory, Entry, Resolution, would_answer};
@@ -29,9 +29,11 @@ impl Report {
     pub fn why(&self, name: &str) -> Result<Why, Refusal> {
         let query: DnsName =
             name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
-        let (snapshot, directory) = (self.snapshot(), self.names.borrow().clone());
+        let snapshot = self.snapshot();
+        let directory = self.names.borrow().clone();
         let mut networks: Vec<_> = snapshot.cluster.networks().collect();
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+
         let mut why = Why { name: name.to_owned(), records: Vec::new(), answers: Vec::new() };
         for network in networks {
             let inside = relative_name(&query, network, &self.domain);
@@ -69,74 +71,122 @@ fn records(
     let service = QualifiedName::parse_record_name(bare)
         .ok()
         .and_then(|name| cluster.service(network.id, &name));
-    let definition = service.and_then(|service| service.definition());
-    let reasons: BTreeMap<EndpointId, Option<String>> = service
-        .into_iter()
-        .flat_map(|service| {
-            service.backends().map(move |it| (it.endpoint.id, not_ready(service, &it)))
-        })
-        .collect_tree();
-    let (mut found, qualified) = (Vec::new(), weft_control::cluster::lookup::Reference::new(bare));
-    if let Some((service, definition)) = service.zip(definition) {
-        let writer = service.record.map_or(snapshot.me, |record| record.writer);
-        let missing = definition.vips.len() > service.vips.len();
-        found.push(NameRecord {
-            network: network.name.clone(),
-            kind: "service".into(),
-            owner: service.short_name().clone(),
-            node: label(cluster, writer),
-            addresses: definition.vips.iter().map(|grant| grant.ip).collect(),
-            hidden: missing.then(|| {
-                "its VIP is not confirmed by the owner of the address block, or is in use elsewhere".to_owned()
-            }),
-        });
-    }
+    let search = Search {
+        snapshot,
+        directory,
+        network,
+        name,
+        bare,
+        service,
+        reference: Reference::new(bare),
+        backends: service.map(backend_reasons).unwrap_or_default(),
+        used: used_addresses(directory, network, name, service),
+    };
 
-    let used = used_addresses(directory, network, name, service);
+    let mut records = Vec::from_iter(search.service_record());
     for member in cluster.members() {
-        let reach = cluster.reach(network.id, member.id);
-        let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
-        for endpoint in endpoints {
-            let entry = Entry::replica(endpoint, member.node.as_ref().map(|node| &node.name));
-            let by_name = entry.names.iter().any(|own| own.as_str() == name)
-                || qualified.is_service_of(endpoint);
-            let reason = reasons.get(&endpoint.id);
-            if !by_name
-                && reason.is_none()
-                && endpoint.service.as_ref().is_none_or(|s| s.as_str() != bare)
-            {
-                continue;
-            }
-            let own_name = by_name && reason.is_none();
-            let hidden = excluded(snapshot, network, member, endpoint)
-                .or_else(|| reason.cloned().flatten())
-                .or_else(|| {
-                    let taken = own_name && definition.is_some() && bare == name;
-                    taken.then(|| {
-                        format!("the declared service {bare} takes precedence for this name")
-                    })
-                })
-                .or_else(|| unreachable(directory, network, endpoint));
-            let is_used = endpoint.ips().any(|ip| used.contains(&ip));
-            let hidden = match reach {
-                Reach::Lost { .. } if is_used => None,
-                Reach::PathFailed if !is_used && hidden.is_none() => {
-                    Some("the path to its host has failed, and a replica is reachable".into())
-                }
-                _ => hidden,
-            };
-
-            found.push(NameRecord {
-                network: network.name.clone(),
-                kind: "container".into(),
-                owner: endpoint.name.clone(),
-                node: label(cluster, member.id),
-                addresses: endpoint.ips().collect(),
-                hidden,
-            });
+        let Some(endpoints) = member.endpoints.get(&network.id) else { continue };
+        for endpoint in endpoints.values() {
+            records.extend(search.container_record(member, endpoint));
         }
     }
-    found
+    records
+}
+
+/// The search for the records of one name on one network.
+struct Search<'a> {
+    snapshot: &'a Snapshot,
+    directory: &'a Directory,
+    network: &'a Network,
+    name: &'a str,
+    /// The name without the prefix `tasks.`.
+    bare: &'a str,
+    reference: Reference,
+    service: Option<ServiceView<'a>>,
+    /// The service's backends, each with the reason why it is not ready.
+    backends: BTreeMap<EndpointId, Option<String>>,
+    /// The addresses that clients of the name reach.
+    used: BTreeSet<IpAddr>,
+}
+
+impl Search<'_> {
+    /// Returns the record of the declared service that has the name.
+    fn service_record(&self) -> Option<NameRecord> {
+        let service = self.service?;
+        let definition = service.definition()?;
+        let writer = service.record.map_or(self.snapshot.me, |record| record.writer);
+        let lacks_vip = definition.vips.len() > service.vips.len();
+        let reason =
+            "its VIP is not confirmed by the owner of the address block, or is in use elsewhere";
+
+        Some(NameRecord {
+            network: self.network.name.clone(),
+            kind: "service".into(),
+            owner: service.short_name().clone(),
+            node: label(&self.snapshot.cluster, writer),
+            addresses: definition.vips.iter().map(|grant| grant.ip).collect(),
+            hidden: lacks_vip.then(|| reason.to_owned()),
+        })
+    }
+
+    /// Returns the record of `endpoint`, if it has the name or backs a service of that name.
+    fn container_record(&self, member: &Member, endpoint: &Endpoint) -> Option<NameRecord> {
+        let is_backend = self.backends.contains_key(&endpoint.id)
+            || endpoint.service.as_ref().is_some_and(|service| service.as_str() == self.bare);
+        if !is_backend && !self.has_name(member, endpoint) {
+            return None;
+        }
+
+        Some(NameRecord {
+            network: self.network.name.clone(),
+            kind: "container".into(),
+            owner: endpoint.name.clone(),
+            node: label(&self.snapshot.cluster, member.id),
+            addresses: endpoint.ips().collect(),
+            hidden: self.hidden(member, endpoint),
+        })
+    }
+
+    fn has_name(&self, member: &Member, endpoint: &Endpoint) -> bool {
+        let entry = Entry::replica(endpoint, member.node.as_ref().map(|node| &node.name));
+        entry.names.iter().any(|name| name.as_str() == self.name)
+            || self.reference.is_service_of(endpoint)
+    }
+
+    /// Returns the first reason why the name does not lead to `endpoint`.
+    fn hidden(&self, member: &Member, endpoint: &Endpoint) -> Option<String> {
+        let reason = excluded(self.snapshot, self.network, member, endpoint)
+            .or_else(|| self.backends.get(&endpoint.id).cloned().flatten())
+            .or_else(|| self.shadowed(member, endpoint))
+            .or_else(|| unreachable(self.directory, self.network, endpoint));
+
+        let is_used = endpoint.ips().any(|ip| self.used.contains(&ip));
+        match self.snapshot.cluster.reach(self.network.id, member.id) {
+            // A container on a lost host is not hidden while it serves as the last resort.
+            Reach::Lost { .. } if is_used => None,
+            Reach::PathFailed if !is_used && reason.is_none() => {
+                Some("the path to its host has failed, and a replica is reachable".into())
+            }
+            _ => reason,
+        }
+    }
+
+    /// Returns a reason if a declared service has taken the name from a container that does not back it.
+    fn shadowed(&self, member: &Member, endpoint: &Endpoint) -> Option<String> {
+        let Self { name, bare, service, .. } = *self;
+        let is_shadowed = bare == name
+            && service.is_some_and(|service| service.definition().is_some())
+            && !self.backends.contains_key(&endpoint.id)
+            && self.has_name(member, endpoint);
+        is_shadowed.then(|| format!("the declared service {bare} takes precedence for this name"))
+    }
+}
+
+fn backend_reasons(service: ServiceView<'_>) -> BTreeMap<EndpointId, Option<String>> {
+    service
+        .backends()
+        .map(|backend| (backend.endpoint.id, not_ready(service, &backend)))
+        .collect_tree()
 }
 
 /// Returns the addresses that `name` leads to, directly or through its `service`.
@@ -168,15 +218,18 @@ fn excluded(
             other.id.short()
         ));
     }
+
     match member.liveness {
         Liveness::Alive if cluster.reach(network.id, member.id).is_up() => {}
         Liveness::Alive => return Some(AGENT_STOPPED.into()),
         Liveness::Suspect => return Some(format!("node {node} is unreachable")),
         Liveness::Left => return Some(format!("node {node} has left the cluster")),
     }
+
     let mut confirmed = cluster.endpoints(network.id);
-    let counts = confirmed.any(|its| its.node == member.id && its.endpoint.id == endpoint.id);
-    (!counts)
+    let is_confirmed =
+        confirmed.any(|placed| placed.node == member.id && placed.endpoint.id == endpoint.id);
+    (!is_confirmed)
         .then(|| format!("the owner of its address block has not delegated the address to {node}"))
 }
 
@@ -196,11 +249,11 @@ fn not_ready(service: ServiceView<'_>, backend: &Backend<'_>) -> Option<String> 
 /// Returns a reason if DNS withholds the endpoint because this host has no forwarding entry for it
 /// yet.
 fn unreachable(directory: &Directory, network: &Network, endpoint: &Endpoint) -> Option<String> {
-    let own = endpoint.id.short();
+    let id = endpoint.id.short();
     let response = would_answer(
         directory,
         network.id,
-        &format!("{own}.{}.{}", network.name, directory.domain()),
+        &format!("{id}.{}.{}", network.name, directory.domain()),
     );
     let answered = response.is_ok_and(|response| !response.addresses.is_empty());
     (!answered).then(|| {

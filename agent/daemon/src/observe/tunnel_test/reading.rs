@@ -40,23 +40,25 @@ impl TunnelReading {
         Duration::from_secs(if self.probing { 10 } else { 35 })
     }
 
+    /// Checks that the tunnel carries `network`. The error is the reason why it does not.
     pub(super) fn carries(&self, network: NetworkId) -> Result<(), String> {
-        let found = self.networks.iter().find(|it| it.network_id == network);
-        found.ok_or("its agent has not received the change")?.fault.clone().map_or(Ok(()), Err)
+        let carried = self.networks.iter().find(|carried| carried.network_id == network);
+        let carried = carried.ok_or("its agent has not received the change")?;
+        carried.fault.clone().map_or(Ok(()), Err)
     }
 }
 
 impl From<EncryptionStatus> for TunnelReading {
     fn from(EncryptionStatus { peers, networks, .. }: EncryptionStatus) -> Self {
-        let (peers, networks) = (peers.into_iter(), networks.into_iter());
-        let peers = peers.map(|it| ProbedPeer {
-            node_id: it.node_id,
-            via: it.via,
-            rtt_ms: it.rtt_ms,
-            fault: it.fault,
+        let peers = peers.into_iter().map(|peer| ProbedPeer {
+            node_id: peer.node_id,
+            via: peer.via,
+            rtt_ms: peer.rtt_ms,
+            fault: peer.fault,
         });
-        let networks =
-            networks.map(|it| CarriedNetwork { network_id: it.network_id, fault: it.fault });
+        let networks = networks
+            .into_iter()
+            .map(|network| CarriedNetwork { network_id: network.network_id, fault: network.fault });
         Self { probing: true, peers: peers.collect(), networks: networks.collect() }
     }
 }
@@ -74,13 +76,15 @@ pub(super) struct Paths {
 pub(super) struct Replies(BTreeMap<NodeId, Awaited>);
 
 struct Awaited {
+    /// The number of changes to the round-trip time that are still missing.
     changes: u8,
     last: Option<ProbedPeer>,
 }
 
 impl Replies {
     pub(super) fn new(first: TunnelReading, peers: BTreeSet<NodeId>) -> Self {
-        // The first change may come from a reply that arrived just before the first reading.
+        // Wait for two changes, because the first may come from a reply that arrived just before the
+        // first reading.
         let changes = if first.probing { 2 } else { 1 };
         let awaited = peers.into_iter().map(|peer| (peer, Awaited { changes, last: None }));
         let mut replies = Self(awaited.collect_tree());
@@ -93,7 +97,9 @@ impl Replies {
             let Some(Awaited { changes, last }) = self.0.get_mut(&peer.node_id) else { continue };
             let works = peer.fault.is_none() && peer.rtt_ms.is_some();
             let is_new = last.as_ref().is_some_and(|last| last.rtt_ms != peer.rtt_ms);
-            *changes = changes.saturating_sub(u8::from(works && is_new));
+            if works && is_new {
+                *changes = changes.saturating_sub(1);
+            }
             *last = Some(peer);
         }
     }
@@ -105,11 +111,11 @@ impl Replies {
     pub(super) fn finish(self) -> Paths {
         let mut paths = Paths::default();
         for (peer, Awaited { changes, last }) in self.0 {
-            let (fault, via) = last.map(|it| (it.fault, it.via)).unwrap_or_default();
+            let (fault, via) = last.map(|last| (last.fault, last.via)).unwrap_or_default();
             if changes > 0 || fault.is_some() {
                 paths.failed.insert(peer, fault);
-            } else {
-                paths.relayed.extend(via.map(|relay| (peer, relay)));
+            } else if let Some(relay) = via {
+                paths.relayed.insert(peer, relay);
             }
         }
         paths

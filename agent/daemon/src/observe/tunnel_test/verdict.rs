@@ -15,6 +15,7 @@ type Results = BTreeMap<NodeId, Result<Paths, String>>;
 /// The number of hosts that a message names.
 const MAX_NAMES: usize = 5;
 
+/// Sorts the hosts' problems into those of the `tested` hosts and those of the other `members`.
 pub(super) fn of(
     cluster: &Cluster,
     tested: &BTreeSet<NodeId>,
@@ -24,57 +25,86 @@ pub(super) fn of(
     let mut names: BTreeMap<_, _> =
         tested.iter().map(|id| (*id, label(cluster, *id))).collect_tree();
     names.extend(members);
+
     let mut test = TunnelTest::default();
     for (id, name) in names {
-        test.detours.extend(detour(cluster, id, results).filter(|_| tested.contains(&id)));
-        let (reason, is_unreachable) = match (cluster.node(id), results.get(&id)) {
-            (None, _) => (format!("{name} is absent, and any containers on it are unknown"), true),
-            (Some(Node { sealing: None, .. }), _) => {
-                let remedy = "run `weft status --details` there for the cause";
-                (format!("{name} has no encrypted tunnel ({remedy})"), false)
+        let is_tested = tested.contains(&id);
+        if is_tested {
+            test.detours.extend(detour(cluster, id, results));
+        }
+
+        match problem(cluster, id, &name, results) {
+            Some(Problem::Tunnel(reason)) if is_tested => test.faults.push(reason),
+            Some(Problem::Unreachable(reason)) if is_tested => {
+                test.unreachable.push(HostFault { node: name, reason })
             }
-            _ if !cluster.agent(id).is_running() => (silence(cluster, id), true),
-            (_, Some(Err(reason))) => (reason.clone(), true),
-            (Some(node), _) => match failed_paths(cluster, id, node, results) {
-                Some(reason) => (reason, false),
-                None => continue,
-            },
-        };
-        match (tested.contains(&id), is_unreachable) {
-            (true, false) => test.faults.push(reason),
-            (true, true) => test.unreachable.push(HostFault { node: name, reason }),
-            (false, _) => test.others.push(HostFault { node: name, reason }),
+            Some(Problem::Tunnel(reason) | Problem::Unreachable(reason)) => {
+                test.others.push(HostFault { node: name, reason })
+            }
+            None => {}
         }
     }
     test
 }
 
+enum Problem {
+    /// The host has no tunnel, or peers cannot reach it.
+    Tunnel(String),
+    /// The host's agent could not take part in the test.
+    Unreachable(String),
+}
+
+fn problem(cluster: &Cluster, id: NodeId, name: &Label, results: &Results) -> Option<Problem> {
+    let Some(node) = cluster.node(id) else {
+        let reason = format!("{name} is absent, and any containers on it are unknown");
+        return Some(Problem::Unreachable(reason));
+    };
+    if node.sealing.is_none() {
+        let remedy = "run `weft status --details` there for the cause";
+        return Some(Problem::Tunnel(format!("{name} has no encrypted tunnel ({remedy})")));
+    }
+
+    if !cluster.agent(id).is_running() {
+        return Some(Problem::Unreachable(silence(cluster, id)));
+    }
+    if let Some(Err(reason)) = results.get(&id) {
+        return Some(Problem::Unreachable(reason.clone()));
+    }
+    failed_paths(cluster, id, node, results).map(Problem::Tunnel)
+}
+
 /// Describes an agent that does not respond.
 pub(super) fn silence(cluster: &Cluster, host: NodeId) -> String {
     let address = cluster.node(host).map(|node| node.address);
-    let at = address.map(|it| format!(" on UDP port {} at {}", it.port(), it.ip()));
+    let at = address.map(|address| format!(" on UDP port {} at {}", address.port(), address.ip()));
     format!("the agent on {} does not respond{}", cluster.node_name(host), at.unwrap_or_default())
 }
 
-/// A blocked port fails the probes of both hosts, so their path is described once: at the host with
-/// more failures.
+/// Names the hosts that cannot reach `node`. A blocked port fails the probes in both directions, so
+/// such a path is described only for the host with more failures.
 fn failed_paths(cluster: &Cluster, id: NodeId, node: &Node, results: &Results) -> Option<String> {
-    let own = results.get(&id).and_then(|it| it.as_ref().ok());
+    let outbound = results.get(&id).and_then(|paths| paths.as_ref().ok());
     let failed = readable(results).filter_map(|(from, paths)| {
-        let is_at_sender = own.is_some_and(|own| {
-            own.failed.contains_key(&from) && (paths.failed.len(), from) > (own.failed.len(), id)
+        let reason = paths.failed.get(&id)?;
+        let is_senders_fault = outbound.is_some_and(|outbound| {
+            outbound.failed.contains_key(&from)
+                && (paths.failed.len(), from) > (outbound.failed.len(), id)
         });
-        Some((cluster.node_name(from), paths.failed.get(&id).filter(|_| !is_at_sender)?))
+        (!is_senders_fault).then(|| (cluster.node_name(from), reason))
     });
+
     let (senders, reasons): (Vec<_>, Vec<_>) = failed.take(MAX_NAMES).unzip();
     let reason = reasons.first()?.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     Some(format!("{} cannot reach {} on {}{reason}", senders.join(", "), node.name, ports(node)?))
 }
 
+/// Describes a relayed path to the host `id`. Only hosts with a lower ID count, so that each path
+/// appears once.
 fn detour(cluster: &Cluster, id: NodeId, results: &Results) -> Option<String> {
     let mut earlier = readable(results).filter(|(from, _)| *from < id);
     let (from, relay) = earlier.find_map(|(from, paths)| Some((from, paths.relayed.get(&id)?)))?;
-    let (from, node) = (cluster.node_name(from), cluster.node(id)?);
+    let from = cluster.node_name(from);
+    let node = cluster.node(id)?;
     Some(format!(
         "{from} reaches {} only through the agent on {relay}; for a direct path, allow {} between them",
         node.name,

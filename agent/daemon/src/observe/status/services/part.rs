@@ -30,20 +30,27 @@ impl<'a> Part<'a> {
     /// Returns the services of `network`. With `by_project`, an undeclared service whose name several
     /// projects use has one part for each.
     pub(super) fn all(cluster: &'a Cluster, network: NetworkId, by_project: bool) -> Vec<Self> {
-        let scoped = cluster.services(network).filter_map(|it| Some(&it.scope()?.service));
+        let scoped =
+            cluster.services(network).filter_map(|service| Some(&service.scope()?.service));
         let scoped: BTreeSet<&Label> = scoped.collect_tree();
-        let mut all = Vec::new();
+
+        let mut parts = Vec::new();
         for whole in cluster.services(network) {
-            let split = whole.backends().filter(|_| by_project && whole.definition().is_none());
-            let names: BTreeSet<_> =
-                split.map(|it| part_name(whole.name, it.endpoint)).collect_tree();
-            if names.len() > usize::from(!scoped.contains(whole.name)) {
-                all.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));
+            let mut names = BTreeSet::new();
+            if by_project && whole.definition().is_none() {
+                names.extend(
+                    whole.backends().map(|backend| part_name(whole.name, backend.endpoint)),
+                );
+            }
+            // A project that has declared the service for itself also uses the name.
+            let users = names.len() + usize::from(scoped.contains(whole.name));
+            if users > 1 {
+                parts.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));
             } else {
-                all.push(Self::whole(whole));
+                parts.push(Self::whole(whole));
             }
         }
-        all
+        parts
     }
 
     fn whole(whole: ServiceView<'a>) -> Self {
@@ -64,8 +71,8 @@ impl<'a> Part<'a> {
 
     /// Returns the ports that the labels of these backends have obtained.
     pub(super) fn label_ports(&self) -> impl Iterator<Item = &'a Publication> {
-        let all = self.whole.published().filter(|_| self.whole.is_from_labels());
-        all.filter(|port| self.whole.backends_of(port).any(|backend| self.has(&backend)))
+        let ports = self.whole.published().filter(|_| self.whole.is_from_labels());
+        ports.filter(|port| self.whole.backends_of(port).any(|backend| self.has(&backend)))
     }
 
     fn has(&self, backend: &Backend<'_>) -> bool {
@@ -74,6 +81,6 @@ impl<'a> Part<'a> {
 }
 
 fn part_name(service: &Label, endpoint: &Endpoint) -> Label {
-    let own = QualifiedName::within(service, endpoint).and_then(|name| name.record_name());
-    own.unwrap_or_else(|| service.clone())
+    let qualified = QualifiedName::within(service, endpoint).and_then(|name| name.record_name());
+    qualified.unwrap_or_else(|| service.clone())
 }

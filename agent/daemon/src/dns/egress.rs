@@ -28,7 +28,7 @@ use self::client::{Attachment, Client, Upstream};
 use super::lookups::Lookups;
 use crate::snapshots::Snapshots;
 
-/// The time for which queries wait for a new container's description, or one waits for the kernel.
+/// The longest wait of a query for a new container's labels, and of an answer for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which an answer waits for its network's first pass after the agent has started. It
 /// is below the timeout of glibc and Go.
@@ -63,8 +63,14 @@ struct Clients {
 
 impl EgressGate {
     pub(crate) fn new(plane: DataPlane, lookups: Lookups, snapshots: Snapshots) -> Self {
-        let (clients, failed, has_failed) = Default::default();
-        Self { plane, lookups, snapshots, clients, failed, has_failed }
+        Self {
+            plane,
+            lookups,
+            snapshots,
+            clients: Mutex::default(),
+            failed: Mutex::default(),
+            has_failed: Notify::new(),
+        }
     }
 
     /// Returns the sender of a query under the latest snapshot.
@@ -87,36 +93,29 @@ impl EgressGate {
         if client.covers(name) {
             return Cow::Borrowed(name);
         }
-        let all = client.attachments.iter();
-        let mut origins = all.filter_map(|own| self.lookups.origin(own.source.endpoint, name));
-        let allows_more =
-            |it: &String| client.covers(it) || client.refuses(name) && !client.refuses(it);
+        let attachments = client.attachments.iter();
+        let mut origins = attachments
+            .filter_map(|attachment| self.lookups.origin(attachment.source.endpoint, name));
+        let allows_more = |origin: &String| {
+            client.covers(origin) || client.refuses(name) && !client.refuses(origin)
+        };
         origins.find(allows_more).map_or(Cow::Borrowed(name), Cow::Owned)
     }
 
+    /// Chooses the upstream route of a query. Returns `None` if the policies refuse the name.
     async fn decide(&self, address: Address, name: &str) -> Option<Route> {
         let mut client = self.client(address);
         let name = &*self.judged_name(&client, name);
         if client.is_undecided(name) {
-            let mut deadline = Instant::now() + TIMEOUT;
-            if let Some(endpoint) = client.endpoint {
-                deadline = *lock(&self.clients).deadlines.entry(endpoint).or_insert(deadline);
-            }
-            let mut snapshots = self.snapshots.clone();
-            let described = async {
-                snapshots.mark_unchanged();
-                while self.client(address).is_undecided(name) {
-                    unless_exiting(snapshots.changed().await).await;
-                }
-            };
-            // After the timeout, the rules for an incomplete identity apply.
-            let _ = time::timeout_at(deadline, described).await;
+            self.await_description(address, client.endpoint, name).await;
             client = self.client(address);
         }
         if client.refuses(name) {
             return None;
         }
-        let (endpoint, admits) = (client.endpoint, client.covers(name));
+
+        let endpoint = client.endpoint;
+        let admits = client.covers(name);
         Some(match &client.upstream {
             Upstream::Unrestricted => Route { endpoint, servers: None, admits },
             Upstream::Host(servers) => Route { endpoint, servers: Some(servers.clone()), admits },
@@ -124,9 +123,29 @@ impl EgressGate {
         })
     }
 
+    /// Waits until the client's identity decides `name`. All queries of one endpoint share a deadline.
+    async fn await_description(&self, address: Address, endpoint: Option<EndpointId>, name: &str) {
+        let mut deadline = Instant::now() + TIMEOUT;
+        if let Some(endpoint) = endpoint {
+            deadline = *lock(&self.clients).deadlines.entry(endpoint).or_insert(deadline);
+        }
+
+        let mut snapshots = self.snapshots.clone();
+        let described = async {
+            snapshots.mark_unchanged();
+            while self.client(address).is_undecided(name) {
+                unless_exiting(snapshots.changed().await).await;
+            }
+        };
+        // After the timeout, the rules for an incomplete identity apply.
+        let _ = time::timeout_at(deadline, described).await;
+    }
+
+    /// Records an answer and admits its addresses. Returns whether the client can use the answer.
     async fn admit_answer(
         &self,
-        (address, endpoint): (Address, EndpointId),
+        address: Address,
+        endpoint: EndpointId,
         name: &str,
         Answer { addresses, aliases, mail_hosts }: &Answer,
     ) -> bool {
@@ -135,26 +154,34 @@ impl EgressGate {
         if client.endpoint != Some(endpoint) {
             return false;
         }
+
         let name = &*self.judged_name(&client, name);
         let is_unrestricted = client.upstream == Upstream::Unrestricted
-            && client.attachments.iter().all(|own| own.admitting.is_empty());
+            && client.attachments.iter().all(|attachment| attachment.admitting.is_empty());
         let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
-        let has_passed = self.plane.status().borrow().networks.contains_key(&address.0);
+
+        let (network, _) = address;
+        let has_passed = self.plane.status().borrow().networks.contains_key(&network);
         let deadline = Instant::now() + if has_passed { TIMEOUT } else { FIRST_PASS_TIMEOUT };
-        let mut is_usable = true;
-        for own in &client.attachments {
+
+        for attachment in &client.attachments {
             // Record first, so that a policy that arrives from now on finds the answer.
-            self.lookups.add_answer(own.source, name, addresses, limit);
-            self.lookups.add_aliases(own.source, name, aliases);
-            self.lookups.add_mail_hosts(own.source, mail_hosts);
+            self.lookups.add_answer(attachment.source, name, addresses, limit);
+            self.lookups.add_aliases(attachment.source, name, aliases);
+            self.lookups.add_mail_hosts(attachment.source, mail_hosts);
         }
-        for own in client.attachments.iter().filter(|own| !own.admitting.is_empty()) {
-            let admitted = time::timeout_at(deadline, self.admit_to(own, name, addresses)).await;
+
+        let mut is_usable = true;
+        for attachment in
+            client.attachments.iter().filter(|attachment| !attachment.admitting.is_empty())
+        {
+            let admitted =
+                time::timeout_at(deadline, self.admit_to(attachment, name, addresses)).await;
             if !matches!(admitted, Ok(Ok(()))) {
-                if lock(&self.failed).insert(own.source.endpoint) {
+                if lock(&self.failed).insert(attachment.source.endpoint) {
                     self.has_failed.notify_one();
                 }
-                is_usable &= !own.is_enforced;
+                is_usable &= !attachment.is_enforced;
             }
         }
         is_usable
@@ -163,23 +190,27 @@ impl EgressGate {
     /// Admits an answer on one network. Waits if the data plane is behind the snapshot.
     async fn admit_to(
         &self,
-        own: &Attachment,
+        attachment: &Attachment,
         name: &str,
         addresses: &[IpAddr],
     ) -> Result<(), AdmitError> {
-        let (source, mut status) = (own.source, self.plane.status());
+        let source = attachment.source;
+        let mut status = self.plane.status();
         loop {
             // A policy may have been removed since the last attempt.
             let client = self.client((source.network, source.address));
-            let current =
-                client.attachments.iter().filter(|it| it.source.endpoint == source.endpoint);
+            let current = client
+                .attachments
+                .iter()
+                .filter(|current| current.source.endpoint == source.endpoint);
             let mut admissions = Vec::new();
-            for own in current {
-                admissions.extend(addresses.iter().flat_map(|it| own.admissions(name, *it)));
+            for attachment in current {
+                admissions.extend(addresses.iter().flat_map(|ip| attachment.admissions(name, *ip)));
             }
             if admissions.is_empty() {
                 return Ok(());
             }
+
             match self.plane.admit(source.network, source.endpoint, admissions).await {
                 Err(AdmitError::NotApplied) => unless_exiting(status.changed().await).await,
                 outcome => return outcome,
@@ -200,14 +231,14 @@ impl Gate for EgressGate {
         name: &'a str,
         answer: &'a Answer,
     ) -> GateFuture<'a, bool> {
-        Box::pin(self.admit_answer((client, endpoint), name, answer))
+        Box::pin(self.admit_answer(client, endpoint, name, answer))
     }
 
     fn is_mail_host(&self, client: Address, name: &str) -> bool {
         self.client(client)
             .attachments
             .iter()
-            .any(|own| self.lookups.is_mail_host(own.source.endpoint, name))
+            .any(|attachment| self.lookups.is_mail_host(attachment.source.endpoint, name))
     }
 
     fn allows_srv_of(&self, client: Address, domain: &str) -> bool {
@@ -216,11 +247,14 @@ impl Gate for EgressGate {
 
     fn observe(&self, address: Address, Observed { name, record_type, is_refused }: Observed<'_>) {
         let client = self.client(address);
-        let (name, mut all) = (&*self.judged_name(&client, name), client.attachments.iter());
-        if !is_refused {
-            all.for_each(|own| self.lookups.add_resolved(own.source, name, record_type));
-        } else if let Some((own, policy)) = all.find_map(|it| Some((it, it.refusing.as_ref()?))) {
-            self.lookups.add_refusal(own.source, (name, record_type), policy);
+        let name = &*self.judged_name(&client, name);
+        for attachment in &client.attachments {
+            if !is_refused {
+                self.lookups.add_resolved(attachment.source, name, record_type);
+            } else if let Some(policy) = &attachment.refusing {
+                // Record a refusal once, on the first network that is responsible for it.
+                return self.lookups.add_refusal(attachment.source, (name, record_type), policy);
+            }
         }
     }
 }

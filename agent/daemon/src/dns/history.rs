@@ -51,6 +51,7 @@ impl NameHistoryTask {
                 unsaved.get_or_insert_with(|| Instant::now() + DELAY);
             }
             served.send_replace(Arc::new(directory));
+
             let save_at = unsaved.unwrap_or_else(Instant::now);
             tokio::select! {
                 () = stop.cancelled() => break,

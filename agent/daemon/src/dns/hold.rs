@@ -17,7 +17,8 @@ use weft_vxlan::{DnsRedirect, Namespace, load_rules, refuse_dns};
 /// agent is down. Blocks.
 pub(super) fn prepare_gateways(network: &Namespace, gateways: &[IpAddr]) {
     if let Err(error) = load_rules(network, &[DELETE_TABLE, &gateway_rules(gateways)].concat()) {
-        let (network, error) = (network.path().display(), Chain(&error));
+        let network = network.path().display();
+        let error = Chain(&error);
         tracing::debug!(%network, %error, "failed to install the rules that hold DNS queries during an agent restart");
     }
 }
@@ -65,7 +66,8 @@ fn end(sandbox: &Path) {
     // A deleted namespace has no rules to remove.
     let Ok(namespace) = Namespace::open(sandbox) else { return };
     if let Err(error) = refuse_dns(&namespace) {
-        let (sandbox, error) = (sandbox.display(), Chain(&error));
+        let sandbox = sandbox.display();
+        let error = Chain(&error);
         tracing::debug!(%sandbox, %error, "failed to remove the rules that hold DNS queries");
     }
 }

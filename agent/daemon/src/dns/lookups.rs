@@ -112,44 +112,54 @@ impl Lookups {
     /// Returns the names for which `source` has received `address`, the latest first.
     pub(crate) fn names(&self, source: EndpointId, address: IpAddr) -> Vec<String> {
         let state = self.state();
-        let found = state.by_endpoint.get(&source).and_then(|own| own.answers.get(&address));
-        found.into_iter().flatten().rev().map(|(name, _)| name.clone()).collect()
+        let names =
+            state.by_endpoint.get(&source).and_then(|history| history.answers.get(&address));
+        names.into_iter().flatten().rev().map(|(name, _)| name.clone()).collect()
     }
 
     /// Returns the names that were refused to containers on `network` in the last hour.
     pub(crate) fn refused(&self, network: NetworkId) -> Vec<RefusedName> {
         let state = self.state();
-        let all = state.by_endpoint.values().filter(|own| own.source.network == network);
-        let all = all.map(Arc::as_ref).flat_map(|History { source, refused, .. }| {
-            refused.iter().map(move |(name, Refusals { policy, queries })| RefusedName {
-                source: source.endpoint,
-                address: source.address,
-                name: name.clone(),
-                policy: policy.clone(),
-                queries: queries.clone(),
-            })
-        });
-        all.collect()
+        let mut refused = Vec::new();
+        for history in
+            state.by_endpoint.values().filter(|history| history.source.network == network)
+        {
+            for (name, Refusals { policy, queries }) in &history.refused {
+                refused.push(RefusedName {
+                    source: history.source.endpoint,
+                    address: history.source.address,
+                    name: name.clone(),
+                    policy: policy.clone(),
+                    queries: queries.clone(),
+                });
+            }
+        }
+        refused
     }
 
     /// Returns the names that containers on `network` have resolved since the last call.
     pub(crate) fn take_resolved(&self, network: NetworkId) -> Vec<(Source, String, QueryCount)> {
-        let (State { by_endpoint, is_unsaved }, mut all) = (&mut *self.state(), Vec::new());
-        let own = by_endpoint.values_mut().filter(|own| own.source.network == network);
-        for History { source, resolved, .. } in
-            own.filter(|it| !it.resolved.is_empty()).map(Arc::make_mut)
-        {
-            all.extend(mem::take(resolved).into_iter().map(|(name, it)| (*source, name, it)));
+        let State { by_endpoint, is_unsaved } = &mut *self.state();
+        let mut taken = Vec::new();
+        for history in by_endpoint.values_mut() {
+            if history.source.network != network || history.resolved.is_empty() {
+                continue;
+            }
+            let history = Arc::make_mut(history);
+            for (name, queries) in mem::take(&mut history.resolved) {
+                taken.push((history.source, name, queries));
+            }
             *is_unsaved = true;
         }
-        all
+        taken
     }
 
     /// Returns each name and address that `endpoint` has received.
     pub(super) fn answers(&self, endpoint: EndpointId) -> Vec<(String, IpAddr)> {
         let state = self.state();
-        let all = state.by_endpoint.get(&endpoint).into_iter().flat_map(|own| own.entries());
-        all.map(|(address, name, _)| (name.clone(), address)).collect()
+        let entries =
+            state.by_endpoint.get(&endpoint).into_iter().flat_map(|history| history.entries());
+        entries.map(|(address, name, _)| (name.clone(), address)).collect()
     }
 
     /// Records an answer. The endpoint keeps at most `limit` pairs of a name and an address.
@@ -161,19 +171,26 @@ impl Lookups {
         limit: usize,
     ) {
         let mut state = self.state();
-        let own = state.history(source);
-        own.latest += 1;
-        let before = own.size;
+        let history = state.history(source);
+        history.latest += 1;
+
+        let before = history.size;
         for address in addresses {
-            let names = own.answers.entry(*address).or_default();
-            let known = names.iter().position(|(other, _)| other == name);
-            own.size += usize::from(known.is_none());
-            let name = known.map_or_else(|| name.to_owned(), |at| names.remove(at).0);
-            names.push((name, own.latest));
+            let names = history.answers.entry(*address).or_default();
+            // Move a known name to the end, so that the names stay in the order of their answers.
+            let name = match names.iter().position(|(other, _)| other == name) {
+                Some(index) => names.remove(index).0,
+                None => {
+                    history.size += 1;
+                    name.to_owned()
+                }
+            };
+            names.push((name, history.latest));
         }
-        let is_new = own.size > before;
-        if own.size > limit {
-            own.evict(limit / 8 * 7);
+
+        let is_new = history.size > before;
+        if history.size > limit {
+            history.evict(limit / 8 * 7);
         }
         state.is_unsaved |= is_new;
     }
@@ -184,9 +201,9 @@ impl Lookups {
         let History { aliases, latest, .. } = state.history(source);
         aliases.extend(targets.iter().map(|target| (target.clone(), (name.to_owned(), *latest))));
         if aliases.len() > MAX_ALIASES {
-            let all =
+            let entries =
                 aliases.iter().map(|(target, (name, number))| (target.clone(), name, *number));
-            for target in surplus(all.collect(), MAX_ALIASES / 8 * 7) {
+            for target in surplus(entries.collect(), MAX_ALIASES / 8 * 7) {
                 aliases.remove(&target);
             }
         }
@@ -204,12 +221,17 @@ impl Lookups {
     }
 
     pub(super) fn is_mail_host(&self, endpoint: EndpointId, name: &str) -> bool {
-        self.state().by_endpoint.get(&endpoint).is_some_and(|own| own.mail_hosts.contains_key(name))
+        self.state()
+            .by_endpoint
+            .get(&endpoint)
+            .is_some_and(|history| history.mail_hosts.contains_key(name))
     }
 
     /// Returns the queried name that has led `endpoint` to the CNAME target `name`.
     pub(super) fn origin(&self, endpoint: EndpointId, name: &str) -> Option<String> {
-        Some(self.state().by_endpoint.get(&endpoint)?.aliases.get(name)?.0.clone())
+        let state = self.state();
+        let (origin, _) = state.by_endpoint.get(&endpoint)?.aliases.get(name)?;
+        Some(origin.clone())
     }
 
     pub(super) fn add_resolved(&self, source: Source, name: &str, record_type: &str) {
@@ -218,7 +240,7 @@ impl Lookups {
         let known = resolved.remove(name);
         let is_new = known.is_none();
         // A name that is queried again and again outlasts a flood of single ones.
-        make_room(resolved, MAX_RESOLVED, |it| (it.count, it.last));
+        make_room(resolved, MAX_RESOLVED, |queries| (queries.count, queries.last));
         resolved.insert(name.to_owned(), known.unwrap_or_default().and_one(record_type));
         state.is_unsaved |= is_new;
     }
@@ -233,7 +255,7 @@ impl Lookups {
         state.is_unsaved = true;
         let refused = &mut state.history(source).refused;
         let known = refused.remove(name).map(|known| known.queries);
-        make_room(refused, MAX_REFUSED, |it| it.queries.last);
+        make_room(refused, MAX_REFUSED, |refusals| refusals.queries.last);
         let queries = known.unwrap_or_default().and_one(record_type);
         refused.insert(name.to_owned(), Refusals { policy: policy.clone(), queries });
     }
@@ -242,7 +264,8 @@ impl Lookups {
     pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Histories> {
         let file = StateFile::<Histories>::new(state_dir.join("lookups.json"));
         let stored = file.load_or_relearn().unwrap_or_default().into_iter();
-        self.state().by_endpoint = stored.map(|own| (own.source.endpoint, own)).collect_tree();
+        self.state().by_endpoint =
+            stored.map(|history| (history.source.endpoint, history)).collect_tree();
         file
     }
 
@@ -271,13 +294,15 @@ impl Lookups {
         }
     }
 
+    /// Deletes old refusals, and the histories of exited containers that are old or over the limit.
     fn expire(&self, exists: impl Fn(EndpointId) -> bool, now: u64) {
         let State { by_endpoint, is_unsaved } = &mut *self.state();
         let is_recent = |time: u64| time.abs_diff(now) < RETENTION;
+
         let mut exited = Vec::new();
-        for (endpoint, own) in by_endpoint.iter_mut() {
+        for (endpoint, history) in by_endpoint.iter_mut() {
             let History { refused, resolved, left, size, aliases, mail_hosts, .. } =
-                Arc::make_mut(own);
+                Arc::make_mut(history);
             let before = refused.len();
             refused.retain(|_, refusals| is_recent(refusals.queries.last));
             *is_unsaved |= refused.len() < before;
@@ -287,6 +312,8 @@ impl Lookups {
                 exited.push((*left.get_or_insert(now), *endpoint, records));
             }
         }
+
+        // Count from the latest exit, so that the oldest histories exceed the limit.
         exited.sort_unstable();
         let mut total = 0;
         for (left, endpoint, records) in exited.into_iter().rev() {
@@ -327,17 +354,16 @@ impl QueryCount {
 impl State {
     fn history(&mut self, source: Source) -> &mut History {
         Arc::make_mut(self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
-            let (answers, size, latest, aliases, refused, resolved, left) = Default::default();
             Arc::new(History {
-                mail_hosts: BTreeMap::new(),
                 source,
-                answers,
-                size,
-                latest,
-                aliases,
-                refused,
-                resolved,
-                left,
+                answers: BTreeMap::new(),
+                size: 0,
+                latest: 0,
+                aliases: BTreeMap::new(),
+                refused: BTreeMap::new(),
+                resolved: BTreeMap::new(),
+                mail_hosts: BTreeMap::new(),
+                left: None,
             })
         }))
     }
@@ -364,8 +390,11 @@ impl History {
 
 /// Removes the name with the lowest `rank` if `names` has reached `limit`.
 fn make_room<T, R: Ord>(names: &mut BTreeMap<String, T>, limit: usize, rank: impl Fn(&T) -> R) {
-    let lowest = || names.iter().min_by_key(|(_, it)| rank(it)).map(|(name, _)| name.clone());
-    if let Some(lowest) = (names.len() >= limit).then(lowest).flatten() {
+    if names.len() < limit {
+        return;
+    }
+    let lowest = names.iter().min_by_key(|(_, value)| rank(value)).map(|(name, _)| name.clone());
+    if let Some(lowest) = lowest {
         names.remove(&lowest);
     }
 }

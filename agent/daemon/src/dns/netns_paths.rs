@@ -33,7 +33,8 @@ pub(super) fn find_reference(wanted: Inode) -> Option<PathBuf> {
 /// Returns the mount point if a line of `proc_pid_mountinfo(5)` describes a network namespace.
 fn namespace_mount(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
-    let (root, path) = (fields.next()?, fields.next()?);
+    let root = fields.next()?;
+    let path = fields.next()?;
     // The kernel escapes spaces in the path as octal.
     root.starts_with("net:[").then(|| path.replace("\\040", " ").into())
 }

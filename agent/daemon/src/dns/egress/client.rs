@@ -12,7 +12,7 @@ use weft_control::{
 use weft_desired::Admission;
 use weft_host::container::labels::{DNS_LABEL, ENGINE_DNS_LABEL};
 use weft_model::{
-    Egress, EndpointId, Label, Network, NetworkId, Pending, PolicyRule, is_admissible,
+    Egress, Endpoint, EndpointId, Label, Network, NetworkId, Pending, PolicyRule, is_admissible,
     reserved::host_access,
 };
 
@@ -68,65 +68,51 @@ impl Client {
             None => {
                 let rules = NameRules::of(&snapshot.cluster, network, None);
                 let is_closed = rules.has_domains && rules.closed_by.is_some();
-                let resolving = rules.resolving.iter().map(|(_, it)| (*it).clone()).collect();
+                let resolving = rules.resolving.iter().map(|(_, rule)| (*rule).clone()).collect();
                 Self { resolving, is_closed, is_pending: true, ..Self::default() }
             }
         }
     }
 
+    /// Combines the rules for all endpoints of the container that has `local`.
     pub(super) fn of(snapshot: &Snapshot, local: &LocalEndpoint) -> Self {
         // The host's own connections use no uplink.
         if local.sandbox == Sandbox::Host {
             return Self::default();
         }
-        let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
-        let key = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
-        let mut client = Self { endpoint: Some(local.endpoint.id), ..Self::default() };
-        let (mut servers, mut networks) = (Vec::new(), Vec::new());
-        let (mut has_domains, mut is_restricted, mut is_open) = (false, false, false);
-        let siblings = snapshot.state.endpoints.by_id.values().filter(|other| {
-            other.endpoint.sandbox == local.endpoint.sandbox
-                && other.state != EndpointState::Detaching
-        });
-        for endpoint in siblings.map(|sibling| &sibling.endpoint) {
-            let Some(network) = snapshot.cluster.network(endpoint.network) else { continue };
-            networks.push(network);
-            client.is_pending |= Pending::of(&endpoint.labels).is_some();
-            if servers.is_empty() {
-                servers = resolvers(endpoint, key);
-            }
-            let Some(address) = endpoint.ips().next().filter(|_| !network.internal) else {
-                continue;
-            };
+        let endpoints = endpoints_of_container(snapshot, local);
+        let mut client = Self {
+            endpoint: Some(local.endpoint.id),
+            is_pending: endpoints
+                .iter()
+                .any(|(endpoint, _)| Pending::of(&endpoint.labels).is_some()),
+            ..Self::default()
+        };
+
+        let mut has_domains = false;
+        let mut is_restricted = false;
+        let mut is_open = false;
+        for &(endpoint, network) in endpoints.iter().filter(|(_, network)| !network.internal) {
+            let Some(address) = endpoint.ips().next() else { continue };
             let rules = NameRules::of(&snapshot.cluster, network, Some(endpoint));
             has_domains |= rules.has_domains;
             is_restricted |= rules.is_restricted;
             is_open |= rules.closed_by.is_none();
-            client.resolving.extend(rules.resolving.iter().map(|(_, it)| (*it).clone()));
-            let admitting = rules.admitting.iter();
-            client.attachments.push(Attachment {
-                source: Source { endpoint: endpoint.id, network: network.id, address },
-                admitting: admitting
-                    .map(|&(name, policy)| (name.clone(), policy.clone()))
-                    .collect(),
-                is_enforced: rules.is_enforced,
-                refusing: rules.closed_by.filter(|_| rules.has_domains).cloned(),
-            });
+
+            let source = Source { endpoint: endpoint.id, network: network.id, address };
+            client.attachments.push(Attachment::new(source, &rules));
+            client.resolving.extend(rules.resolving.iter().map(|(_, rule)| (*rule).clone()));
         }
         client.is_closed = has_domains && !is_open;
+
         if has_domains || is_restricted {
-            let is_inside = |server: &&SocketAddr| {
-                let ip = server.ip().to_canonical();
-                // A label must not direct the agent to another service of a host or its link.
-                let is_local =
-                    || !is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip);
-                ip.is_loopback()
-                    || server.port() != DNS_PORT && is_local()
-                    || ip.is_unspecified()
-                    || networks.iter().any(|network| network.pool_of(ip).is_some())
-                    || is_open_to_host(snapshot, ip)
-            };
-            let inside = servers.iter().find(is_inside).copied();
+            let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
+            let servers = configured_servers(
+                &endpoints,
+                if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL },
+            );
+            let inside =
+                servers.iter().copied().find(|server| needs_sandbox(snapshot, &endpoints, *server));
             client.upstream = match inside {
                 Some(server) => Upstream::Sandbox(server),
                 None if is_restricted => Upstream::Host(servers),
@@ -140,27 +126,27 @@ impl Client {
 
     /// Returns whether a policy admits the addresses of `name`.
     pub(super) fn covers(&self, name: &str) -> bool {
-        let mut policies = self.attachments.iter().flat_map(|own| &own.admitting);
+        let mut policies = self.attachments.iter().flat_map(|attachment| &attachment.admitting);
         policies.any(|(_, policy)| policy.covers_name(name))
     }
 
     pub(super) fn refuses(&self, name: &str) -> bool {
-        self.is_closed && !self.covers(name) && !self.resolving.iter().any(|it| it.resolves(name))
+        self.is_closed
+            && !self.covers(name)
+            && !self.resolving.iter().any(|rule| rule.resolves(name))
     }
 
     /// Returns whether a policy matches a name of the form `_SERVICE._PROTOCOL.domain` (RFC 2782).
     pub(super) fn allows_srv_of(&self, domain: &str) -> bool {
-        let matches = |pattern: String| {
-            let Some((first, rest)) = pattern.split_once('.') else { return false };
-            let mut protocols = ["_tcp.", "_udp.", "_tls.", "_sctp."].into_iter();
-            first == "*" && rest == domain
-                || first.starts_with(['_', '*'])
-                    && protocols.any(|it| rest.strip_prefix(it) == Some(domain))
-        };
-        let admitting = self.attachments.iter().flat_map(|own| &own.admitting).map(|(_, it)| it);
+        let matches = |pattern: String| matches_srv_of(&pattern, domain);
+        let admitting = self
+            .attachments
+            .iter()
+            .flat_map(|attachment| &attachment.admitting)
+            .map(|(_, rule)| rule);
         admitting.chain(&self.resolving).flat_map(PolicyRule::egress).any(|egress| match egress {
-            Egress::Domains(all) => all.iter().map(ToString::to_string).any(matches),
-            Egress::Lookups(all) => all.iter().map(ToString::to_string).any(matches),
+            Egress::Domains(patterns) => patterns.iter().map(ToString::to_string).any(matches),
+            Egress::Lookups(patterns) => patterns.iter().map(ToString::to_string).any(matches),
             Egress::Ranges(_) | Egress::Host => false,
         })
     }
@@ -172,6 +158,16 @@ impl Client {
 }
 
 impl Attachment {
+    fn new(source: Source, rules: &NameRules<'_>) -> Self {
+        let admitting = rules.admitting.iter().map(|&(name, rule)| (name.clone(), rule.clone()));
+        Self {
+            source,
+            admitting: admitting.collect(),
+            is_enforced: rules.is_enforced,
+            refusing: rules.closed_by.filter(|_| rules.has_domains).cloned(),
+        }
+    }
+
     /// Returns the admissions that follow from the answer `address` for `name`.
     pub(super) fn admissions(
         &self,
@@ -188,6 +184,57 @@ impl Attachment {
     }
 }
 
+/// Returns the endpoints in the sandbox of `local` that are not leaving, each with its network.
+fn endpoints_of_container<'a>(
+    snapshot: &'a Snapshot,
+    local: &LocalEndpoint,
+) -> Vec<(&'a Endpoint, &'a Network)> {
+    let mut endpoints = Vec::new();
+    for LocalEndpoint { endpoint, state, .. } in snapshot.state.endpoints.by_id.values() {
+        if endpoint.sandbox == local.endpoint.sandbox
+            && *state != EndpointState::Detaching
+            && let Some(network) = snapshot.cluster.network(endpoint.network)
+        {
+            endpoints.push((endpoint, network.as_ref()));
+        }
+    }
+    endpoints
+}
+
+/// Returns the DNS servers of the first endpoint that lists any in the label `key`.
+fn configured_servers(endpoints: &[(&Endpoint, &Network)], key: &str) -> Vec<SocketAddr> {
+    let mut lists = endpoints.iter().map(|(endpoint, _)| resolvers(endpoint, key));
+    lists.find(|servers| !servers.is_empty()).unwrap_or_default()
+}
+
+/// Returns whether `server` may be queried only from inside the container that has `endpoints`.
+fn needs_sandbox(
+    snapshot: &Snapshot,
+    endpoints: &[(&Endpoint, &Network)],
+    server: SocketAddr,
+) -> bool {
+    let ip = server.ip().to_canonical();
+    let is_in_container = ip.is_loopback() || ip.is_unspecified();
+    let is_on_its_network = endpoints.iter().any(|(_, network)| network.pool_of(ip).is_some());
+    // A label must not direct the agent to another service of a host or its link.
+    let is_host_service = server.port() != DNS_PORT
+        && (!is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip));
+
+    is_in_container || is_on_its_network || is_host_service || is_open_to_host(snapshot, ip)
+}
+
+/// Returns whether `pattern` has the form `*.domain`, `*._tcp.domain` or `_sip._tcp.domain`.
+fn matches_srv_of(pattern: &str, domain: &str) -> bool {
+    let Some((first, rest)) = pattern.split_once('.') else { return false };
+    if first == "*" && rest == domain {
+        return true;
+    }
+
+    let mut protocols = ["_tcp.", "_udp.", "_tls.", "_sctp."].into_iter();
+    first.starts_with(['_', '*'])
+        && protocols.any(|protocol| rest.strip_prefix(protocol) == Some(domain))
+}
+
 /// Returns the only local endpoint that the anti-spoofing rules let send from `address`.
 fn sender<'a>(
     snapshot: &'a Snapshot,
@@ -196,12 +243,13 @@ fn sender<'a>(
 ) -> Option<&'a LocalEndpoint> {
     let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let is_routed = network.pool_of(address).is_none() && !is_link_local;
-    let all = snapshot.state.endpoints.of(network.id).filter(|local| {
-        local.endpoint.usable_ips(network).any(|own| own == address)
+    let candidates = snapshot.state.endpoints.of(network.id).filter(|local| {
+        local.endpoint.usable_ips(network).any(|ip| ip == address)
             || is_routed && local.endpoint.forwards()
     });
+
     let (leaving, staying): (Vec<_>, Vec<_>) =
-        all.partition(|local| local.state == EndpointState::Detaching);
+        candidates.partition(|local| local.state == EndpointState::Detaching);
     match (&staying[..], &leaving[..]) {
         ([only], _) | ([], [only]) => Some(only),
         _ => None,
@@ -214,7 +262,7 @@ fn is_open_to_host(snapshot: &Snapshot, ip: IpAddr) -> bool {
     snapshot.cluster.networks().any(|network| {
         host_access::is_marked(network)
             && network.pool_of(ip).is_some()
-            && snapshot.state.endpoints.of(network.id).all(|it| it.sandbox != Sandbox::Host)
+            && snapshot.state.endpoints.of(network.id).all(|local| local.sandbox != Sandbox::Host)
     })
 }
 

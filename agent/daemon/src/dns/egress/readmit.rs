@@ -31,6 +31,16 @@ struct Settled {
     finding: Option<Found>,
 }
 
+/// The outcome of one pass over the endpoints that domain policies select.
+#[derive(Default)]
+struct Pass {
+    settled: BTreeMap<EndpointId, Settled>,
+    /// The findings about endpoints whose addresses the kernel has rejected.
+    failures: Vec<Found>,
+    /// Whether the data plane has yet to apply the rules for an endpoint.
+    is_behind: bool,
+}
+
 impl EgressGate {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
@@ -38,47 +48,26 @@ impl EgressGate {
     }
 
     async fn follow_policies(&self, reporter: Reporter) {
-        let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
+        let mut snapshots = self.snapshots.clone();
+        let mut status = self.plane.status();
         let mut settled = BTreeMap::<EndpointId, Settled>::new();
         let mut resets = self.plane.admission_resets();
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             status.mark_unchanged();
-            let mut before = mem::take(&mut settled);
             for endpoint in mem::take(&mut *lock(&self.failed)) {
-                before.remove(&endpoint);
+                settled.remove(&endpoint);
             }
-            let (mut failures, mut is_behind) = (Vec::new(), false);
-            for (network, local, rules) in selected(&snapshot) {
-                let id = local.endpoint.id;
-                let policies =
-                    Vec::from_iter(rules.admitting.iter().map(|(name, _)| (*name).clone()));
-                let is_restricted = rules.is_restricted;
-                let is_same =
-                    |it: &Settled| it.policies == policies && it.is_restricted == is_restricted;
-                let outcome = match before.remove(&id).filter(is_same) {
-                    Some(known) => Ok(known.finding),
-                    None => self.admit_history(&snapshot, network, local).await,
-                };
-                match outcome {
-                    Ok(finding) => {
-                        drop(settled.insert(id, Settled { policies, is_restricted, finding }))
-                    }
-                    // If the rules cannot be applied, the data plane reports that.
-                    Err(AdmitError::NotApplied) => is_behind = true,
-                    Err(AdmitError::Kernel(error)) => failures.push(unadmitted(
-                        network,
-                        local,
-                        &Chain(&error).to_string(),
-                        "free memory on this host, or restart the container to release its \
-                         addresses; the agent keeps retrying",
-                    )),
-                }
-            }
-            let has_failures = !failures.is_empty();
-            let lasting = settled.values().filter_map(|it| it.finding.clone());
-            reporter.set(failures.into_iter().chain(lasting));
+
+            let pass = self.admit_changed(&snapshot, settled).await;
+            settled = pass.settled;
+            let is_behind = pass.is_behind;
+            let has_failures = !pass.failures.is_empty();
+
+            let lasting = settled.values().filter_map(|endpoint| endpoint.finding.clone());
+            reporter.set(pass.failures.into_iter().chain(lasting));
             drop(snapshot);
+
             tokio::select! {
                 changed = snapshots.changed() => if changed.is_err() { return },
                 Ok(()) = resets.changed() => settled.clear(),
@@ -89,6 +78,43 @@ impl EgressGate {
         }
     }
 
+    /// Admits the recorded answers of each endpoint whose rules differ from those in `before`.
+    async fn admit_changed(
+        &self,
+        snapshot: &Snapshot,
+        mut before: BTreeMap<EndpointId, Settled>,
+    ) -> Pass {
+        let mut pass = Pass::default();
+        for (network, local, rules) in selected(snapshot) {
+            let id = local.endpoint.id;
+            let policies = Vec::from_iter(rules.admitting.iter().map(|(name, _)| (*name).clone()));
+            let is_restricted = rules.is_restricted;
+            if let Some(known) = before.remove(&id)
+                && known.policies == policies
+                && known.is_restricted == is_restricted
+            {
+                pass.settled.insert(id, known);
+                continue;
+            }
+
+            match self.admit_history(snapshot, network, local).await {
+                Ok(finding) => {
+                    pass.settled.insert(id, Settled { policies, is_restricted, finding });
+                }
+                // If the rules cannot be applied, the data plane reports that.
+                Err(AdmitError::NotApplied) => pass.is_behind = true,
+                Err(AdmitError::Kernel(error)) => pass.failures.push(unadmitted(
+                    network,
+                    local,
+                    &Chain(&error).to_string(),
+                    "free memory on this host, or restart the container to release its \
+                     addresses; the agent keeps retrying",
+                )),
+            }
+        }
+        pass
+    }
+
     /// Admits the recorded answers of `local`. Returns a finding if they cannot be trusted.
     async fn admit_history(
         &self,
@@ -96,7 +122,8 @@ impl EgressGate {
         network: &Network,
         local: &LocalEndpoint,
     ) -> Result<Option<Found>, AdmitError> {
-        let (client, id) = (Client::of(snapshot, local), local.endpoint.id);
+        let client = Client::of(snapshot, local);
+        let id = local.endpoint.id;
         if let Upstream::Sandbox(server) = client.upstream {
             let why = format!(
                 "it could forge the answers of its DNS server {server}, which the agent can query \
@@ -106,11 +133,15 @@ impl EgressGate {
                           a DNS server outside its networks";
             return Ok(Some(unadmitted(network, local, &why, remedy)));
         }
+
         let mut admissions = Vec::new();
-        for own in client.attachments.iter().filter(|own| own.source.endpoint == id) {
+        for attachment in
+            client.attachments.iter().filter(|attachment| attachment.source.endpoint == id)
+        {
             for (name, address) in self.lookups.answers(id) {
-                let all = own.admissions(&name, address);
-                admissions.extend(all.map(|it| Admission { is_replay: true, ..it }));
+                for admission in attachment.admissions(&name, address) {
+                    admissions.push(Admission { is_replay: true, ..admission });
+                }
             }
         }
         if !admissions.is_empty() {
@@ -122,7 +153,8 @@ impl EgressGate {
 
 /// Returns the local endpoints that domain policies select, with their rules.
 fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>)> {
-    let (cluster, mut all) = (&snapshot.cluster, Vec::new());
+    let cluster = &snapshot.cluster;
+    let mut selected = Vec::new();
     for network in cluster.networks() {
         if !cluster.rules(network.id).any(|(_, policy)| policy.has_domains()) {
             continue;
@@ -130,11 +162,11 @@ fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>
         for local in snapshot.state.endpoints.of(network.id) {
             let rules = NameRules::of(cluster, network, Some(&local.endpoint));
             if !rules.admitting.is_empty() && local.state != EndpointState::Detaching {
-                all.push((&**network, local, rules));
+                selected.push((&**network, local, rules));
             }
         }
     }
-    all
+    selected
 }
 
 fn unadmitted(network: &Network, local: &LocalEndpoint, why: &str, remedy: &str) -> Found {

@@ -22,11 +22,11 @@ pub(crate) struct InitialConnections(Arc<Mutex<BTreeMap<EndpointId, (Instant, Co
 impl InitialConnections {
     /// Reduces `open` to the connections that `endpoint` had at the first call, or up to `grace` later.
     pub(crate) fn narrow(&self, endpoint: EndpointId, open: &mut Connections, grace: Duration) {
-        let mut all = self.lock();
+        let mut by_endpoint = self.lock();
         let (start, initial) =
-            all.entry(endpoint).or_insert_with(|| (Instant::now(), open.clone()));
+            by_endpoint.entry(endpoint).or_insert_with(|| (Instant::now(), open.clone()));
         if start.elapsed() >= grace {
-            open.retain(|it| initial.contains(it));
+            open.retain(|connection| initial.contains(connection));
         }
         initial.clone_from(open);
     }

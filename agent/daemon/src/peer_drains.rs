@@ -40,6 +40,7 @@ pub(super) async fn serve(agent: &Client, request: &str) -> Result<String, Strin
         PeerDrain::Begin { target, network } => post("/v1/drain", target, network).await,
         PeerDrain::Undo { target, network } => post("/v1/drain/undo", target, network).await,
     };
+
     let response: Response<Value> = match outcome {
         Ok(value) => Ok(value),
         Err(error) => {

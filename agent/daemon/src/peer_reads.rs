@@ -47,12 +47,14 @@ pub fn reader(socket: PathBuf) -> Read {
             if let Some(request) = path.strip_prefix(peer_drains::PREFIX) {
                 return peer_drains::serve(&client, request).await;
             }
+
             if path == METRICS {
                 let read = client.forward(METRICS).await;
                 let (status, _, body) = read.map_err(|error| Chain(&error).to_string())?;
                 let text = String::from_utf8_lossy(&body).into_owned();
                 return if status.is_success() { Ok(text) } else { Err(text) };
             }
+
             let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
             if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
                 return Err(format!("{} {NOT_READABLE}", uri.path()));

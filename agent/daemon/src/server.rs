@@ -170,7 +170,7 @@ async fn nodes(State(api): State<Api>) -> Json<Vec<NodeDetails>> {
     let snapshot = api.report.snapshot();
     let loss = api.report.encryption.loss();
     let details = |status: NodeStatus| {
-        let ipv6_only = snapshot.cluster.node(status.id).is_some_and(|it| it.is_ipv6_only());
+        let ipv6_only = snapshot.cluster.node(status.id).is_some_and(|node| node.is_ipv6_only());
         let encrypted_loss_percent = loss.get(&status.id).map(|loss| loss.percent);
         NodeDetails { status, ipv6_only, encrypted_loss_percent }
     };
@@ -311,7 +311,7 @@ async fn endpoints(
     let mut endpoints = if here { api.report.endpoints_here() } else { api.report.endpoints() };
     if let Some(label) = label {
         endpoints.retain(|endpoint| match label.split_once('=') {
-            Some((key, value)) => endpoint.labels.get(key).is_some_and(|own| own == value),
+            Some((key, value)) => endpoint.labels.get(key).is_some_and(|actual| actual == value),
             None => endpoint.labels.contains_key(&label),
         });
     }

@@ -35,7 +35,9 @@ impl Input {
         let is_same_cluster =
             Arc::ptr_eq(&old.cluster, &new.cluster) && old.warming_up == new.warming_up;
         let is_same_state = Arc::ptr_eq(&old.state, &new.state);
-        let (before, after) = (&old.state, &new.state);
+        let before = &old.state;
+        let after = &new.state;
+
         match self {
             Self::Everything => {
                 !(is_same_cluster && is_same_state)
@@ -45,10 +47,12 @@ impl Input {
             Self::Cluster => !is_same_cluster,
             Self::Endpoints => !is_same_state && before.endpoints.by_id != after.endpoints.by_id,
             Self::Workloads => {
-                let is_shared = |id| old.cluster.shares(&new.cluster, id);
-                !is_same_state
-                    && (&before.endpoints, &before.listings) != (&after.endpoints, &after.listings)
-                    || !is_same_cluster && !after.endpoints.networks().into_iter().all(is_shared)
+                let has_local_change = !is_same_state
+                    && (before.endpoints != after.endpoints || before.listings != after.listings);
+                let is_unchanged = |network| old.cluster.shares(&new.cluster, network);
+                has_local_change
+                    || (!is_same_cluster
+                        && !after.endpoints.networks().into_iter().all(is_unchanged))
             }
         }
     }

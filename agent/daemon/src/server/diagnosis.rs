@@ -138,12 +138,12 @@ async fn ask_node(
     RawQuery(query): RawQuery,
 ) -> Answer<Value> {
     let snapshot = api.report.snapshot();
-    let found = lookup::node(&snapshot.cluster, &node)?;
-    if found.id == snapshot.me {
+    let member = lookup::node(&snapshot.cluster, &node)?;
+    if member.id == snapshot.me {
         return Err(
             Refusal::missing(format!("{node} is this node; request /v1/{path} directly")).into()
         );
     }
     let query = query.map_or_else(String::new, |query| format!("?{query}"));
-    Ok(Json(api.diagnosis.read(&snapshot, found.id, &format!("/v1/{path}{query}")).await?))
+    Ok(Json(api.diagnosis.read(&snapshot, member.id, &format!("/v1/{path}{query}")).await?))
 }

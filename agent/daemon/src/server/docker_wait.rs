@@ -16,6 +16,7 @@ use weft_model::NetworkId;
 
 use super::{Answer, Api, Json};
 use crate::{
+    engines::docker,
     server::{extract::Params, routes::routes},
     snapshots::Input,
 };
@@ -45,22 +46,7 @@ async fn wait_for_docker(
     Params(Wait { network, strict }): Params<Wait>,
 ) -> Answer<()> {
     let Some(docker) = &api.docker else { return Ok(Json(())) };
-    let wait = async {
-        if network.is_none() && docker.is_running().await {
-            wait_for_records(&api).await?;
-        }
-        let missing = docker.wait_until_added(network).await;
-        let cluster = &api.report.snapshot().cluster;
-        let name = |id: &NetworkId| {
-            cluster.network(*id).map_or_else(|| id.short(), |it| it.name.to_string())
-        };
-        match Vec::from_iter(missing.iter().map(name)).join(", ") {
-            names if names.is_empty() => Ok(()),
-            names => {
-                Err(format!("Docker has not added these networks within {TIMEOUT:?}: {names}"))
-            }
-        }
-    };
+    let wait = wait_until_added(&api, docker, network);
     if strict {
         wait.await.map_err(|why| {
             Refusal::new(
@@ -74,22 +60,46 @@ async fn wait_for_docker(
     Ok(Json(()))
 }
 
-/// A new node knows no peers, so its warm-up can end before it has the cluster's networks.
+/// Waits until this host's Docker has `network`, or else all of the cluster's `--docker` networks.
+async fn wait_until_added(
+    api: &Api,
+    docker: &docker::Handle,
+    network: Option<NetworkId>,
+) -> Result<(), String> {
+    if network.is_none() && docker.is_running().await {
+        wait_for_records(api).await?;
+    }
+    let missing = docker.wait_until_added(network).await;
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    let cluster = &api.report.snapshot().cluster;
+    let name = |id: &NetworkId| {
+        cluster.network(*id).map_or_else(|| id.short(), |network| network.name.to_string())
+    };
+    let names = Vec::from_iter(missing.iter().map(name)).join(", ");
+    Err(format!("Docker has not added these networks within {TIMEOUT:?}: {names}"))
+}
+
+/// Waits for the peers' records. A new node knows no peers, so its warm-up can end before it has the
+/// cluster's networks.
 async fn wait_for_records(api: &Api) -> Result<(), String> {
     let mut snapshots = api.control.follow(Input::Everything);
     let has_synced = |snapshot: &Arc<Snapshot>| {
         let Snapshot { cluster, me, warming_up, .. } = &**snapshot;
         !warming_up
             && (cluster.has_all_members()
-                || cluster.members().any(|it| it.id != *me && it.node.is_some()))
+                || cluster.members().any(|member| member.id != *me && member.node.is_some()))
     };
     if time::timeout(SYNC_TIMEOUT, snapshots.wait_for(has_synced)).await.is_err() {
         return Err(format!(
             "Docker may lack networks, because no peer has responded within {SYNC_TIMEOUT:?}"
         ));
     }
-    let _ =
-        time::timeout(MEMBERS_TIMEOUT, snapshots.wait_for(|it| it.cluster.has_all_members())).await;
+
+    let complete = snapshots.wait_for(|snapshot| snapshot.cluster.has_all_members());
+    let _ = time::timeout(MEMBERS_TIMEOUT, complete).await;
     Ok(())
 }
 
@@ -101,13 +111,16 @@ pub(super) async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkSt
     if !snapshot.cluster.is_synced_to_docker(&status.network) {
         return Ok(status);
     }
+
     let mut waits = JoinSet::new();
     if let Some(docker) = api.docker.clone() {
         waits.spawn(async move { drop(docker.wait_until_added(Some(id)).await) });
     }
-    let peers = snapshot.cluster.members().map(|member| member.id).filter(|it| *it != snapshot.me);
+    let peers =
+        snapshot.cluster.members().map(|member| member.id).filter(|node| *node != snapshot.me);
     for peer in peers.filter(|peer| snapshot.cluster.agent(*peer).is_running()) {
-        let (diagnosis, snapshot) = (api.diagnosis.clone(), api.report.snapshot());
+        let diagnosis = api.diagnosis.clone();
+        let snapshot = api.report.snapshot();
         waits.spawn(async move {
             let path = format!("/v1/docker/wait?network={id}");
             if let Err(refusal) = diagnosis.read::<IgnoredAny>(&snapshot, peer, &path).await {
@@ -115,6 +128,7 @@ pub(super) async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkSt
             }
         });
     }
+
     let _ = time::timeout(TIMEOUT, waits.join_all()).await;
     Ok(status)
 }

@@ -105,7 +105,8 @@ async fn forward<T: DeserializeOwned>(
     request: PeerDrain,
 ) -> Result<T, Refusal> {
     let snapshot = api.report.snapshot();
-    let (cluster, name) = (&snapshot.cluster, snapshot.cluster.node_name(peer));
+    let cluster = &snapshot.cluster;
+    let name = cluster.node_name(peer);
     if let Some(old) = cluster.node(peer).filter(|node| !node.supports(Capability::RemoteDrain)) {
         let message = format!(
             "node {name} (version {}) does not support {}; repeat the command on {name}, or upgrade \
@@ -120,6 +121,7 @@ async fn forward<T: DeserializeOwned>(
             format!("the agent on {name} is stopped or unreachable; check it with `weft node ls`");
         return Err(Refusal::new(RefusalKind::Unavailable, message));
     }
+
     let response: Result<Response<T>, _> =
         api.diagnosis.read(&snapshot, peer, &request.encode()).await;
     let response = response.map_err(|mut refusal| {
@@ -128,6 +130,7 @@ async fn forward<T: DeserializeOwned>(
         }
         refusal
     });
+
     response?.map_err(|(status, message)| {
         let kind = match status {
             400 => RefusalKind::Invalid,

@@ -39,10 +39,14 @@ async fn test_tunnels(
     Params(Tested { network, nodes }): Params<Tested>,
 ) -> Answer<TunnelTest> {
     let snapshot = after_warm_up(&api).await;
-    let (cluster, mut hosts, mut members) = (&snapshot.cluster, BTreeSet::new(), Vec::new());
+    let cluster = &snapshot.cluster;
+
+    let mut hosts = BTreeSet::new();
+    let mut members = Vec::new();
     if let Some(network) = network {
         let network = encryption::encrypted(cluster, lookup::network(cluster, &network)?)?;
-        (hosts, members) = (encryption::hosts(cluster, &network), api.decisions.members());
+        hosts = encryption::hosts(cluster, &network);
+        members = api.decisions.members();
     }
     for node in nodes.iter().flat_map(|list| list.split(',')) {
         hosts.insert(lookup::node(cluster, node)?.id);
@@ -58,8 +62,9 @@ async fn encrypt_network(
     let snapshot = after_warm_up(&api).await;
     let network = lookup::network(&snapshot.cluster, &network)?;
     encryption::encrypted(&snapshot.cluster, network)?;
+
+    // Repeat until all hosts are tested, because a container may start on another during the test.
     let mut tested = BTreeSet::new();
-    // A container may start on another host during the test.
     loop {
         let hosts = encryption::hosts(&api.report.snapshot().cluster, network);
         if network.encrypted || hosts.is_subset(&tested) {
@@ -71,11 +76,12 @@ async fn encrypt_network(
             return Err(Refusal::conflict("network", message).into());
         }
     }
+
     api.control.encrypt_network(network.id).await?;
     Ok(Json(api.diagnosis.await_switch(network).await))
 }
 
-/// An agent that has just started may not know all hosts of a network.
+/// Waits for the end of the warm-up, before which the agent may not know all hosts of a network.
 async fn after_warm_up(api: &Api) -> Arc<Snapshot> {
     let mut snapshots = api.control.follow(Input::Everything);
     let _ = snapshots.wait_for(|snapshot| !snapshot.warming_up).await;

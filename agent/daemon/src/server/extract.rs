@@ -49,7 +49,8 @@ fn parse_body<T: DeserializeOwned + JsonSchema>(text: &str) -> Result<T, Problem
     // Parse the text again, because a `Value` hides duplicate fields and has no line numbers.
     let mut json = serde_json::Deserializer::from_str(text);
     let body = serde_path_to_error::deserialize(&mut json).map_err(|error| {
-        let (field, why) = (error.path().to_string(), error.inner());
+        let field = error.path().to_string();
+        let why = error.inner();
         match field.as_str() {
             "." => invalid_body(why),
             _ => Problem { error: format!("invalid field {field}: {why}"), field: Some(field) },

@@ -56,7 +56,7 @@ async fn suggestion(
 ) -> Answer<Suggestion> {
     let others = with.iter().flat_map(|names| names.split(','));
     let networks = Vec::from_iter([network.as_str()].into_iter().chain(others));
-    let clusters = Vec::from_iter(cluster.iter().flat_map(|all| all.split(';')));
+    let clusters = Vec::from_iter(cluster.iter().flat_map(|list| list.split(';')));
     Ok(Json(api.diagnosis.suggestion(&networks, since, &clusters, api.docker.as_ref()).await?))
 }
 

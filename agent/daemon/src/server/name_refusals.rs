@@ -20,18 +20,22 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
     // The request itself reports an unknown network or an invalid policy.
     let Ok(network) = lookup::network(&before, network) else { return Ok(()) };
     let rule = policy.rule();
-    if !rule.may_start_refusal() || !rule.has_domains() && !has_domains(&before) {
+    if !rule.may_start_refusal() || !(rule.has_domains() || has_domains(&before)) {
         return Ok(());
     }
-    let (network, owner) = (network.name.clone(), Label::standing_for("dry-run"));
+
+    let network = network.name.clone();
+    let owner = Label::standing_for("dry-run");
     let changes = vec![Change::AddPolicy { network, owner, policy: policy.clone() }];
     let Ok(cluster) = api.control.dry_run(changes.clone()).await? else { return Ok(()) };
     let refusals = after(api, &changes, &cluster).await?;
+
     let kept = Vec::from_iter(refusals.iter().flat_map(NameRefusal::changes));
     if !kept.is_empty() {
-        // If they exceed a limit together, none is added.
+        // Try all policies together first, so that none is added if they exceed a limit.
         api.control.dry_run([kept, changes].concat()).await?.map_err(|(_, refusal)| refusal)?;
     }
+
     for NameRefusal { network, policies, .. } in refusals {
         for CreatePolicy(policy) in policies {
             api.control.add_policy(network.to_string(), policy).await?;
@@ -46,18 +50,25 @@ pub(super) async fn after(
     changes: &[Change],
     cluster: &Arc<Cluster>,
 ) -> Result<Vec<NameRefusal>, Refusal> {
-    let (before, after) = (Arc::clone(&api.report.snapshot().cluster), Arc::clone(cluster));
-    let is_changed = |it: &Network| changes.iter().any(|change| may_refuse(change, &before, it));
-    let networks = Vec::from_iter(before.networks().filter(|it| is_changed(it)).cloned());
+    let before = Arc::clone(&api.report.snapshot().cluster);
+    let after = Arc::clone(cluster);
+    let affected = before
+        .networks()
+        .filter(|network| changes.iter().any(|change| may_refuse(change, &before, network)));
+    let networks = Vec::from_iter(affected.cloned());
     if networks.is_empty() || !has_domains(&after) {
         return Ok(Vec::new());
     }
+
     let mut report = Observations::default();
     for network in &networks {
         report.merge(api.diagnosis.observations(&FlowQuery::all_of(network.id.to_string())).await?);
     }
     Ok(off_worker(move || {
-        networks.iter().flat_map(|it| name_refusals((&before, &after), it, &report)).collect()
+        networks
+            .iter()
+            .flat_map(|network| name_refusals((&before, &after), network, &report))
+            .collect()
     })
     .await)
 }
@@ -68,13 +79,14 @@ fn may_refuse(change: &Change, before: &Cluster, changed: &Network) -> bool {
         Change::AddPolicy { network, policy, .. } => {
             *network == changed.name && policy.rule().may_start_refusal()
         }
-        Change::RemovePolicy { network, name } if *network == changed.name => {
-            before.rules(changed.id).any(|(own, it)| own == name && it.may_prevent_refusal())
-        }
+        Change::RemovePolicy { network, name } if *network == changed.name => before
+            .rules(changed.id)
+            .any(|(policy, rule)| policy == name && rule.may_prevent_refusal()),
         _ => false,
     }
 }
 
 fn has_domains(cluster: &Cluster) -> bool {
-    cluster.networks().flat_map(|it| cluster.rules(it.id)).any(|(_, it)| it.has_domains())
+    let mut rules = cluster.networks().flat_map(|network| cluster.rules(network.id));
+    rules.any(|(_, rule)| rule.has_domains())
 }

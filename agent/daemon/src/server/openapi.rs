@@ -47,7 +47,8 @@ impl Description {
     /// path, and end with the response description.
     fn new(page: &str) -> Self {
         let settings = SchemaSettings::draft2020_12();
-        let settings = settings.with(|its| its.definitions_path = "/components/schemas".into());
+        let settings =
+            settings.with(|settings| settings.definitions_path = "/components/schemas".into());
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.strip_suffix(" |"));
         let answers = rows.filter_map(|row| {
             let (operation, rest) = row.split_once("` | ")?;
@@ -182,7 +183,9 @@ impl<T: JsonSchema> Argument for Params<T> {
     fn describe(schemas: &mut SchemaGenerator, operation: &mut Value) {
         let schema = T::json_schema(schemas).to_value();
         let is_required = |name: &String| {
-            schema["required"].as_array().is_some_and(|names| names.iter().any(|its| its == name))
+            schema["required"]
+                .as_array()
+                .is_some_and(|names| names.iter().any(|required| required == name))
         };
         let parameters = schema["properties"].as_object().into_iter().flatten().map(|(name, schema)| {
             json!({"name": name, "in": "query", "required": is_required(name), "schema": schema})

@@ -9,8 +9,7 @@ use weft_control::{
 use weft_model::Label;
 
 use super::{
-    super::server::routes::routes, Answer, Api, Body, Created, Json, NetworkParam, Params, Refused,
-    name_refusals,
+    Answer, Api, Body, Created, Json, NetworkParam, Params, Refused, name_refusals, routes::routes,
 };
 
 routes! { Api;

@@ -9,9 +9,7 @@ use weft_control::{
 };
 use weft_model::{CollectTree as _, Label, Protocol, Publication, QualifiedName};
 
-use super::{
-    super::server::routes::routes, Answer, Api, Body, Created, Json, NetworkParam, Params, Refused,
-};
+use super::{Answer, Api, Body, Created, Json, NetworkParam, Params, Refused, routes::routes};
 
 routes! { Api;
     "/v1/services": get services, post create_service;
@@ -30,13 +28,15 @@ fn label(service: &str) -> Result<Label, Refusal> {
 
 fn details(api: &Api, status: ServiceStatus) -> ServiceDetails {
     let snapshot = api.report.snapshot();
-    let (cluster, scope) = (&snapshot.cluster, QualifiedName::of_record(&status.name));
+    let cluster = &snapshot.cluster;
+    let scope = QualifiedName::of_record(&status.name);
     let service = cluster.service(status.network_id, &status.name);
     let extensions = service.map(|service| service.extensions()).unwrap_or_default();
     let projects = status.backends.iter().filter_map(|backend| {
         let endpoints = cluster.member(backend.node_id)?.endpoints.get(&status.network_id)?;
         Some(QualifiedName::within(&status.name, endpoints.get(&backend.id)?)?.project())
     });
+
     ServiceDetails {
         qualified_name: scope.map(|name| name.to_string()),
         projects: projects.collect_tree(),

@@ -5,59 +5,75 @@ use std::{mem, net::SocketAddr};
 
 use weft_api::types::{DrainDetails, DrainPeer};
 use weft_control::cluster::{Cluster, DrainCause};
-use weft_model::Endpoint;
+use weft_model::{Endpoint, EndpointId};
 
 use crate::{observe::flows::servers::ServerQuery, server::Api};
 
-pub(super) async fn exclude(api: &Api, mut all: Vec<DrainDetails>) -> Vec<DrainDetails> {
+/// Moves the direct connections of replicas from the `peers` of each drain to its `replicas`.
+pub(super) async fn exclude(api: &Api, mut drains: Vec<DrainDetails>) -> Vec<DrainDetails> {
     let cluster = &api.report.snapshot().cluster;
-    for details in all.iter_mut().filter(|it| !it.peers.is_empty()) {
-        let own = cluster
-            .networks()
-            .flat_map(|it| cluster.endpoints(it.id))
-            .find(|it| it.endpoint.id == details.status.id);
-        let Some(own) = own.filter(|placed| {
-            cluster.condition(placed).and_then(DrainCause::of) == Some(DrainCause::Host)
-        }) else {
-            continue;
-        };
-        for mut peer in mem::take(&mut details.peers) {
-            let direct =
-                direct(api, cluster, own.endpoint, &peer).await.unwrap_or(0).min(peer.connections);
-            details
-                .replicas
-                .extend((direct > 0).then(|| DrainPeer { connections: direct, ..peer.clone() }));
-            details.status.connections = details.status.connections.saturating_sub(direct);
-            peer.connections -= direct;
-            details.peers.extend((peer.connections > 0).then_some(peer));
+    for drain in drains.iter_mut().filter(|drain| !drain.peers.is_empty()) {
+        let Some(server) = drained_with_host(cluster, drain.status.id) else { continue };
+
+        for mut peer in mem::take(&mut drain.peers) {
+            let direct = direct_connections(api, cluster, server, &peer).await;
+            let direct = direct.unwrap_or(0).min(peer.connections);
+            if direct > 0 {
+                drain.replicas.push(DrainPeer { connections: direct, ..peer.clone() });
+                drain.status.connections = drain.status.connections.saturating_sub(direct);
+                peer.connections -= direct;
+            }
+            if peer.connections > 0 {
+                drain.peers.push(peer);
+            }
         }
     }
-    all
+    drains
 }
 
-/// Returns the number of direct connections of `peer`, if it is a replica of `own`.
-async fn direct(api: &Api, cluster: &Cluster, own: &Endpoint, peer: &DrainPeer) -> Option<usize> {
-    let client =
-        cluster.endpoints(own.network).find(|it| it.endpoint.ips().any(|ip| ip == peer.address))?;
-    let service = |it: &Endpoint| it.project().zip(it.service.clone()).filter(|_| !it.is_one_off());
-    if service(own)? != service(client.endpoint)? {
+/// Returns the endpoint `id`, if the drain of its host is the cause of its own.
+fn drained_with_host(cluster: &Cluster, id: EndpointId) -> Option<&Endpoint> {
+    let mut endpoints = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
+    let placed = endpoints.find(|placed| placed.endpoint.id == id)?;
+    let cause = cluster.condition(&placed).and_then(DrainCause::of)?;
+    (cause == DrainCause::Host).then_some(placed.endpoint)
+}
+
+/// Returns the number of direct connections of `peer`, if it is a replica of `server`.
+async fn direct_connections(
+    api: &Api,
+    cluster: &Cluster,
+    server: &Endpoint,
+    peer: &DrainPeer,
+) -> Option<usize> {
+    let client = cluster
+        .endpoints(server.network)
+        .find(|placed| placed.endpoint.ips().any(|ip| ip == peer.address))?;
+    if !are_replicas(server, client.endpoint) {
         return None;
     }
-    let is_balanced = cluster.services(own.network).any(|it| {
-        (!it.vips.is_empty() || it.published().next().is_some())
-            && it.backends().any(|it| it.endpoint.id == own.id)
-    });
-    if !is_balanced {
+    if !is_balanced(cluster, server) {
         return Some(peer.connections);
     }
-    // A VIP keeps the client's address, so only the client's sockets show the difference.
-    let query = ServerQuery { network: own.network, endpoint: Some(client.endpoint.id) };
-    let outbound = api
-        .diagnosis
-        .servers(client.node, None, query)
-        .await?
-        .remove(&client.endpoint.id)?
-        .outbound;
-    let ip = own.ips().find(|ip| ip.is_ipv4() == peer.address.is_ipv4())?;
+
+    // A VIP keeps the client's address, so only the client's sockets show which connections are direct.
+    let query = ServerQuery { network: server.network, endpoint: Some(client.endpoint.id) };
+    let containers = api.diagnosis.servers(client.node, None, query).await?;
+    let outbound = &containers.get(&client.endpoint.id)?.outbound;
+    let ip = server.ips().find(|ip| ip.is_ipv4() == peer.address.is_ipv4())?;
     outbound.get(&SocketAddr::new(ip, peer.port)).copied()
+}
+
+fn are_replicas(a: &Endpoint, b: &Endpoint) -> bool {
+    let is_same_project = a.project().is_some() && a.project() == b.project();
+    let is_same_service = a.service.is_some() && a.service == b.service;
+    is_same_project && is_same_service && !a.is_one_off() && !b.is_one_off()
+}
+
+/// Returns whether connections can reach `endpoint` through a VIP or a service's published port.
+fn is_balanced(cluster: &Cluster, endpoint: &Endpoint) -> bool {
+    cluster.services(endpoint.network).any(|service| {
+        let has_frontend = !service.vips.is_empty() || service.published().next().is_some();
+        has_frontend && service.backends().any(|backend| backend.endpoint.id == endpoint.id)
+    })
 }

@@ -31,14 +31,17 @@ pub(super) fn find<T: JsonSchema>(request: &Value) -> Option<UnknownField> {
 }
 
 fn schema<T: JsonSchema>() -> Value {
-    let settings = SchemaSettings::draft2020_12().with(|its| its.inline_subschemas = true);
+    let settings =
+        SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
     settings.into_generator().into_root_schema_for::<T>().to_value()
 }
 
+/// Returns the first unknown field in `value`, which is at `path` and is described by `schemas`.
 fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownField> {
     if !value.is_array() && !value.is_object() {
         return None;
     }
+
     // Add the applicable enum variants and flattened parts, and then theirs.
     let mut next = 0;
     while let Some(&schema) = schemas.get(next) {
@@ -46,12 +49,14 @@ fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownF
         schemas.extend(parts.into_iter().flatten().flatten().filter(|part| applies(part, value)));
         next += 1;
     }
+
     match value {
         Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
-            let own = schemas.iter().copied();
-            let own =
-                own.filter_map(|its| its["prefixItems"].get(index).or_else(|| its.get("items")));
-            visit(item, own.collect(), &format!("{path}[{index}]"))
+            let item_schemas = schemas.iter().copied();
+            let item_schemas = item_schemas.filter_map(|schema| {
+                schema["prefixItems"].get(index).or_else(|| schema.get("items"))
+            });
+            visit(item, item_schemas.collect(), &format!("{path}[{index}]"))
         }),
         Value::Object(fields) => visit_object(fields, schemas, path),
         _ => None,
@@ -68,22 +73,27 @@ fn visit_object(
     if schemas.is_empty() {
         return None;
     }
+
     let expected: Vec<String> = schemas
         .iter()
         .flat_map(|schema| properties(schema))
         .map(|(name, _)| name.clone())
         .collect();
+    // If the object is a response that the client sends back, its read-only fields are valid too.
     let response = RESPONSES.iter().find(|(marker, response)| {
         fields.contains_key(*marker)
             && expected.iter().all(|name| response["properties"].get(name).is_some())
     });
+
     fields.iter().find_map(|(name, value)| {
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
-        let own: Vec<_> = schemas.iter().filter_map(|schema| field_schema(schema, name)).collect();
-        if !own.is_empty() {
-            return visit(value, own, &path);
+        let field_schemas: Vec<_> =
+            schemas.iter().filter_map(|schema| field_schema(schema, name)).collect();
+        if !field_schemas.is_empty() {
+            return visit(value, field_schemas, &path);
         }
-        let is_read_only = response.is_some_and(|(_, its)| its["properties"].get(name).is_some());
+        let is_read_only =
+            response.is_some_and(|(_, schema)| schema["properties"].get(name).is_some());
         (!is_read_only).then(|| UnknownField { path, expected: expected.clone() })
     })
 }
@@ -100,7 +110,8 @@ fn applies(schema: &Value, value: &Value) -> bool {
 
 fn describes_object(schema: &Value) -> bool {
     let kind = &schema["type"];
-    kind == "object" || kind.as_array().is_some_and(|kinds| kinds.iter().any(|its| its == "object"))
+    kind == "object"
+        || kind.as_array().is_some_and(|kinds| kinds.iter().any(|kind| kind == "object"))
 }
 
 fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
@@ -111,7 +122,7 @@ fn properties(schema: &Value) -> impl Iterator<Item = (&String, &Value)> {
 fn field_schema<'a>(schema: &'a Value, name: &str) -> Option<&'a Value> {
     let of_map = || {
         let by_pattern = schema["patternProperties"].as_object();
-        let any_key = schema.get("additionalProperties").filter(|its| **its != false);
+        let any_key = schema.get("additionalProperties").filter(|values| **values != false);
         any_key.or_else(|| by_pattern?.values().next())
     };
     schema["properties"].get(name).or_else(of_map)

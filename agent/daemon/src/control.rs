@@ -145,6 +145,7 @@ impl Control {
         if !attach.is_from_engine() {
             Bandwidth::of(&attach.labels)?;
         }
+
         // The path may be on a hung file system, which must not block the runtime.
         let reference = attach.sandbox.clone();
         let sandbox = off_worker(move || reference.identify()).await.map_err(|error| {
@@ -152,6 +153,7 @@ impl Control {
             let remedy = "specify a running process or the path of a network namespace";
             Refusal::field("sandbox", format!("{why}; {remedy}"))
         })?;
+
         let request = AttachRequest { attach, sandbox, reserved };
         self.send_for_endpoint(Request::Attach(request)).await
     }

@@ -30,7 +30,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::CheckResults;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
 use weft_host::{
-    config::{AgentConfig, Config},
+    config::AgentConfig,
     logging, socket,
     underlay_address::{self, Fallbacks, Selection},
 };
@@ -45,6 +45,7 @@ use self::{
     shutdown::{Exit, Signals, notify},
     workloads::Workloads,
 };
+pub use crate::compat::daemon::run;
 use crate::{
     control::{self, Inputs, Outputs},
     engines::docker::Docker,
@@ -63,20 +64,16 @@ use crate::{
 /// # Errors
 ///
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
-pub fn run(config: Config) -> anyhow::Result<()> {
-    run_with(AgentConfig::from(&config), Findings::of_process())
-}
-
-/// Like [`run`], with the complete configuration.
 #[doc(hidden)]
 pub fn run_configured(config: AgentConfig) -> anyhow::Result<()> {
     run_with(config, Findings::default())
 }
 
-fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Result<()> {
+pub(crate) fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
+
     // The lock outlives the runtime, which waits for the writes in progress when it is dropped.
     let mut lock = None;
     // Traffic is handled on dedicated threads. With a second worker here, each gossip packet would
@@ -91,8 +88,9 @@ fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Result<()> {
         }
         Err(error) => error,
     };
-    // Tasks are still running. Shutting the runtime down would cancel their blocking work, which
-    // they would report as a panic instead of this error.
+
+    // Leak the runtime, because tasks are still running. Shutting it down would cancel their blocking
+    // work, which they would report as a panic instead of this error.
     std::mem::forget((runtime, lock));
     Err(error)
 }
@@ -107,6 +105,7 @@ async fn serve(
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
     *lock = Some(StateLock::wait(&config.state_dir).await?);
     let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
+
     let host = Namespace::current()?;
     let missing: Vec<_> = probe_unless_restarted(&host).iter().map(ToString::to_string).collect();
     anyhow::ensure!(
@@ -116,7 +115,6 @@ async fn serve(
     );
     let (advertise, selection, fallbacks) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
-    let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
 
     let env = Environment {
         config,
@@ -126,8 +124,8 @@ async fn serve(
         selection,
         fallbacks,
         findings,
-        tracker,
-        stop,
+        tracker: TaskTracker::new(),
+        stop: CancellationToken::new(),
     };
     let agent = Agent::start(&env).await?;
 
@@ -198,6 +196,7 @@ impl Agent {
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
 
+        // Keep this node's record and its upstream DNS servers current.
         let (node, node_updates) = watch::channel(observed.node);
         let node_updates = cluster::complete_node_records(env, &carrier, &gossip, node_updates);
         let (resolvers, resolver_updates) = watch::channel(observed.resolvers);
@@ -206,12 +205,14 @@ impl Agent {
         let state_dir = env.config.state_dir.clone();
         let updates =
             underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
-        let ((refresh, refreshes), findings) = (mpsc::channel(1), env.findings.reporter());
+        let (refresh, refreshes) = mpsc::channel(1);
+        let findings = env.findings.reporter();
         env.spawn(|stop| watcher.run_reporting(sources, refreshes, updates, findings, stop));
 
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
 
+        // Connect the core to its inputs and outputs. Its task runs only once containers have DNS.
         let (results, result_updates) = watch::channel(Arc::new(CheckResults::new()));
         let inputs = Inputs { node: node_updates, verdicts: result_updates, ended };
         let outputs = Outputs {
@@ -229,10 +230,15 @@ impl Agent {
         let (mut task, control, snapshots) =
             control::Task::reporting_to(core, inputs, outputs, &env.tracker, env.findings.clone());
         task.set_underlay(refresh);
+
+        // Serve the stored names.
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
-        let (opening, endpoints) = (listeners.opening(), control.follow(Input::Endpoints));
+        let opening = listeners.opening();
+        let endpoints = control.follow(Input::Endpoints);
         task.resolve_first().await;
         env.spawn(|stop| sandbox_listeners.open_and_keep(opening, endpoints, stop));
+
+        // Connect the tunnel and the path probes to the cluster.
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
         env.spawn(|stop| forwarding::check_hosts(plane.clone(), gossip.clone(), stop));
@@ -250,6 +256,7 @@ impl Agent {
         resolver::wait_until_open(&listeners).await;
         env.spawn(|stop| task.run(plane.lost(), stop));
 
+        // Start the tasks that only observe.
         let handle = docker.as_ref().map(Docker::handle);
         let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));
         env.spawn(|stop| exits.clone().run(handle.clone(), stop));
@@ -261,6 +268,7 @@ impl Agent {
         let recorder =
             Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());
         env.spawn(|stop| recorder.clone().run(stop));
+
         let report = Report {
             control: control.clone(),
             snapshots,

@@ -56,22 +56,27 @@ struct Served {
 }
 
 impl Listeners {
-    pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
-        Self::reporting_to(plane, server, tracker, Findings::of_process())
-    }
-
     pub(crate) fn reporting_to(
         plane: DataPlane,
         server: Server,
         tracker: TaskTracker,
         findings: Findings,
     ) -> Self {
-        let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
-        let (served, faults, lookups) = Default::default();
-
+        // A tracker's `wait` returns only if the tracker is closed.
         let opening = TaskTracker::new();
         opening.close();
-        Self { plane, server, served, faults, counters, lookups, findings, opening, tracker }
+
+        Self {
+            plane,
+            counters: server.counters().clone(),
+            server: Arc::new(Mutex::new(server)),
+            served: Arc::default(),
+            faults: Arc::default(),
+            lookups: Lookups::default(),
+            findings,
+            opening,
+            tracker,
+        }
     }
 
     /// Delays [`opened`](Self::opened) until the result is dropped.
@@ -124,27 +129,28 @@ impl Listeners {
         if self.is_serving(network, gateways) {
             return Ok(());
         }
+
         let namespace = self.plane.namespace(network)?;
-        let current = self.served_mut().get(&network).is_some_and(|s| s.namespace.is(&namespace));
-        if !current {
+        let is_current =
+            self.served_mut().get(&network).is_some_and(|served| served.namespace.is(&namespace));
+        if !is_current {
             self.served_mut().remove(&network);
             server.unlisten(network).await;
         }
+
         for &gateway in gateways {
-            let made =
-                self.served_mut().get(&network).is_some_and(|s| s.gateways.contains(&gateway));
-            if made {
+            let is_bound = self
+                .served_mut()
+                .get(&network)
+                .is_some_and(|served| served.gateways.contains(&gateway));
+            if is_bound {
                 continue;
             }
-            let address = SocketAddr::from((gateway, DNS_PORT));
-            let failed = move |source| ListenError::Socket { network, address, source };
-            let bind = move || -> io::Result<_> {
-                Ok((UdpSocket::bind(address)?, TcpListener::bind(address)?))
-            };
-            let (udp, tcp) = namespace.run_async(move || bind().map_err(failed)).await?;
+            let (udp, tcp) = bind_gateway(&namespace, network, gateway).await?;
             server
                 .listen(network, udp, tcp)
                 .map_err(|source| ListenError::Serve { network, source })?;
+
             let mut served = self.served_mut();
             let entry = served
                 .entry(network)
@@ -152,9 +158,12 @@ impl Listeners {
             entry.gateways.push(gateway);
         }
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).remove(&network);
-        let (gateways, opening) = (gateways.to_vec(), self.opening.clone());
+
+        let gateways = gateways.to_vec();
+        let opening = self.opening.clone();
         self.tracker.spawn(async move {
-            // This starts a process, which would delay the other listeners.
+            // Wait for the other listeners, because loading the rules starts a process and would
+            // delay them.
             opening.wait().await;
             off_worker(move || hold::prepare_gateways(&namespace, &gateways)).await;
         });
@@ -162,11 +171,7 @@ impl Listeners {
     }
 
     /// Calls [`listen`](Self::listen) and records a failure. A repeated error is logged only once.
-    pub async fn keep_listening(&self, network: NetworkId, gateways: &[IpAddr]) {
-        self.keep_listening_named(network, &network.short(), gateways).await;
-    }
-
-    /// Implements [`keep_listening`](Self::keep_listening), logging the network as `name`.
+    /// The network appears as `name` in the log and the finding.
     pub(crate) async fn keep_listening_named(
         &self,
         network: NetworkId,
@@ -183,6 +188,7 @@ impl Listeners {
             }
             None => faults.remove(&network),
         };
+
         let before = before.map(|(error, _)| error);
         if let Some(error) = failed.filter(|error| before.as_ref() != Some(error)) {
             tracing::warn!(network = %name, %error, "failed to start the network's DNS listener");
@@ -272,6 +278,7 @@ impl Listeners {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         faults.retain(|network, _| active.contains(network));
         drop(faults);
+
         let mut served = self.served_mut();
         let ended: Vec<NetworkId> =
             served.keys().filter(|network| !active.contains(network)).copied().collect();
@@ -296,6 +303,23 @@ impl Listeners {
     fn served_mut(&self) -> std::sync::MutexGuard<'_, BTreeMap<NetworkId, Served>> {
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Opens the DNS sockets on `gateway` in the network's namespace.
+async fn bind_gateway(
+    namespace: &Namespace,
+    network: NetworkId,
+    gateway: IpAddr,
+) -> Result<(UdpSocket, TcpListener), ListenError> {
+    let address = SocketAddr::from((gateway, DNS_PORT));
+    let failed = move |source| ListenError::Socket { network, address, source };
+    namespace
+        .run_async(move || {
+            let udp = UdpSocket::bind(address).map_err(failed)?;
+            let tcp = TcpListener::bind(address).map_err(failed)?;
+            Ok((udp, tcp))
+        })
+        .await
 }
 
 fn network_failure(network: NetworkId, name: &str, error: &str) -> Found {

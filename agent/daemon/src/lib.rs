@@ -7,6 +7,7 @@
 
 #![doc(hidden)]
 
+mod compat;
 pub mod daemon;
 pub mod server;
 pub mod observe;

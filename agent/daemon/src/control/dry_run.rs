@@ -25,15 +25,20 @@ impl Control {
         let (reply, fork) = oneshot::channel();
         self.forks.send(reply).await.map_err(|_| stopping())?;
         let fork = fork.await.map_err(|_| stopping())?;
-        // The copy would log its changes as if they were real.
+
+        // Turn logging off, or the copy would log its changes as if they were real.
         let no_log = Dispatch::new(NoSubscriber::default());
         let log = no_log.clone();
         let mut copy =
             off_worker(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
-        // One task for each request, so that the work ends when the client disconnects.
-        let (changes, mut index) = (Arc::<[Change]>::from(changes), 0);
+
+        // Use one task for each request, so that the work ends when the client disconnects.
+        let changes = Arc::<[Change]>::from(changes);
+        let mut index = 0;
         while index < changes.len() {
-            let (control, log, changes) = (self.clone(), no_log.clone(), Arc::clone(&changes));
+            let control = self.clone();
+            let log = no_log.clone();
+            let changes = Arc::clone(&changes);
             let outcome = off_worker(move || {
                 let inspect = |work| control.inspect(work);
                 dispatcher::with_default(&log, || copy.advance(&changes[index..], &inspect))
@@ -54,12 +59,14 @@ impl Control {
                 Some(scan_ports(&self.host_ports, request, ports))
             }
             KernelWork::CheckParent { request, parent, mode, mtu } => {
-                // Trying a missing VLAN would create it.
+                // Accept a missing VLAN without trying it, because that would create it.
                 let is_missing = self.parents.mtu(parent).is_none();
                 let outcome = if is_missing && self.parents.fault(parent).is_none() {
                     Ok(Vec::new())
                 } else {
-                    self.parents.try_out(parent, mode, mtu).map_err(|it| refusal_of_parent(&it))
+                    self.parents
+                        .try_out(parent, mode, mtu)
+                        .map_err(|error| refusal_of_parent(&error))
                 };
                 Some(KernelResult::Parent { request, outcome })
             }

@@ -32,11 +32,14 @@ pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: Can
                     Err(_) => return,
                 }
             }
+
             let read_all = move || -> Vec<_> {
-                let all = candidates.iter().filter_map(|(local, ips)| read(local, ips)).flatten();
-                all.filter(FloatingReading::contradicts_claim).collect()
+                let readings =
+                    candidates.iter().filter_map(|(local, ips)| read(local, ips)).flatten();
+                readings.filter(FloatingReading::contradicts_claim).collect()
             };
             let readings = spawn_blocking(read_all).await.unwrap_or_default();
+
             // If the update fails, the next poll finds the same difference.
             if !readings.is_empty()
                 && let Err(error) = control.correct_floating(readings).await
@@ -50,8 +53,9 @@ pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: Can
 
 /// Returns the local endpoints that may claim floating addresses, each with those addresses.
 fn candidates(snapshot: &Snapshot) -> Vec<(LocalEndpoint, Vec<IpAddr>)> {
-    let all = snapshot.state.endpoints.by_id.values();
-    all.filter(|local| local.state == EndpointState::Attached)
+    let endpoints = snapshot.state.endpoints.by_id.values();
+    endpoints
+        .filter(|local| local.state == EndpointState::Attached)
         .filter_map(|local| {
             let network = snapshot.cluster.network(local.endpoint.network)?;
             let ips: Vec<_> = local.endpoint.may_take(network).collect();
@@ -65,16 +69,19 @@ fn read(local: &LocalEndpoint, ips: &[IpAddr]) -> Option<Vec<FloatingReading>> {
     let endpoint = &local.endpoint;
     let inside = NetnsState::read(&local.sandbox.path()).ok()?;
     let mac = Some(endpoint.mac.octets());
-    let own: Vec<_> = inside.interfaces.iter().filter(|(_, link)| link.mac == mac).collect();
+    let interfaces: Vec<_> = inside.interfaces.iter().filter(|(_, link)| link.mac == mac).collect();
+
     // An IPv4 address with a label, such as `eth0:1`, is listed under that label.
-    let is_own = |label: &str| own.iter().any(|(name, _)| label.split(':').next() == Some(name));
-    let links = inside.interfaces.iter().filter(|(label, _)| is_own(label));
+    let is_of_endpoint =
+        |label: &str| interfaces.iter().any(|(name, _)| label.split(':').next() == Some(name));
+    let links = inside.interfaces.iter().filter(|(label, _)| is_of_endpoint(label));
     let assigned: Vec<_> = links.flat_map(|(_, link)| &link.addresses).collect();
+
     let reading = |ip: &IpAddr| FloatingReading {
         endpoint: endpoint.id,
         ip: *ip,
         claim: endpoint.floating.get(ip).copied(),
         is_assigned: assigned.iter().any(|net| net.addr() == *ip),
     };
-    (!own.is_empty()).then(|| ips.iter().map(reading).collect())
+    (!interfaces.is_empty()).then(|| ips.iter().map(reading).collect())
 }

@@ -113,7 +113,11 @@ impl Kernel {
                     "the agent keeps retrying; run `weft check`",
                 )]),
             }
-            time::timeout(RETRY_DELAY, self.results.closed()).await.err()?;
+
+            let has_task_ended = time::timeout(RETRY_DELAY, self.results.closed()).await.is_ok();
+            if has_task_ended {
+                return None;
+            }
         }
     }
 
@@ -132,6 +136,7 @@ impl Kernel {
         let network = spec.network;
         // An invalid label was either refused with the request or is reported as a finding.
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels).ok().flatten();
+
         // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
         let names = async {
             if let Some(dns_sandbox) = DnsSandbox::of(&endpoint)
@@ -142,6 +147,7 @@ impl Kernel {
         };
         let (attached, ()) = tokio::join!(connect(&self.plane, spec, reserved_ifnames), names);
         let attached = attached?;
+
         if let Some(route) = default_route {
             let ifname = Some(attached.ifname.clone());
             let set = set_default_route(DefaultRoute { ifname, ..route }).await;
@@ -154,10 +160,11 @@ impl Kernel {
             listening
                 .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
         }
+
         // Skip interfaces that the engine moves into the container, because the move discards the
         // limit.
-        if let Some(bandwidth) =
-            bandwidth.filter(|_| !matches!(endpoint.sandbox, Sandbox::Engine(_)))
+        if let Some(bandwidth) = bandwidth
+            && !matches!(endpoint.sandbox, Sandbox::Engine(_))
         {
             let sandbox = Namespace::open(endpoint.sandbox.path());
             let sandbox =
@@ -175,12 +182,16 @@ impl Kernel {
     /// CNI plugins that run after weft's may change the MAC address, which would make the container
     /// unreachable.
     fn poll_mac(&self, local: &LocalEndpoint, ifname: String) {
-        let (path, results) = (local.sandbox.path(), self.results.clone());
-        let (endpoint, before) = (local.endpoint.id, local.endpoint.mac);
+        let path = local.sandbox.path();
+        let results = self.results.clone();
+        let endpoint = local.endpoint.id;
+        let before = local.endpoint.mac;
+
         self.tracker.spawn(async move {
             for pause in MAC_POLL_DELAYS_MS {
                 time::sleep(Duration::from_millis(pause)).await;
-                let (path, ifname) = (path.clone(), ifname.clone());
+                let path = path.clone();
+                let ifname = ifname.clone();
                 let mac = off_worker(move || {
                     let inside = NetnsState::read(&path).ok()?;
                     MacAddr::try_from(inside.interfaces.get(&ifname)?.mac?).ok()
@@ -228,9 +239,8 @@ async fn connect(
 async fn set_default_route(route: DefaultRoute) -> Result<(), String> {
     off_worker(move || {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;
-        let (Ok(Some(sandbox)), Some(ifname)) = (sandbox.open_if(&id), ifname) else {
-            return Ok(());
-        };
+        let Ok(Some(sandbox)) = sandbox.open_if(&id) else { return Ok(()) };
+        let Some(ifname) = ifname else { return Ok(()) };
         set_default_routes(&sandbox, &ifname, &gateways, &displaced)
             .map_err(|error| Chain(&error).to_string())
     })

@@ -28,6 +28,7 @@ impl StateFile {
         if let Some(state) = file.load()? {
             return Ok((file, state));
         }
+
         // Early releases used `book.json`. After migration it holds an unsupported version number,
         // so that an old agent refuses to start instead of starting with an empty state.
         let earlier = state_dir.join("book.json");
@@ -41,6 +42,7 @@ impl StateFile {
             mark(marker)?;
             return Ok((file, state));
         };
+
         save_for_rollback(state_dir)?;
         file.write(&state)?;
         mark(marker)?;
@@ -83,13 +85,15 @@ fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
     create_directory(&copies)
         .map_err(|source| StateFileError::Unwritable { path: copies.clone(), source })?;
     for name in ["book.json", "docker.json"] {
-        let (path, copy) = (state_dir.join(name), copies.join(name));
+        let path = state_dir.join(name);
+        let copy = copies.join(name);
         let bytes = read(&path).map_err(|source| StateFileError::Unreadable { path, source })?;
         if let Some(bytes) = bytes {
             write_atomic(&copy, &bytes)
                 .map_err(|source| StateFileError::Unwritable { path: copy, source })?;
         }
     }
+
     tracing::warn!(
         state_dir = %state_dir.display(),
         "migrating the state to a format that the previous release cannot read; to roll back before \

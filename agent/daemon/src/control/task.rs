@@ -1,8 +1,10 @@
+//! The control task's event loop.
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{broadcast, mpsc, oneshot, watch},
-    time::Instant,
+    time::{Instant, Interval},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{
@@ -76,7 +78,8 @@ pub struct Task {
     forks: mpsc::Receiver<oneshot::Sender<Fork>>,
     underlay: Option<mpsc::Sender<Refresh>>,
     results: mpsc::Receiver<KernelResult>,
-    written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
+    write_results: mpsc::Receiver<WriteResult>,
+    write_result_sender: mpsc::Sender<WriteResult>,
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     snapshots: Feeds,
@@ -104,15 +107,6 @@ enum Wake {
 impl Task {
     /// Creates the task, its request handle and its snapshot channel. Call [`run`](Self::run) to
     /// start it.
-    pub fn new(
-        core: Controller,
-        inputs: Inputs,
-        outputs: Outputs,
-        tracker: &TaskTracker,
-    ) -> (Self, Control, Snapshots) {
-        Self::reporting_to(core, inputs, outputs, tracker, Findings::of_process())
-    }
-
     pub(crate) fn reporting_to(
         core: Controller,
         inputs: Inputs,
@@ -132,6 +126,7 @@ impl Task {
             findings,
             initial_connections: Default::default(),
         };
+
         let (results_sender, results) = mpsc::channel(256);
         let kernel = Kernel {
             plane: outputs.plane.clone(),
@@ -143,6 +138,8 @@ impl Task {
             findings: control.findings.clone(),
             tracker: tracker.clone(),
         };
+
+        let (write_result_sender, write_results) = mpsc::channel(1);
         let task = Self {
             core,
             started: Instant::now(),
@@ -156,7 +153,8 @@ impl Task {
             forks,
             underlay: None,
             results,
-            written: mpsc::channel(1),
+            write_results,
+            write_result_sender,
             replies: BTreeMap::new(),
             next_request: 0,
             snapshots,
@@ -186,15 +184,18 @@ impl Task {
         if effects.is_empty() {
             effects = self.core.step(now, Event::Tick);
         }
+
         for effect in effects {
             match effect {
                 Effect::Resolve(_) => drop(self.execute(effect).await),
                 _ => self.deferred.push(effect),
             }
         }
+
         let snapshot = self.snapshots.latest();
         for id in snapshot.state.endpoints.networks() {
-            if let Some(network) = snapshot.cluster.network(id).filter(|it| it.driver.has_gateway())
+            if let Some(network) = snapshot.cluster.network(id)
+                && network.driver.has_gateway()
             {
                 // After a failure, `listen` tries again once the network is set up.
                 let _ = self.outputs.listeners.listen(id, &gateway_ips(network)).await;
@@ -210,65 +211,26 @@ impl Task {
         let view = Arc::clone(&self.view.borrow_and_update());
         self.step(Event::View(view)).await;
         self.step(Event::Tick).await;
+
         let mut listening = self.listen();
         let mut tick = clock::every(TICK);
         loop {
-            // Every `select!` branch is cancel-safe, and no branch handler awaits.
-            let wake = tokio::select! {
-                () = stop.cancelled() => Wake::Stop,
-                Some(written) = self.written.1.recv() => Wake::Event(Event::Disk(written)),
-                Some(result) = self.results.recv() => Wake::Event(Event::Kernel(result)),
-                request = self.requests.recv() => match request {
-                    Some((request, reply)) => Wake::Request(request, reply),
-                    None => Wake::Stop,
-                },
-                Some(reply) = self.forks.recv() => Wake::Fork(reply),
-                changed = self.view.changed() => match changed {
-                    Ok(()) => Wake::Event(Event::View(Arc::clone(&self.view.borrow_and_update()))),
-                    Err(_) => Wake::Stop,
-                },
-                Ok(()) = self.inputs.node.changed() => {
-                    Wake::Event(Event::Node(self.inputs.node.borrow_and_update().clone()))
-                }
-                Ok(()) = self.inputs.verdicts.changed() => {
-                    let verdicts = Arc::clone(&self.inputs.verdicts.borrow_and_update());
-                    Wake::Event(Event::Verdicts(verdicts))
-                }
-                Ok(()) = self.data_plane.changed() => {
-                    let status = Arc::clone(&self.data_plane.borrow_and_update());
-                    Wake::Event(Event::DataPlane(status))
-                }
-                lost = lost.recv() => Wake::Lost(lost.ok()),
-                Some(sandbox) = self.inputs.ended.recv() => Wake::Ended(sandbox),
-                _ = tick.tick() => Wake::Tick,
-            };
+            let wake = self.next_wake(&mut lost, &mut tick, &stop).await;
             self.cancel_abandoned().await;
+
             // Recheck the DNS listeners on the first tick after any event, and on each tick until
             // all are open.
             listening &= matches!(wake, Wake::Tick);
             match wake {
                 Wake::Stop => return,
                 Wake::Event(event) => self.step(event).await,
-                Wake::Request(request, reply) => {
-                    if matches!(request, Request::CreateNetwork(_)) {
-                        self.refresh_node().await;
-                    }
-                    let id = self.next_request_id();
-                    self.replies.insert(id, reply);
-                    self.step(Event::Request(id, request)).await;
-                }
+                Wake::Request(request, reply) => self.begin_request(request, reply).await,
                 Wake::Fork(reply) => {
                     self.refresh_node().await;
                     drop(reply.send(self.core.fork()));
                 }
                 Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
-                Wake::Ended(sandbox) => {
-                    let state = Arc::clone(&self.snapshots.latest().state);
-                    let all = state.endpoints.by_id.values().map(|local| &local.endpoint);
-                    for endpoint in all.filter(|endpoint| endpoint.sandbox == sandbox) {
-                        self.step(Event::PortGone(endpoint.id)).await;
-                    }
-                }
+                Wake::Ended(sandbox) => self.end_sandbox(sandbox).await,
                 Wake::Lost(None) => self.kernel.begin(weft_control::KernelWork::ListPorts),
                 Wake::Tick => {
                     if !listening {
@@ -278,6 +240,62 @@ impl Task {
                     self.step(Event::Tick).await;
                 }
             }
+        }
+    }
+
+    /// Waits for the next input.
+    async fn next_wake(
+        &mut self,
+        lost: &mut broadcast::Receiver<PortLost>,
+        tick: &mut Interval,
+        stop: &CancellationToken,
+    ) -> Wake {
+        // Every `select!` branch is cancel-safe, and no branch handler awaits.
+        tokio::select! {
+            () = stop.cancelled() => Wake::Stop,
+            Some(written) = self.write_results.recv() => Wake::Event(Event::Disk(written)),
+            Some(result) = self.results.recv() => Wake::Event(Event::Kernel(result)),
+            request = self.requests.recv() => match request {
+                Some((request, reply)) => Wake::Request(request, reply),
+                None => Wake::Stop,
+            },
+            Some(reply) = self.forks.recv() => Wake::Fork(reply),
+            changed = self.view.changed() => match changed {
+                Ok(()) => Wake::Event(Event::View(Arc::clone(&self.view.borrow_and_update()))),
+                Err(_) => Wake::Stop,
+            },
+            Ok(()) = self.inputs.node.changed() => {
+                Wake::Event(Event::Node(self.inputs.node.borrow_and_update().clone()))
+            }
+            Ok(()) = self.inputs.verdicts.changed() => {
+                let verdicts = Arc::clone(&self.inputs.verdicts.borrow_and_update());
+                Wake::Event(Event::Verdicts(verdicts))
+            }
+            Ok(()) = self.data_plane.changed() => {
+                let status = Arc::clone(&self.data_plane.borrow_and_update());
+                Wake::Event(Event::DataPlane(status))
+            }
+            lost = lost.recv() => Wake::Lost(lost.ok()),
+            Some(sandbox) = self.inputs.ended.recv() => Wake::Ended(sandbox),
+            _ = tick.tick() => Wake::Tick,
+        }
+    }
+
+    async fn begin_request(&mut self, request: Request, reply: Reply) {
+        if matches!(request, Request::CreateNetwork(_)) {
+            self.refresh_node().await;
+        }
+        let id = self.next_request_id();
+        self.replies.insert(id, reply);
+        self.step(Event::Request(id, request)).await;
+    }
+
+    /// Reports the ports of an exited sandbox as gone, without waiting for the kernel to do so.
+    async fn end_sandbox(&mut self, sandbox: SandboxId) {
+        let state = Arc::clone(&self.snapshots.latest().state);
+        let endpoints = state.endpoints.by_id.values().map(|local| &local.endpoint);
+        for endpoint in endpoints.filter(|endpoint| endpoint.sandbox == sandbox) {
+            self.step(Event::PortGone(endpoint.id)).await;
         }
     }
 
@@ -337,7 +355,8 @@ impl Task {
     async fn execute(&mut self, effect: Effect) -> Option<Event> {
         match effect {
             Effect::Persist(state) => {
-                let (file, written) = (self.outputs.file.clone(), self.written.0.clone());
+                let file = self.outputs.file.clone();
+                let written = self.write_result_sender.clone();
                 self.tracker.spawn(async move {
                     let outcome = off_worker(move || file.write(&state)).await;
                     let _ = written.send(outcome.map_err(|error| Chain(&error).to_string())).await;
@@ -351,7 +370,8 @@ impl Task {
             }
             Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
             Effect::Resolve(directory) => {
-                // A response to an attach may follow, and its client expects the name to resolve.
+                // Wait until DNS serves the names, because a response to an attach may follow, and its
+                // client expects the name to resolve.
                 self.outputs.served.mark_unchanged();
                 self.outputs.directory.send_replace(directory);
                 // The wait fails only during shutdown.
@@ -385,7 +405,8 @@ impl Task {
             plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())
         };
         let failed = self.outputs.listeners.faults();
-        let mut all = true;
+
+        let mut were_all_running = true;
         for id in snapshot.state.endpoints.networks().into_iter().filter(is_programmed) {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let gateways = gateway_ips(network);
@@ -395,13 +416,15 @@ impl Task {
             if !network.driver.has_gateway() || is_up {
                 continue;
             }
-            all = false;
-            let (listeners, name) = (self.outputs.listeners.clone(), network.name.clone());
+
+            were_all_running = false;
+            let listeners = self.outputs.listeners.clone();
+            let name = network.name.clone();
             self.tracker.spawn(async move {
                 listeners.keep_listening_named(id, name.as_str(), &gateways).await
             });
         }
-        all
+        were_all_running
     }
 }
 

@@ -47,10 +47,12 @@ impl StoredCluster {
         let seeds = seeds::seeds(&env.identity, state_dir, env.advertise);
         let mut statements = state_files::load_decisions(state_dir)?;
         let removed = decisions::removed(&statements);
+
         let mut peers = peer_cache::load(state_dir);
         peers.forget_removed(&removed);
         let blocked = local_rules::load_blocked(state_dir)?;
         peers.forget_removed(&blocked.keys().copied().collect_tree());
+
         let entries = decisions::load_entries(state_dir);
         if entries.is_empty() {
             statements.extend(decisions::first_entries(&env.identity, &peers));
@@ -105,15 +107,20 @@ impl Cluster {
         gossip_config.statements = stored.statements;
         gossip_config.previous_generation = previous_generation;
         gossip_config.mark = identity.last_mark()?;
-        gossip_config.records = core.records().iter().map(|(k, r)| (*k, r.clone())).collect();
+        gossip_config.records =
+            core.records().iter().map(|(key, record)| (*key, record.clone())).collect();
         let gossip =
             Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
+
+        // The transport had to start first, so it gets its handles to gossip only now.
         let _ = view.set(gossip.view());
         let _ = started.set(gossip.clone());
-        let (roster, attached) = (local.roster.clone(), gossip.clone());
+        let roster = local.roster.clone();
+        let attached = gossip.clone();
         tracker.spawn(async move { roster.attach(attached).await });
 
-        let (me, state_dir) = (identity.node(), &config.state_dir);
+        let me = identity.node();
+        let state_dir = &config.state_dir;
         let (kept, decisions_kept) = watch::channel(Arc::default());
         let follower = Follower {
             state_dir: state_dir.clone(),
@@ -124,6 +131,7 @@ impl Cluster {
             dismissed: dismissed_sender,
             kept,
         };
+
         let (addresses, known_addresses) = watch::channel(vec![*advertise]);
         env.spawn(|stop| {
             stale_state::keep_marks_reporting(
@@ -164,7 +172,8 @@ pub(super) fn complete_node_records(
     observed: watch::Receiver<Node>,
 ) -> watch::Receiver<Node> {
     let (complete, records) = watch::channel(observed.borrow().clone());
-    let (identities, gossip) = (carrier.identities(), gossip.clone());
+    let identities = carrier.identities();
+    let gossip = gossip.clone();
     let published = env.identity.certificate().clone();
     env.spawn(|stop| node_record::follow(observed, identities, complete, gossip, published, stop));
     records

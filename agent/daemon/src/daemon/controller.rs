@@ -46,8 +46,9 @@ pub(super) async fn restore(
     stored: &StoredCluster,
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
+
     let pool = env.config.uplink_pool().trunc();
-    // The default route may lead to the peers.
+    // Keep the alias range clear of the peers, which may be reached only by the default route.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
     let setting = env.config.uplink_pool.is_some().then_some(pool);
     let choice = Choice::load(&env.config.state_dir, setting, &state, node, seeds)?;
@@ -55,6 +56,7 @@ pub(super) async fn restore(
     let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));
     node.routes.extend(&reserved);
     let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
+
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
     let previous = PreviousRun::new(&state, &ports.keys().copied().collect_tree());
@@ -71,6 +73,7 @@ pub(super) async fn restore(
     };
     let stored = start.state.endpoints.by_id.keys().copied();
     let reconnected = stored.filter(|id| !start.ports.contains(id)).collect();
+
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
     let config = core_config(env, encryption, choice.link_pool(pool));
     let core = Controller::restore_with(config, aliases, start, now)?;

@@ -40,6 +40,8 @@ impl LocalHost {
         let last = LastAddress::file(&config.state_dir).load_or_relearn();
         let watcher = watcher.selected(*selection, last).sharing(settings);
         let watcher = watcher.after(env.fallbacks.clone());
+
+        // The tunnel needs the MTU, and the node's record needs the tunnel's offer, so read twice.
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption =
             Encryption::start_configured(config, identity.node(), advertise.ip(), mtu, tracker);

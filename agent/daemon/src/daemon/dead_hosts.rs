@@ -23,15 +23,20 @@ pub(super) async fn refuse(
     stop: CancellationToken,
 ) {
     let mut paths = plane.paths();
-    let mut tunnel = tunnel.unwrap_or_else(|| watch::channel(Arc::default()).1);
-    let (mut plain, mut encrypted) = (Outages::default(), Outages::default());
-    let (mut refused, mut renew_at) = (DeadHosts::default(), Instant::now());
+    let mut tunnel = tunnel.unwrap_or_else(|| watch::Sender::default().subscribe());
+    let mut plain = Outages::default();
+    let mut encrypted = Outages::default();
+    let mut refused = DeadHosts::default();
+    let mut renew_at = Instant::now();
+
     loop {
-        let (now, view) = (Instant::now(), Arc::clone(&views.borrow_and_update()));
+        let now = Instant::now();
+        let view = Arc::clone(&views.borrow_and_update());
         let dead = DeadHosts {
             plain: plain.update(now, &view, &failed_paths(&paths.borrow_and_update())),
             encrypted: encrypted.update(now, &view, &failed_tunnels(&tunnel.borrow_and_update())),
         };
+
         if dead != refused {
             tracing::info!(
                 plain = dead.plain.len(),
@@ -41,8 +46,10 @@ pub(super) async fn refuse(
         }
         if dead != refused || (now >= renew_at && dead != DeadHosts::default()) {
             plane.refuse(dead.clone());
-            (refused, renew_at) = (dead, now + RENEWAL_INTERVAL);
+            refused = dead;
+            renew_at = now + RENEWAL_INTERVAL;
         }
+
         let has_outages = !(plain.since.is_empty() && encrypted.since.is_empty());
         // Every branch is cancel-safe, and no handler awaits.
         tokio::select! {
@@ -69,12 +76,15 @@ impl Outages {
         if self.updated.replace(now).is_some_and(|last| now - last > MAX_PAUSE) {
             self.since.clear();
         }
-        // After a restart, the view lacks the hosts that only the peer cache has.
+
+        // Start from the failed probes, because after a restart the view lacks the hosts that only
+        // the peer cache has.
         let suspect = failed.iter().filter(|node| {
             view.agent(**node) == AgentLiveness::Unreachable && !view.stopped.contains(node)
         });
         self.since =
             suspect.map(|node| (*node, *self.since.get(node).unwrap_or(&now))).collect_tree();
+
         let dead = self.since.iter().filter(|(_, since)| now - **since >= DEAD_AFTER);
         dead.map(|(node, _)| *node).collect_tree()
     }
@@ -94,7 +104,8 @@ fn failed_tunnels(tunnel: &TunnelStatus) -> Vec<NodeId> {
     probed.filter(|(_, peer)| peer.path == PathStatus::Down).map(|(node, _)| *node).collect()
 }
 
-/// A connection that starts during a shorter outage succeeds with a retransmitted SYN.
+/// The length of an outage after which a host is dead. A connection that starts during a shorter one
+/// succeeds with a retransmitted SYN.
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A third of the time after which the kernel lifts a refusal.

@@ -17,7 +17,8 @@ pub(super) async fn report(
     gossip: Gossip,
     stop: CancellationToken,
 ) {
-    let (mut views, mut forwarding) = (gossip.view(), plane.forwarding());
+    let mut views = gossip.view();
+    let mut forwarding = plane.forwarding();
     let mut reported = BTreeMap::new();
     loop {
         let peers: BTreeMap<_, _> = {
@@ -26,17 +27,20 @@ pub(super) async fn report(
             // `members` lacks a stopped agent whose records have not arrived.
             let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
             plane.set_liveness(members.chain(stopped).collect_tree());
+
             let cluster = Arc::clone(&snapshots.borrow_and_update().cluster);
             let address = |&node: &_| Some((node, cluster.node(node)?.address));
             forwarding.borrow_and_update().iter().filter_map(address).collect_tree()
         };
-        // The snapshot can lag behind the data plane.
+
+        // The snapshot can lag behind the data plane, so wait for the next if an address is missing.
         let lacks_address = peers.len() < forwarding.borrow().len();
         if peers != reported {
             reported.clone_from(&peers);
             // This fails only when the agent is shutting down.
             let _ = gossip.set_forwarding(peers).await;
         }
+
         // Every branch is cancel-safe, and no handler awaits.
         tokio::select! {
             () = stop.cancelled() => return,

@@ -53,9 +53,11 @@ impl Resolver {
             ..weft_dns::Config::default()
         };
         // The server keeps answering while the other tasks stop, until the process exits.
-        let (own_tracker, never) = (TaskTracker::new(), CancellationToken::new());
+        let own_tracker = TaskTracker::new();
+        let never = CancellationToken::new();
         let server = Server::start(dns_config, names.clone(), upstreams, own_tracker, never)
             .context("cannot start the DNS server")?;
+
         let listeners =
             Listeners::reporting_to(plane.clone(), server, tracker.clone(), env.findings.clone());
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
@@ -75,7 +77,7 @@ pub(super) async fn wait_until_open(listeners: &Listeners) {
 pub(super) async fn send_keepalives(listeners: &Listeners) {
     listeners.renew_keepalives().await;
     let listeners = listeners.clone();
-    // Shutdown neither cancels nor awaits this task. A slow one would otherwise use up the keepalives.
+    // Shutdown neither cancels nor awaits this task, so that the keepalives outlast a slow shutdown.
     TaskTracker::new().spawn(async move {
         let mut beats = clock::every(HEARTBEAT_INTERVAL);
         loop {

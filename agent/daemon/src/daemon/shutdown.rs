@@ -104,6 +104,7 @@ impl Agent {
         if let Some(docker) = &self.docker {
             docker.stop(GRACE).await;
         }
+
         let snapshot = self.api.report.snapshot();
         let attached = snapshot.state.endpoints.by_id.len();
         if attached == 0 && carried(&snapshot.cluster, &snapshot.state).is_empty() {
@@ -113,6 +114,7 @@ impl Agent {
         } else {
             tracing::info!(attached, "leaving endpoints and published ports in the kernel");
         }
+
         env.stop.cancel();
         self.carrier.shutdown(GRACE).await;
         self.api.report.encryption.stop();

@@ -41,12 +41,15 @@ impl Workloads {
         let Environment { config, tracker, stop, .. } = env;
         let docker = if config.docker {
             write_host_file(env);
-            let (control, snapshots) = (control.clone(), snapshots.clone());
-            let (places, listeners) = (Places::configured(config), listeners.clone());
+            let places = Places::configured(config);
+            let control = control.clone();
+            let snapshots = snapshots.clone();
+            let listeners = listeners.clone();
             Some(Docker::start(&places, control, snapshots, listeners, tracker, stop).await?)
         } else {
             None
         };
+
         let handle = docker.as_ref().map(Docker::handle);
         env.spawn(|stop| {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
@@ -54,14 +57,17 @@ impl Workloads {
         env.spawn(|stop| {
             projects::follow(control.clone(), handle.clone(), config.state_dir.clone(), stop)
         });
-        let (plane, workloads) = (listeners.plane().clone(), control.follow(Input::Workloads));
-        let (found, pods) = watch::channel(None);
-        let scan = podman::members::follow(workloads.clone(), found, env.findings.reporter());
+
+        let plane = listeners.plane().clone();
+        let workloads = control.follow(Input::Workloads);
+        let (pod_sender, pods) = watch::channel(None);
+        let scan = podman::members::follow(workloads.clone(), pod_sender, env.findings.reporter());
         tracker.spawn(stop.child_token().run_until_cancelled_owned(scan));
         env.spawn(|stop| {
             relabel::follow(control.clone(), workloads.clone(), plane, pods.clone(), stop)
         });
         env.spawn(|stop| floating::follow(control.clone(), workloads.clone(), stop));
+
         if let Some(docker) = handle.clone() {
             env.spawn(|stop| {
                 nomad::follow(
@@ -77,7 +83,7 @@ impl Workloads {
 
         let containers = match &handle {
             Some(handle) => handle.containers(),
-            None => watch::channel(Arc::default()).1,
+            None => watch::Sender::default().subscribe(),
         };
         let sources = health::Sources {
             snapshots: workloads,
@@ -86,12 +92,19 @@ impl Workloads {
             programs: config.check_programs.clone(),
         };
         health::start(sources, results, tracker, stop);
-        let (control, snapshots) = (control.clone(), snapshots.clone());
-        Ok(Self { docker, drains: Drains { control, snapshots, containers, docker: handle } })
+
+        let drains = Drains {
+            control: control.clone(),
+            snapshots: snapshots.clone(),
+            containers,
+            docker: handle,
+        };
+        Ok(Self { docker, drains })
     }
 }
 
-/// A failure affects only `weft compose check --place`, which refuses such a host.
+/// Writes the file that identifies this host to Compose. A failure is only logged, because it affects
+/// only placement, which refuses such a host.
 fn write_host_file(Environment { identity, .. }: &Environment) {
     let directory = host_file::DIRECTORY;
     if let Err(error) = host_file::write(Path::new(directory), identity.cluster(), identity.node())

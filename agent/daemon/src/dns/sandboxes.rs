@@ -74,7 +74,7 @@ type ClientAddr = (NetworkId, IpAddr);
 /// The DNS listeners inside all sandboxes. Clones share the same listeners.
 #[derive(Clone)]
 pub struct SandboxListeners {
-    listeners: Listeners,
+    pub(crate) listeners: Listeners,
     served: Arc<Mutex<BTreeMap<SandboxId, Served>>>,
     /// DNS redirects that are waiting to be removed. A sandbox can have only one redirect at a
     /// time.
@@ -101,7 +101,27 @@ struct Served {
     redirect: DnsRedirect,
 }
 
-type Sockets = (UdpSocket, TcpListener);
+struct Sockets {
+    udp: UdpSocket,
+    tcp: TcpListener,
+}
+
+impl Sockets {
+    fn bind(port: u16) -> io::Result<Self> {
+        Ok(Self {
+            udp: UdpSocket::bind((RESOLVER, port))?,
+            tcp: TcpListener::bind((RESOLVER, port))?,
+        })
+    }
+
+    /// Duplicates the sockets for the DNS server.
+    fn duplicate(&self) -> io::Result<(UdpSocket, TcpListener)> {
+        Ok((self.udp.try_clone()?, self.tcp.try_clone()?))
+    }
+}
+
+/// The sandboxes that get no listener before the next poll, each with its finding if it has one.
+type Unserved = BTreeMap<SandboxId, Option<Reporter>>;
 
 /// The sockets and rules of a sandbox, before the DNS server uses them.
 struct Prepared {
@@ -153,7 +173,8 @@ impl DnsSandbox {
     /// Opens the namespace through its original reference, or else through any process or mount
     /// that still refers to it. The original process may have exited while the agent was down.
     async fn open(&self) -> Result<Namespace, ServeError> {
-        let (reference, sandbox) = (self.reference.clone(), self.sandbox.clone());
+        let reference = self.reference.clone();
+        let sandbox = self.sandbox.clone();
         let opened = off_worker(move || match reference.open_if(&sandbox) {
             Ok(Some(namespace)) => Some(namespace),
             _ => Namespace::find(sandbox.parse().ok()?),
@@ -172,11 +193,10 @@ impl DnsSandbox {
             }
             // 127.0.0.11 exists only while the loopback interface is up.
             inside.take_up_loopback()?;
-            let bind = |port| -> io::Result<Sockets> {
-                Ok((UdpSocket::bind((RESOLVER, port))?, TcpListener::bind((RESOLVER, port))?))
-            };
-            let sockets = bind(PORT).or_else(|_| bind(0))?;
-            let (udp, tcp) = (sockets.0.local_addr()?.port(), sockets.1.local_addr()?.port());
+
+            let sockets = Sockets::bind(PORT).or_else(|_| Sockets::bind(0))?;
+            let udp = sockets.udp.local_addr()?.port();
+            let tcp = sockets.tcp.local_addr()?.port();
             let redirect = rewrite_dns(&inside, RESOLVER, udp, tcp)?;
             Ok(Prepared { namespace: inside, inode, sockets, redirect })
         };
@@ -192,7 +212,8 @@ impl DnsSandbox {
     /// Logs a failure to start the sandbox's DNS listener. An exited sandbox is logged only at debug
     /// level, because its exit is reported elsewhere.
     pub(crate) fn log_failure(&self, error: &ServeError) {
-        let (container, sandbox) = (&self.name, &self.reference);
+        let container = &self.name;
+        let sandbox = &self.reference;
         if matches!(error, ServeError::Ended) {
             tracing::debug!(%container, ?sandbox, "container exited before its DNS listener started");
         } else {
@@ -258,17 +279,19 @@ impl SandboxListeners {
     /// to any more. The kernel also reports the deleted interface, but tens of milliseconds later.
     pub fn new(listeners: Listeners, tracker: TaskTracker) -> (Self, mpsc::Receiver<SandboxId>) {
         let (ended, exits) = mpsc::channel(EXIT_CAPACITY);
-        let (served, ending, process_exited) = (Arc::default(), Arc::default(), Arc::default());
-        (Self { listeners, served, ending, process_exited, ended, tracker }, exits)
+        let listeners = Self {
+            listeners,
+            served: Arc::default(),
+            ending: Arc::default(),
+            process_exited: Arc::default(),
+            ended,
+            tracker,
+        };
+        (listeners, exits)
     }
 
     /// Keeps a DNS listener in each sandbox of the latest snapshot until `stop` is cancelled.
-    pub async fn keep(self, snapshots: Snapshots, stop: CancellationToken) {
-        let opening = self.listeners.opening();
-        self.open_and_keep(opening, snapshots, stop).await;
-    }
-
-    /// Like [`keep`](Self::keep), and drops `opening` once the first snapshot is served.
+    /// Drops `opening` once the first snapshot is served.
     pub(crate) async fn open_and_keep(
         self,
         opening: TaskTrackerToken,
@@ -287,36 +310,23 @@ impl SandboxListeners {
         stop: CancellationToken,
     ) {
         let mut last_poll = time::Instant::now();
-        let mut unserved = BTreeMap::new();
+        let mut unserved = Unserved::new();
         let mut state = Arc::clone(&snapshots.borrow().state);
         let mut dns_sandboxes = dns_sandboxes(&state, |_| true);
+
         loop {
             let latest = Arc::clone(&snapshots.borrow_and_update().state);
             if !Arc::ptr_eq(&latest, &state) {
                 update(&mut dns_sandboxes, &state, &latest);
                 state = latest;
             }
+
             let due = self.retain(&dns_sandboxes).await;
-            self.ending.lock().await.retain(|sandbox, ending| {
-                let is_leaving = |local: &LocalEndpoint| {
-                    local.endpoint.sandbox == *sandbox && local.state == EndpointState::Detaching
-                };
-                if !state.endpoints.by_id.values().any(is_leaving) {
-                    ending.begin();
-                }
-                !ending.is_finished()
-            });
+            self.remove_ended_rules(&state).await;
             unserved.retain(|sandbox, _| dns_sandboxes.contains_key(sandbox));
-            let ready = due.into_iter();
-            let ready = ready.filter(|one| !one.pending && !unserved.contains_key(&one.sandbox));
-            for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
-                dns_sandbox.log_failure(&error);
-                unserved.insert(
-                    dns_sandbox.sandbox.clone(),
-                    dns_sandbox.report(&self.listeners.findings, &error),
-                );
-            }
+            self.serve_due(due, &mut unserved).await;
             opening.take();
+
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
             let pause =
@@ -329,16 +339,54 @@ impl SandboxListeners {
                 }
                 () = time::sleep_until(last_poll + pause), if !dns_sandboxes.is_empty() => {
                     last_poll = time::Instant::now();
-                    let ended = self.close_exited().await;
-                    let retried = dns_sandboxes.values().filter(|one| unserved.contains_key(&one.sandbox));
-                    let failed = self.serve_all(retried.collect()).await;
-                    let failed = failed.iter().map(|(one, error)| {
-                        (one.sandbox.clone(), one.report(&self.listeners.findings, error))
-                    });
-                    unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect_tree();
+                    unserved = self.poll(&dns_sandboxes, &unserved).await;
                 }
             }
         }
+    }
+
+    /// Starts each pending removal of rules once its sandbox's interfaces are gone, and drops the
+    /// removals that have finished.
+    async fn remove_ended_rules(&self, state: &LocalState) {
+        self.ending.lock().await.retain(|sandbox, removal| {
+            let is_detaching = state.endpoints.by_id.values().any(|local| {
+                local.endpoint.sandbox == *sandbox && local.state == EndpointState::Detaching
+            });
+            if !is_detaching {
+                removal.begin();
+            }
+            !removal.is_finished()
+        });
+    }
+
+    /// Serves the `due` sandboxes that are attached and have not failed, and records new failures.
+    async fn serve_due(&self, mut due: Vec<&DnsSandbox>, unserved: &mut Unserved) {
+        due.retain(|wanted| !wanted.pending && !unserved.contains_key(&wanted.sandbox));
+        for (failed, error) in self.serve_all(due).await {
+            failed.log_failure(&error);
+            unserved
+                .insert(failed.sandbox.clone(), failed.report(&self.listeners.findings, &error));
+        }
+    }
+
+    /// Closes the listeners of exited sandboxes, and retries the `unserved` ones. Returns the
+    /// sandboxes that then have no listener.
+    async fn poll(
+        &self,
+        dns_sandboxes: &BTreeMap<SandboxId, DnsSandbox>,
+        unserved: &Unserved,
+    ) -> Unserved {
+        let exited = self.close_exited().await;
+        let retried =
+            dns_sandboxes.values().filter(|wanted| unserved.contains_key(&wanted.sandbox));
+
+        let mut remaining = Unserved::new();
+        for (failed, error) in self.serve_all(retried.collect()).await {
+            remaining
+                .insert(failed.sandbox.clone(), failed.report(&self.listeners.findings, &error));
+        }
+        remaining.extend(exited.into_iter().map(|sandbox| (sandbox, None)));
+        remaining
     }
 
     /// Starts the DNS listener in a sandbox. Idempotent.
@@ -352,16 +400,22 @@ impl SandboxListeners {
     }
 
     /// Starts the listeners of several sandboxes concurrently, and returns the failures.
-    async fn serve_all<'a>(&self, all: Vec<&'a DnsSandbox>) -> Vec<(&'a DnsSandbox, ServeError)> {
+    async fn serve_all<'a>(
+        &self,
+        dns_sandboxes: Vec<&'a DnsSandbox>,
+    ) -> Vec<(&'a DnsSandbox, ServeError)> {
         let mut served = self.served.lock().await;
         let (known, new): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|one| served.contains_key(&one.sandbox));
+            dns_sandboxes.into_iter().partition(|wanted| served.contains_key(&wanted.sandbox));
+
         let mut failed = Vec::new();
         for dns_sandbox in known {
-            let Some(found) = served.get_mut(&dns_sandbox.sandbox) else { continue };
-            let updated = self.update_client(dns_sandbox, found).await;
-            failed.extend(updated.err().map(|error| (dns_sandbox, error)));
+            let Some(entry) = served.get_mut(&dns_sandbox.sandbox) else { continue };
+            if let Err(error) = self.update_client(dns_sandbox, entry).await {
+                failed.push((dns_sandbox, error));
+            }
         }
+
         for batch in new.chunks(CONCURRENCY) {
             let mut preparing = JoinSet::new();
             for (index, &dns_sandbox) in batch.iter().enumerate() {
@@ -374,10 +428,15 @@ impl SandboxListeners {
                     (index, dns_sandbox.prepare().await)
                 });
             }
+
             // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
             while let Some(Ok((index, prepared))) = preparing.join_next().await {
                 let dns_sandbox = batch[index];
-                match async { self.listen(dns_sandbox, prepared?).await }.await {
+                let listening = match prepared {
+                    Ok(prepared) => self.listen(dns_sandbox, prepared).await,
+                    Err(error) => Err(error),
+                };
+                match listening {
                     Ok(entry) => drop(served.insert(dns_sandbox.sandbox.clone(), entry)),
                     Err(error) => failed.push((dns_sandbox, error)),
                 }
@@ -395,7 +454,7 @@ impl SandboxListeners {
         if dns_sandbox.clients.contains(&served.client) {
             return Ok(());
         }
-        let sockets = (served.sockets.0.try_clone()?, served.sockets.1.try_clone()?);
+        let sockets = served.sockets.duplicate()?;
         let (network, ip) = std::mem::replace(&mut served.client, dns_sandbox.clients[0]);
         self.listeners.unlisten_in_sandbox(network, ip).await;
         let resolvers = dns_sandbox.resolvers_from(&Namespace::open(&served.path)?);
@@ -408,8 +467,9 @@ impl SandboxListeners {
         dns_sandbox: &DnsSandbox,
         Prepared { namespace, inode, sockets, redirect }: Prepared,
     ) -> Result<Served, ServeError> {
-        let (client, path) = (dns_sandbox.clients[0], namespace.path().to_owned());
-        let copies = (sockets.0.try_clone()?, sockets.1.try_clone()?);
+        let client = dns_sandbox.clients[0];
+        let path = namespace.path().to_owned();
+        let copies = sockets.duplicate()?;
         let resolvers = dns_sandbox.resolvers_from(&namespace);
         self.listeners.listen_in_sandbox(client, resolvers, copies).await?;
         let watch = self.watch(&path);
@@ -428,7 +488,8 @@ impl SandboxListeners {
     /// paths.
     fn watch(&self, path: &Path) -> Option<DropGuard> {
         let pid = path.strip_prefix("/proc").ok()?.iter().next()?.to_str()?.parse().ok()?;
-        let (stop, process_exited) = (CancellationToken::new(), Arc::clone(&self.process_exited));
+        let process_exited = Arc::clone(&self.process_exited);
+        let stop = CancellationToken::new();
         let stopped = stop.clone();
         self.tracker.spawn(async move {
             // If the process cannot be opened, it has already exited.
@@ -449,21 +510,26 @@ impl SandboxListeners {
         dns_sandboxes: &'a BTreeMap<SandboxId, DnsSandbox>,
     ) -> Vec<&'a DnsSandbox> {
         let mut served = self.served.lock().await;
-        let (mut left, mut due) = (Vec::new(), Vec::new());
-        // Both maps have the same order.
+        let mut left = Vec::new();
+        let mut due = Vec::new();
+
+        // Both maps are sorted by sandbox, so walk through them together instead of searching.
         let mut wanted = dns_sandboxes.values().peekable();
         for (sandbox, served) in served.iter_mut() {
-            due.extend(iter::from_fn(|| wanted.next_if(|one| one.sandbox < *sandbox)));
-            match wanted.next_if(|one| one.sandbox == *sandbox) {
-                Some(one) => {
+            due.extend(iter::from_fn(|| wanted.next_if(|next| next.sandbox < *sandbox)));
+            match wanted.next_if(|next| next.sandbox == *sandbox) {
+                Some(next) => {
                     served.is_known = true;
-                    due.extend((!one.clients.contains(&served.client)).then_some(one));
+                    if !next.clients.contains(&served.client) {
+                        due.push(next);
+                    }
                 }
                 None if served.is_known => left.push(sandbox.clone()),
                 None => {}
             }
         }
         due.extend(wanted);
+
         for sandbox in left {
             if let Some(Served { client: (network, ip), path, redirect, .. }) =
                 served.remove(&sandbox)
@@ -485,16 +551,17 @@ impl SandboxListeners {
             .filter(|(_, served)| inode(&served.path) != Some(served.inode))
             .map(|(sandbox, served)| (sandbox.clone(), served.inode))
             .collect();
+
         for (sandbox, wanted) in stale_paths {
             let new_path = spawn_blocking(move || find_reference(wanted)).await;
-            let Some(found) = served.get_mut(&sandbox) else { continue };
+            let Some(entry) = served.get_mut(&sandbox) else { continue };
             match new_path.ok().flatten() {
                 Some(path) => {
-                    found.watch = self.watch(&path);
-                    found.path = path;
+                    entry.watch = self.watch(&path);
+                    entry.path = path;
                 }
                 None => {
-                    let (network, ip) = found.client;
+                    let (network, ip) = entry.client;
                     served.remove(&sandbox);
                     // If the channel is full, the kernel's link deletion event reports the exit
                     // shortly afterwards.
@@ -515,7 +582,6 @@ pub(crate) fn upstream_at(
     mark: u32,
     address: impl Fn(Protocol) -> io::Result<SocketAddr> + Copy + Send + Sync + 'static,
 ) -> Fallback {
-    let (for_udp, for_tcp) = (sandbox.clone(), sandbox.clone());
     let connect = move |protocol, kind| -> Result<_, ServeError> {
         let server = address(protocol)?;
         let socket = Socket::new(Domain::for_address(server), kind, None)?;
@@ -525,8 +591,11 @@ pub(crate) fn upstream_at(
         socket.connect(&server.into())?;
         Ok(socket)
     };
+
     let to_udp = move || connect(Protocol::Udp, Type::DGRAM).map(UdpSocket::from);
     let to_tcp = move || connect(Protocol::Tcp, Type::STREAM).map(TcpStream::from);
+    let for_udp = sandbox.clone();
+    let for_tcp = sandbox.clone();
     Fallback {
         udp: Arc::new(move || {
             let namespace = for_udp.clone();

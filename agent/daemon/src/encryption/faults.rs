@@ -27,6 +27,7 @@ impl SessionState<'_> {
                 peer.vtep, self.family
             ));
         }
+
         match (self.has_root, self.expired, self.failure) {
             (true, _, _) => None,
             (false, true, _) => Some(format!(

@@ -65,18 +65,11 @@ impl Keyring {
         removed: &BTreeSet<NodeId>,
     ) {
         self.expired.retain(|peer| !removed.contains(peer));
-        for (peer, held) in &mut self.peers {
-            for held in held.iter_mut() {
-                let ended = !live.contains(&held.session);
-                held.ended = ended.then(|| *held.ended.get_or_insert(now));
-            }
-            let works = held.iter().any(|held| held.ended.is_none() && held.root.is_confirmed());
-            for held in held.iter_mut() {
-                let superseded = works && held.ended.is_some();
-                held.superseded = superseded.then(|| *held.superseded.get_or_insert(now));
-            }
-            let mut count = held.len();
-            held.retain(|held| {
+        for (peer, roots) in &mut self.peers {
+            update_timers(roots, live, now);
+
+            let mut count = roots.len();
+            roots.retain(|held| {
                 let expired = held.root.expires() <= now;
                 let kept = !expired && !removed.contains(peer) && held.is_needed(now, count);
                 if !kept {
@@ -89,6 +82,7 @@ impl Keyring {
                 kept
             });
         }
+
         self.peers.retain(|_, held| !held.is_empty());
         self.spent
             .retain(|session, since| live.contains(session) || now < *since + SPENT_RETENTION);
@@ -124,6 +118,20 @@ impl HeldRoot {
             (Some(_), true) => recent(self.superseded) && count <= MAX_ROOTS_PER_PEER,
             (Some(_), false) => recent(self.ended) || count == 1,
         }
+    }
+}
+
+/// Records since when each of one peer's `roots` has had a closed session, and a working successor.
+fn update_timers(roots: &mut [HeldRoot], live: &BTreeSet<SessionKey>, now: Instant) {
+    for held in roots.iter_mut() {
+        let has_ended = !live.contains(&held.session);
+        held.ended = has_ended.then(|| held.ended.unwrap_or(now));
+    }
+
+    let has_successor = roots.iter().any(|held| held.ended.is_none() && held.root.is_confirmed());
+    for held in roots {
+        let is_superseded = has_successor && held.ended.is_some();
+        held.superseded = is_superseded.then(|| held.superseded.unwrap_or(now));
     }
 }
 

@@ -24,6 +24,7 @@ impl Reading {
     ) -> fmt::Result {
         self.traffic(out, label)?;
         self.peers(out)?;
+
         let state = |offload: &OffloadReport| {
             ([("offload", offload.offload.clone())], i64::from(offload.on))
         };
@@ -50,39 +51,43 @@ impl Reading {
         let networks = networks.filter_map(|(id, traffic)| Some((label(*id)?, traffic)));
         let rows: Vec<_> =
             networks.chain([(("network", String::new()), &self.counters.tunnel)]).collect();
-        let both = |read: fn(&Traffic) -> [u64; 2]| {
+
+        let by_direction = |read: fn(&Traffic) -> [u64; 2]| {
             rows.iter().flat_map(move |(network, traffic)| {
                 let [sealed, opened] = read(traffic);
-                [("sent", sealed), ("received", opened)].map(|(direction, n)| {
-                    ([network.clone(), ("direction", direction.to_owned())], n)
+                [("sent", sealed), ("received", opened)].map(|(direction, count)| {
+                    ([network.clone(), ("direction", direction.to_owned())], count)
                 })
             })
         };
-        let packets = both(|t| [t.sealed_packets, t.opened_packets]);
+        let packets = by_direction(|traffic| [traffic.sealed_packets, traffic.opened_packets]);
         out.counters(
             "sealed_packets",
             "Encrypted packets sent and received on the underlay",
             packets,
         )?;
-        let bytes = both(|t| [t.sealed_bytes, t.opened_bytes]);
+        let bytes = by_direction(|traffic| [traffic.sealed_bytes, traffic.opened_bytes]);
         out.counters(
             "sealed_bytes",
             "Bytes of Ethernet frames sent and received in encrypted packets",
             bytes,
         )?;
+
         let drops = rows.iter().flat_map(|(network, traffic)| {
-            let one = |(why, n): (&weft_seal::DropReason, &u64)| {
-                ([network.clone(), ("reason", why.as_str().to_owned())], *n)
+            let sample = |(why, count): (&weft_seal::DropReason, &u64)| {
+                ([network.clone(), ("reason", why.as_str().to_owned())], *count)
             };
-            traffic.drops.iter().map(one)
+            traffic.drops.iter().map(sample)
         });
         out.counters(
             "sealed_drops",
             "Frames and packets dropped by the encrypted tunnel, by reason",
             drops,
         )?;
+
         let rekeys = [(NO_LABELS, self.counters.rekeys)];
         out.counters("sealed_rekeys", "Rotations of this node's sending keys", rekeys)?;
+
         let carried =
             self.status.networks.iter().filter_map(|network| {
                 Some(([label(network.network_id)?], i64::from(network.carried)))
@@ -104,6 +109,7 @@ impl Reading {
             "Round-trip time to the peer through the encrypted tunnel",
             rtt,
         )?;
+
         let loss = peers.iter().filter_map(|peer| {
             Some(([name(peer)], f64::from(self.loss.get(&peer.node_id)?.percent) / 100.0))
         });
@@ -112,12 +118,14 @@ impl Reading {
             "Share of the last 20 probes through the encrypted tunnel that got no reply",
             loss,
         )?;
+
         let mtu = peers.iter().filter_map(|peer| Some(([name(peer)], i64::from(peer.path_mtu?))));
         out.gauges(
             "sealed_path_mtu_bytes",
             "Path MTU of the encrypted tunnel to the peer, as measured by probes",
             mtu,
         )?;
+
         let path = peers.iter().map(|peer| ([name(peer), ("kind", peer.path.clone())], 1_i64));
         out.gauges("sealed_path", "Path type of the encrypted tunnel to the peer (direct, observed, relay or down), always 1", path)
     }

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::projection::SealedPorts;
 use weft_gossip::quic::{self, QuicCarrier};
-use weft_host::config::{AgentConfig, Config};
+use weft_host::config::AgentConfig;
 use weft_model::{Chain, NodeId, Sealing, VtepAddr};
 use weft_seal::{
     Counters, Members, OffloadSwitches, PathLoss, Tap, Tunnel, TunnelConfig, TunnelStatus,
@@ -53,17 +53,6 @@ impl Encryption {
     /// Starts the tunnel on `address`. It runs until [`stop`](Self::stop) is called.
     ///
     /// If the tunnel cannot start, the agent runs without it. Unencrypted networks are unaffected.
-    pub fn start(
-        config: &Config,
-        me: NodeId,
-        address: IpAddr,
-        underlay_mtu: u16,
-        tracker: &TaskTracker,
-    ) -> Self {
-        Self::start_configured(&config.into(), me, address, underlay_mtu, tracker)
-    }
-
-    /// Like [`start`](Self::start), with the complete configuration.
     pub(crate) fn start_configured(
         config: &AgentConfig,
         me: NodeId,
@@ -73,26 +62,10 @@ impl Encryption {
     ) -> Self {
         let stop = CancellationToken::new();
         let (members, followed) = watch::channel(Arc::default());
-        let wanted = config.encryption;
-        let config = TunnelConfig {
-            own: me,
-            bind: address,
-            port: config.sealed_port,
-            queues: config.queues(),
-            limits: Limits {
-                bytes: config.sealed_rekey_bytes.get(),
-                age: Duration::from_secs(u64::from(config.sealed_rekey_seconds.get())),
-                ..Limits::default()
-            },
-            suites: match config.sealed_suites.as_slice() {
-                [] => offer(has_aes()),
-                chosen => chosen.to_vec(),
-            },
-            offloads: config.sealed_offloads,
-            underlay_mtu,
-            relay: config.relay,
-        };
-        let tunnel = if wanted {
+        let is_enabled = config.encryption;
+        let config = tunnel_config(config, me, address, underlay_mtu);
+
+        let tunnel = if is_enabled {
             probe().and_then(|()| {
                 Tunnel::start(config, followed, tracker, &stop).map_err(|error| not_started(&error))
             })
@@ -100,13 +73,15 @@ impl Encryption {
             Err(disabled())
         };
         match &tunnel {
-            Err(missing) if wanted => {
+            Err(missing) if is_enabled => {
                 tracing::warn!(error = %missing, "failed to start the encrypted tunnel");
             }
             Err(_) => tracing::info!("encrypted networks are disabled in the configuration"),
             Ok(tunnel) => tracing::info!(offer = ?tunnel.offer(), "encrypted tunnel started"),
         }
-        let (local, tracker) = (VtepAddr::from(address), tracker.clone());
+
+        let local = VtepAddr::from(address);
+        let tracker = tracker.clone();
         Self { tunnel, me, local, members, reassembling: watch::Sender::default(), tracker, stop }
     }
 
@@ -183,6 +158,32 @@ impl Encryption {
     /// Returns the tunnel's traffic counters since the agent started.
     pub fn counters(&self) -> Counters {
         self.tunnel.as_ref().map(Tunnel::counters).unwrap_or_default()
+    }
+}
+
+fn tunnel_config(
+    config: &AgentConfig,
+    me: NodeId,
+    address: IpAddr,
+    underlay_mtu: u16,
+) -> TunnelConfig {
+    TunnelConfig {
+        own: me,
+        bind: address,
+        port: config.sealed_port,
+        queues: config.queues(),
+        limits: Limits {
+            bytes: config.sealed_rekey_bytes.get(),
+            age: Duration::from_secs(u64::from(config.sealed_rekey_seconds.get())),
+            ..Limits::default()
+        },
+        suites: match config.sealed_suites.as_slice() {
+            [] => offer(has_aes()),
+            chosen => chosen.to_vec(),
+        },
+        offloads: config.sealed_offloads,
+        underlay_mtu,
+        relay: config.relay,
     }
 }
 

@@ -19,6 +19,8 @@ pub(super) fn connect(
     let (sender, mut received) = path.split();
     let (outbound, mut datagrams) = mpsc::channel(CAPACITY);
     let (deliver, inbound) = mpsc::channel(CAPACITY);
+
+    // From QUIC to the tunnel.
     tracker.spawn(stop.clone().run_until_cancelled_owned(async move {
         let mut id: u32 = rand::random();
         while let Some((node, datagram)) = datagrams.recv().await {
@@ -38,6 +40,8 @@ pub(super) fn connect(
             }
         }
     }));
+
+    // From the tunnel to QUIC.
     tracker.spawn(stop.run_until_cancelled_owned(async move {
         let mut reassembler = Reassembler::default();
         while let Some((node, part)) = received.recv().await {

@@ -95,15 +95,17 @@ impl Readings<'_> {
         if let Err(missing) = &self.offer {
             return Some(format!("encryption is unavailable on this host: {}", why(missing)));
         }
-        let before = self.snapshot.cluster.conflict(network.id);
-        if let Some(before) = before.filter(|before| is_mistakable(before, network)) {
+
+        let other = self.snapshot.cluster.conflict(network.id);
+        if let Some(other) = other.filter(|other| is_mistakable(other, network)) {
             return Some(format!(
                 "the network is disabled because network {} ({}) has the same name or VNI; \
                  remove one of them with `weft network rm ID`",
-                before.name,
-                before.id.short()
+                other.name,
+                other.id.short()
             ));
         }
+
         let plane = self.plane.networks.get(&network.id);
         match plane.and_then(|plane| plane.carriage) {
             Some(Carriage::Sealed { served: true }) => {
@@ -152,38 +154,44 @@ impl Readings<'_> {
 /// Returns the findings about encrypted networks on this host.
 pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found> {
     let ports: Vec<_> = status.sockets.iter().map(|socket| socket.port().to_string()).collect();
-    let open = format!(
+    let unreachable_remedy = format!(
         "check that the agent is running on that node, and that the firewalls of both hosts \
          allow UDP port {}",
         ports.join(", ")
     );
-    let networks = status.networks.iter().flat_map(move |network| {
+
+    let mut findings = Vec::new();
+    for network in &status.networks {
         let name = &network.network;
-        let failed = network.fault.iter().map(move |fault| {
-            found(
+        if let Some(fault) = &network.fault {
+            findings.push(found(
                 FindingId::EncryptedNetworkClosed,
                 format!("network {name}"),
                 format!("encrypted network {name} has failed closed on this host: {fault}"),
                 "fix the cause above; `weft status --details` shows the tunnel's state. No \
                  traffic leaves this host unencrypted in the meantime",
-            )
-        });
-        let open = open.clone();
-        failed.chain(network.unreachable.iter().map(move |(node, fault)| {
-            found(
+            ));
+        }
+        for (node, fault) in &network.unreachable {
+            findings.push(found(
                 FindingId::EncryptedNodeUnreachable,
                 format!("network {name} to node {node}"),
                 format!("encrypted network {name} cannot reach node {node}: {fault}"),
-                open.clone(),
-            )
-        }))
-    });
-    let small = status.warnings.iter().map(|warning| {
-        let remedy = "encrypted networks still work, but with lower throughput; `weft status --details` \
-         shows the tunnel's state";
-        found(FindingId::EncryptionSlow, "this host", warning, remedy)
-    });
-    networks.chain(small)
+                &unreachable_remedy,
+            ));
+        }
+    }
+
+    for warning in &status.warnings {
+        findings.push(found(
+            FindingId::EncryptionSlow,
+            "this host",
+            warning,
+            "encrypted networks still work, but with lower throughput; `weft status --details` \
+             shows the tunnel's state",
+        ));
+    }
+    findings.into_iter()
 }
 
 fn why(missing: &Missing) -> String {

@@ -1,7 +1,7 @@
 //! Derives the tunnel's peers and keys from node records and TLS sessions.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -55,6 +55,7 @@ impl Sessions {
             }
             self.update(&mut keyring, &cluster);
             last_cluster = Some(cluster);
+
             let woken = async {
                 // Every `select!` branch is cancel-safe, and no branch handler awaits.
                 tokio::select! {
@@ -76,6 +77,7 @@ impl Sessions {
     fn update(&mut self, keyring: &mut Keyring, cluster: &Cluster) {
         let mut removed = self.revoked.borrow_and_update().clone();
         removed.extend(self.carrier.blocked());
+
         let now = Instant::now();
         let mut live = BTreeSet::new();
         for peer in cluster.members().map(|member| member.id).filter(|id| *id != self.me) {
@@ -83,7 +85,8 @@ impl Sessions {
                 match ensure_root(keyring, peer, &session, now) {
                     Ok(session) => live.extend([session]),
                     Err(error) => {
-                        let (peer, error) = (cluster.node_name(peer), Chain(&error));
+                        let peer = cluster.node_name(peer);
+                        let error = Chain(&error);
                         tracing::error!(%peer, %error, "failed to derive a tunnel key from the TLS session");
                     }
                 };
@@ -159,15 +162,22 @@ fn ensure_root(
 
 /// Returns whether two peer sets are equivalent for the tunnel. Root keys are compared by pointer.
 fn is_same(one: &Members, other: &Members) -> bool {
-    let alike = |a: &Peer, b: &Peer| {
-        let same_roots = a.roots.len() == b.roots.len()
-            && a.roots.iter().zip(&b.roots).all(|(a, b)| Arc::ptr_eq(a, b));
-        let plain = |peer: &Peer| (peer.name.clone(), peer.address, peer.fault.clone());
-        same_roots && plain(a) == plain(b) && a.offer == b.offer && a.public == b.public
-    };
-    let others: BTreeMap<_, _> = other.peers.iter().collect_tree();
-    one.peers.len() == others.len()
-        && one.peers.iter().all(|(id, peer)| others.get(id).is_some_and(|other| alike(peer, other)))
+    one.peers.len() == other.peers.len()
+        && one
+            .peers
+            .iter()
+            .all(|(id, peer)| other.peers.get(id).is_some_and(|other| is_same_peer(peer, other)))
+}
+
+fn is_same_peer(a: &Peer, b: &Peer) -> bool {
+    let has_same_roots = a.roots.len() == b.roots.len()
+        && a.roots.iter().zip(&b.roots).all(|(a, b)| Arc::ptr_eq(a, b));
+    has_same_roots
+        && a.name == b.name
+        && a.address == b.address
+        && a.fault == b.fault
+        && a.offer == b.offer
+        && a.public == b.public
 }
 
 /// The TLS exporter label from which both peers derive the session's root key.
@@ -178,6 +188,8 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use super::*;
     use weft_control::fixture::{Builder, network, node_id};
 

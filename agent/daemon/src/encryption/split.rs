@@ -39,6 +39,7 @@ impl Reassembler {
         if part.len() < HEADER || !part.starts_with(MAGIC) {
             return Some(part);
         }
+
         let index = HEADER - 1;
         let is_other_half = |(node, other): &(NodeId, Bytes)| {
             *node == from && other[..index] == part[..index] && other[index] != part[index]
@@ -48,6 +49,7 @@ impl Reassembler {
             self.waiting.push_front((from, part));
             return None;
         };
+
         let (_, other) = self.waiting.remove(at)?;
         let (first, second) = if part[index] == 0 { (part, other) } else { (other, part) };
         Some([&first[HEADER..], &second[HEADER..]].concat().into())

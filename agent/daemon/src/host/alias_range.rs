@@ -36,17 +36,19 @@ impl Choice {
         let stored = file.load().with_context(|| {
             format!("cannot read {path}: restore it, or delete it and then check `weft status`")
         })?;
+
         let has_run = state.boot.is_some() || !state.networks.uplinks.is_empty();
         let mut plan = AddressPlan::new([node].into_iter(), state.networks.by_id.values());
         plan.avoid(others);
         let choice = Self::new(setting, stored, has_run, || plan.alias_range());
+
         if stored != Some(choice) {
             file.write(&choice).with_context(|| format!("cannot write {path}"))?;
         }
         Ok(choice)
     }
 
-    /// `has_run` is whether an agent has used the state directory before.
+    /// Chooses the range. `has_run` is whether an agent has used the state directory before.
     fn new(
         setting: Option<Ipv4Net>,
         stored: Option<Self>,
@@ -55,7 +57,8 @@ impl Choice {
     ) -> Self {
         let range = match (stored, setting) {
             (Some(stored), _) if stored.uplink_pool == setting => stored.range,
-            // The operator may have rules for the addresses and ports of an earlier release.
+            // Use no aliases after an upgrade, because the operator may have rules for the addresses
+            // and ports of the earlier release.
             (None, _) if has_run => None,
             (_, Some(pool)) => halves(pool).map(|(_, upper)| upper),
             (_, None) => free(),
@@ -72,8 +75,10 @@ impl Choice {
 
 /// Splits `pool`, unless it is too small to be shared by uplinks and aliases.
 fn halves(pool: Ipv4Net) -> Option<(Ipv4Net, Ipv4Net)> {
-    let mut halves =
-        pool.subnets(pool.prefix_len() + 1).ok().filter(|_| pool.prefix_len() <= 26)?;
+    if pool.prefix_len() > 26 {
+        return None;
+    }
+    let mut halves = pool.subnets(pool.prefix_len() + 1).ok()?;
     halves.next().zip(halves.next())
 }
 

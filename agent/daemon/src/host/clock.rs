@@ -16,10 +16,11 @@ pub fn unix_seconds() -> u64 {
 /// All such intervals share one phase, so the periodic tasks of an idle agent wake up together.
 pub fn every(period: Duration) -> Interval {
     static FIRST: OnceLock<Instant> = OnceLock::new();
-    let (first, now) = (*FIRST.get_or_init(Instant::now), Instant::now());
-    let since = now.saturating_duration_since(first).as_nanos() % period.as_nanos();
-    let last = now - Duration::from_nanos(u64::try_from(since).unwrap_or(0));
-    let mut ticks = interval_at(last, period);
+    let first = *FIRST.get_or_init(Instant::now);
+    let now = Instant::now();
+    let phase = now.saturating_duration_since(first).as_nanos() % period.as_nanos();
+    let last_tick = now - Duration::from_nanos(u64::try_from(phase).unwrap_or(0));
+    let mut ticks = interval_at(last_tick, period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     ticks
 }

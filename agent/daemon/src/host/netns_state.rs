@@ -101,15 +101,20 @@ fn ones(mask: IpAddr) -> u8 {
 fn default_routes(v4: &str, v6: &str) -> BTreeSet<(Family, String)> {
     let v4 = v4.lines().skip(1).filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let everything = ["00000000"; 2] == [*fields.get(1)?, *fields.get(7)?];
-        everything.then(|| (Family::V4, fields[0].to_owned()))
+        let destination = *fields.get(1)?;
+        let mask = *fields.get(7)?;
+        let is_default = destination == "00000000" && mask == "00000000";
+        is_default.then(|| (Family::V4, fields[0].to_owned()))
     });
+
     let v6 = v6.lines().filter_map(|line| {
         let fields: Vec<&str> = line.split_whitespace().collect();
-        let everything = fields.first()?.bytes().all(|b| b == b'0') && *fields.get(1)? == "00";
+        let destination = fields.first()?;
+        let prefix_length = *fields.get(1)?;
+        let is_default = destination.bytes().all(|digit| digit == b'0') && prefix_length == "00";
         // Skip the kernel's null route, which is listed on the loopback interface.
         let interface = fields.last().filter(|name| **name != "lo")?;
-        everything.then(|| (Family::V6, (*interface).to_owned()))
+        is_default.then(|| (Family::V6, (*interface).to_owned()))
     });
     v4.chain(v6).collect_tree()
 }

@@ -22,6 +22,7 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
              running, and `weft status` lists them"
         );
     }
+
     let orphan = |port: FoundPort| {
         let container = port.sandbox.as_deref().map_or_else(|| "unknown".to_owned(), describe);
         // If the container has just exited, the kernel deletes its port too.

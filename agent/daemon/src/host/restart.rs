@@ -4,10 +4,10 @@ use std::{env, io, os::unix::process::CommandExt as _, path::Path, process::Comm
 
 /// Replaces this process with a new agent that has the same arguments. Returns only on failure.
 pub fn start_anew() -> io::Error {
-    let own = Path::new("/proc/self/exe");
+    let running = Path::new("/proc/self/exe");
     // Use the binary's real path to keep the process name, unless an upgrade has replaced the file.
-    let named = own.read_link().ok().filter(|path| path.exists());
+    let named = running.read_link().ok().filter(|path| path.exists());
     let mut arguments = env::args_os();
     let name = arguments.next().unwrap_or_else(|| "weft".into());
-    Command::new(named.as_deref().unwrap_or(own)).arg0(name).args(arguments).exec()
+    Command::new(named.as_deref().unwrap_or(running)).arg0(name).args(arguments).exec()
 }

@@ -11,8 +11,13 @@ pub(super) fn ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
     // The pools only guide automatic choices. The Docker driver reports an unreadable file.
     let docker = DockerConfig::read().unwrap_or_default();
     let engines = private(bridges.into_iter().chain(docker.pools())).map(SiteRange::Engine);
-    let all = private(policy.into_iter()).map(SiteRange::PolicyRoute).chain(engines);
-    Ok(all.map(SiteRange::encode).chain(is_ipv6_only.then_some(IPV6_ONLY)).collect())
+    let routed = private(policy.into_iter()).map(SiteRange::PolicyRoute);
+
+    let mut ranges: Vec<_> = routed.chain(engines).map(SiteRange::encode).collect();
+    if is_ipv6_only {
+        ranges.push(IPV6_ONLY);
+    }
+    Ok(ranges)
 }
 
 fn private(ranges: impl Iterator<Item = IpNet>) -> impl Iterator<Item = Ipv4Net> {

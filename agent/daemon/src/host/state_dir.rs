@@ -45,10 +45,12 @@ impl StateLock {
         let closed = fs::set_permissions(state_dir, Permissions::from_mode(0o700));
         let unusable = |source| StateLockError::Unusable { path: path.clone(), source };
         closed.map_err(unusable)?;
+
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
         let file = file.map_err(unusable)?;
-        // Any user who can open the file could take the lock and block the agent.
+        // Restrict an existing file too, or any user could take the lock and block the agent.
         file.set_permissions(Permissions::from_mode(0o600)).map_err(unusable)?;
+
         match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(held) => {
                 remove_temporary(state_dir);

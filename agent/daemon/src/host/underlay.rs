@@ -28,7 +28,7 @@ use weft_vxlan::{
 };
 
 use crate::{
-    findings::{Findings, Reporter, found},
+    findings::{Found, Reporter, found},
     host::{clock, site},
 };
 
@@ -91,9 +91,22 @@ pub struct Updates {
     pub state_dir: PathBuf,
 }
 
+/// The state that the watcher keeps from one poll to the next.
+struct Polls {
+    /// The time of the last successful read, or `None` if the next poll must read the host.
+    settled: Option<time::Instant>,
+    /// The narrowest path MTU at that time.
+    path_mtu: u16,
+    /// The VTEP addresses of the cluster members.
+    vteps: Vec<VtepAddr>,
+    /// The new underlay address that the last read found.
+    successor: Option<Selection>,
+}
+
 impl Watcher {
     pub fn new(host: Namespace, name: Label, address: SocketAddr, configured: Resolvers) -> Self {
-        let (ip, choice) = (address.ip(), Selector::Address(address.ip()));
+        let ip = address.ip();
+        let choice = Selector::Address(ip);
         let selection =
             Selection { selector: Some(choice), ip, origin: Origin::Chosen(choice), public: None };
         Self {
@@ -168,19 +181,20 @@ impl Watcher {
     fn read(&self, peers: &[VtepAddr], addresses: &[HostAddress]) -> Result<Host, UnderlayError> {
         let vtep = VtepAddr::from(self.address.ip());
         let present = addresses.iter().find(|address| address.ip == vtep.ip());
-        let (found, address) = match (present, &self.last) {
+        let (underlay, address) = match (present, &self.last) {
             (Some(present), _) => {
-                let found = Underlay::of(vtep, peers, &self.host)?;
+                let underlay = Underlay::of(vtep, peers, &self.host)?;
                 let address = LastAddress::of(present, self.selection.origin, addresses);
-                let mtu = Some(found.mtu);
-                (found, LastAddress { mtu, ..address })
+                let mtu = Some(underlay.mtu);
+                (underlay, LastAddress { mtu, ..address })
             }
             (None, Some(last)) if last.ip == vtep.ip() => {
-                let found = Underlay::absent(&last.interface, last.subnet, &self.host)?;
-                (Underlay { mtu: last.mtu.unwrap_or(found.mtu), ..found }, last.clone())
+                let underlay = Underlay::absent(&last.interface, last.subnet, &self.host)?;
+                (Underlay { mtu: last.mtu.unwrap_or(underlay.mtu), ..underlay }, last.clone())
             }
             (None, _) => return Err(UnderlayError::NoSuchAddress { vtep }),
         };
+
         // While the address is missing, pin its interface in case a route returns before it does.
         let pinned_interface = match present {
             Some(present) => self.selection.pinned_interface(present),
@@ -188,12 +202,14 @@ impl Watcher {
                 address.interface.parse().ok().filter(|_| address.origin != Some(Origin::Detected))
             }
         };
+
         // The list always has the underlay address if the host does, which `weft status` checks.
-        let mut listed: Vec<_> = found.addresses.into_iter().take(MAX_ADDRESSES).collect();
+        let mut listed: Vec<_> = underlay.addresses.into_iter().take(MAX_ADDRESSES).collect();
         listed.extend(present.map(|present| present.ip).into_iter().chain(self.selection.public));
         listed.sort();
         listed.dedup();
-        let mtu = u16::try_from(found.mtu).unwrap_or(u16::MAX);
+
+        let mtu = u16::try_from(underlay.mtu).unwrap_or(u16::MAX);
         let resolvers = self.resolvers();
         Ok(Host {
             address,
@@ -206,7 +222,8 @@ impl Watcher {
                 underlay_mtu: mtu,
                 // Peers probe only hosts that publish this, and path probes use IPv6.
                 interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
-                routes: [found.routes, site::ranges(&self.host)?, self.reserved.clone()].concat(),
+                routes: [underlay.routes, site::ranges(&self.host)?, self.reserved.clone()]
+                    .concat(),
                 addresses: listed,
                 resolvers: resolvers
                     .servers
@@ -230,11 +247,6 @@ impl Watcher {
     }
 
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
-    pub async fn run(self, sources: Sources, updates: Updates, stop: CancellationToken) {
-        let (refreshes, findings) = (mpsc::channel(1).1, Findings::of_process().reporter());
-        self.run_reporting(sources, refreshes, updates, findings, stop).await;
-    }
-
     pub(crate) async fn run_reporting(
         mut self,
         mut sources: Sources,
@@ -243,16 +255,15 @@ impl Watcher {
         findings: Reporter,
         stop: CancellationToken,
     ) {
-        let Updates { node, resolvers, moved, state_dir } = updates;
-        let file = LastAddress::file(&state_dir);
+        let file = LastAddress::file(&updates.state_dir);
         self.last = self.last.take().or_else(|| file.load_or_relearn());
-        let mut successor = None;
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
         }
-        let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
-        let mut vteps = peers(&sources.view.borrow_and_update());
+
+        let vteps = peers(&sources.view.borrow_and_update());
+        let mut polls = Polls { settled: None, path_mtu: u16::MAX, vteps, successor: None };
         let mut interval = clock::every(INTERVAL);
         loop {
             let refresh = tokio::select! {
@@ -261,75 +272,83 @@ impl Watcher {
                 Some(reply) = refreshes.recv() => Some(reply),
             };
             if changes.as_ref().map_or(true, UnderlayChanges::have_come) {
-                settled = None;
+                polls.settled = None;
             }
             if let Some(reply) = refresh {
-                // The next poll handles a failed read or a missing underlay address.
-                if settled.is_none()
-                    && let Ok(Host { node: seen, .. }) = self.look(&vteps)
-                    && has_underlay_address(&seen)
-                {
-                    let last = node.borrow().clone();
-                    replace(&node, Node { routes: seen.routes, addresses: seen.addresses, ..last });
-                }
-                let _ = reply.send(node.borrow().clone());
+                let _ = reply.send(self.refresh_routes(&polls, &updates.node));
                 continue;
             }
-            // If gossip has stopped, treat the cluster view as unchanged.
-            let has_other_peers = sources.view.has_changed().unwrap_or(false) && {
-                let now = peers(&sources.view.borrow_and_update());
-                std::mem::replace(&mut vteps, now) != vteps
-            };
+
             if self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip)) {
-                Fallbacks::file(&state_dir).write_later(self.fallbacks.clone());
+                Fallbacks::file(&updates.state_dir).write_later(self.fallbacks.clone());
             }
-            let changed = has_other_peers
-                | (narrowest(&sources.paths.borrow()) != path_mtu)
-                | (self.public_addresses() != node.borrow().public_addresses)
-                | (self.resolvers() != *resolvers.borrow());
-            if !changed && settled.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL) {
+            if !self.is_read_due(&mut polls, &mut sources, &updates) {
                 continue;
             }
-            settled = None;
-            let read = host_addresses(&self.host)
-                .and_then(|addresses| Ok((self.successor(), self.read(&vteps, &addresses)?)));
-            findings.set(read.as_ref().err().map(|error| {
-                found(
-                    FindingId::KernelTable,
-                    "underlay of this host",
-                    format!("cannot read this host's addresses and routes: {}", Chain(error)),
-                    "the agent keeps retrying; run `weft check`",
-                )
-            }));
-            let (next, Host { node: mut seen, resolvers: found, address }) = match read {
-                Ok(read) => read,
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to read the underlay configuration");
+            polls.settled = None;
+            let Some((successor, host)) = self.poll(&polls.vteps, &findings) else { continue };
+
+            // The address may be moving between interfaces, so wait until two polls agree.
+            let previous = std::mem::replace(&mut polls.successor, successor);
+            if let Some(next) = successor {
+                if previous != successor {
                     continue;
                 }
-            };
-            // The address may be moving between interfaces, so wait until two polls agree.
-            match (std::mem::replace(&mut successor, next), next) {
-                (_, None) => settled = Some(time::Instant::now()),
-                (before, Some(next)) if before == Some(next) => {
-                    let old = self.address.ip();
-                    tracing::warn!(%old, new = %next.ip, "underlay address changed; restarting the agent");
-                    moved.cancel();
-                    return;
-                }
-                (_, Some(_)) => continue,
+                let old = self.address.ip();
+                tracing::warn!(%old, new = %next.ip, "underlay address changed; restarting the agent");
+                updates.moved.cancel();
+                return;
             }
-            if has_underlay_address(&node.borrow()) && !has_underlay_address(&seen) {
-                tracing::warn!(address = %seen.vtep, "underlay address is no longer on any interface; waiting for it");
-            }
-            path_mtu = narrowest(&sources.paths.borrow());
-            seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
-            replace(&node, seen);
-            replace(&resolvers, found);
-            file.write_later(address.clone());
-            self.last = Some(address);
+
+            polls.settled = Some(time::Instant::now());
+            polls.path_mtu = narrowest(&sources.paths.borrow());
+            publish_node(&updates.node, host.node, polls.path_mtu);
+            replace(&updates.resolvers, host.resolvers);
+            file.write_later(host.address.clone());
+            self.last = Some(host.address);
         }
         file.flush().await;
+    }
+
+    /// Publishes the current routes and addresses if they may have changed, and returns the record.
+    fn refresh_routes(&self, polls: &Polls, node: &watch::Sender<Node>) -> Node {
+        // The next poll handles a failed read or a missing underlay address.
+        if polls.settled.is_none()
+            && let Ok(Host { node: seen, .. }) = self.look(&polls.vteps)
+            && has_underlay_address(&seen)
+        {
+            let last = node.borrow().clone();
+            replace(node, Node { routes: seen.routes, addresses: seen.addresses, ..last });
+        }
+        node.borrow().clone()
+    }
+
+    /// Updates the members in `polls`. Returns whether an input has changed or the last read is stale.
+    fn is_read_due(&self, polls: &mut Polls, sources: &mut Sources, updates: &Updates) -> bool {
+        // If gossip has stopped, treat the cluster view as unchanged.
+        if sources.view.has_changed().unwrap_or(false) {
+            let vteps = peers(&sources.view.borrow_and_update());
+            if vteps != polls.vteps {
+                polls.vteps = vteps;
+                return true;
+            }
+        }
+
+        narrowest(&sources.paths.borrow()) != polls.path_mtu
+            || self.public_addresses() != updates.node.borrow().public_addresses
+            || self.resolvers() != *updates.resolvers.borrow()
+            || polls.settled.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL)
+    }
+
+    /// Reads the host, and any successor to its underlay address. Reports a failure to `findings`.
+    fn poll(&self, vteps: &[VtepAddr], findings: &Reporter) -> Option<(Option<Selection>, Host)> {
+        let read = host_addresses(&self.host)
+            .and_then(|addresses| Ok((self.successor(), self.read(vteps, &addresses)?)));
+        findings.set(read.as_ref().err().map(unreadable));
+        if let Err(error) = &read {
+            tracing::warn!(error = %Chain(error), "failed to read the underlay configuration");
+        }
+        read.ok()
     }
 
     /// Returns the selection for the host's current addresses, if it differs from the one in use.
@@ -349,14 +368,32 @@ impl Watcher {
     /// Returns the configured public address, then the observed one.
     fn public_addresses(&self) -> Vec<IpAddr> {
         let observed = self.tunnel.as_ref().and_then(|status| status.borrow().observed);
-        let mut all: Vec<_> = self.selection.public.into_iter().chain(observed).collect();
-        all.dedup();
-        all
+        let mut addresses: Vec<_> = self.selection.public.into_iter().chain(observed).collect();
+        addresses.dedup();
+        addresses
     }
 
     fn resolvers(&self) -> Resolvers {
         self.configured.clone().with_host_defaults()
     }
+}
+
+/// Publishes the record `seen`, with an underlay MTU of at most `path_mtu`.
+fn publish_node(node: &watch::Sender<Node>, mut seen: Node, path_mtu: u16) {
+    if has_underlay_address(&node.borrow()) && !has_underlay_address(&seen) {
+        tracing::warn!(address = %seen.vtep, "underlay address is no longer on any interface; waiting for it");
+    }
+    seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
+    replace(node, seen);
+}
+
+fn unreadable(error: &UnderlayError) -> Found {
+    found(
+        FindingId::KernelTable,
+        "underlay of this host",
+        format!("cannot read this host's addresses and routes: {}", Chain(error)),
+        "the agent keeps retrying; run `weft check`",
+    )
 }
 
 /// Returns whether the host that `node` describes currently has its underlay address.
@@ -365,9 +402,9 @@ pub(crate) fn has_underlay_address(node: &Node) -> bool {
 }
 
 /// Returns whether another host has `ip` in addition to its own underlay address.
-fn is_on_peer(view: &ClusterView, own: &Label, ip: IpAddr) -> bool {
+fn is_on_peer(view: &ClusterView, own_name: &Label, ip: IpAddr) -> bool {
     let mut nodes = view.running().filter_map(|member| member.node.as_ref());
-    nodes.any(|node| node.name != *own && node.vtep.ip() != ip && node.addresses.contains(&ip))
+    nodes.any(|node| node.name != *own_name && node.vtep.ip() != ip && node.addresses.contains(&ip))
 }
 
 /// Returns the VTEP addresses of all cluster members.

@@ -16,18 +16,21 @@ pub(crate) fn holders(
     known: &Statements,
 ) -> Vec<(NodeId, Label)> {
     let me = identity.node();
-    let own = identity.issuer().filter(|issuer| issuer.authority.is_root());
-    let is_unappointed = |id| {
-        !known.issuers().contains_key(id)
-            && !known.dismissed().contains_key(id)
-            && !known.removed().contains_key(id)
-    };
-    let peers = cluster.members().filter(|member| member.id != me && is_unappointed(&member.id));
-    let peers = peers.filter_map(|member| {
-        let node = member.node.as_ref().filter(|node| node.issuer == Some(true))?;
-        Some((member.id, node.name.clone()))
-    });
-    own.map(|_| (me, identity.name().clone())).into_iter().chain(peers).collect()
+    let mut holders = Vec::new();
+    if identity.issuer().is_some_and(|issuer| issuer.authority.is_root()) {
+        holders.push((me, identity.name().clone()));
+    }
+
+    for member in cluster.members().filter(|member| member.id != me) {
+        let Some(node) = &member.node else { continue };
+        let has_statement = known.issuers().contains_key(&member.id)
+            || known.dismissed().contains_key(&member.id)
+            || known.removed().contains_key(&member.id);
+        if node.issuer == Some(true) && !has_statement {
+            holders.push((member.id, node.name.clone()));
+        }
+    }
+    holders
 }
 
 /// Returns the path of the file that exists after this host has removed the last holder. A cluster

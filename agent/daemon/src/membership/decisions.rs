@@ -21,7 +21,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{
-    Appointment, Decision, Gossip, Statement, Statements,
+    Decision, Gossip, Statement, Statements,
     identity::{Authority, Certificate, Issuer},
     quic::{QuicCarrier, is_by_present_authority},
 };
@@ -63,6 +63,7 @@ impl Decisions {
                 command!("weft node rm {}", name)
             )));
         }
+
         let issuer = self.issuer()?;
         capabilities::require_for_removal(&self.snapshots.borrow().cluster, node)?;
         if self.known().issuers().contains_key(&node) {
@@ -75,10 +76,12 @@ impl Decisions {
             }
             self.dismiss(node, &issuer.authority).await?;
         }
+
         if matches!(self.key_holders().as_slice(), [(only, _)] if *only == node) {
             let marker = ca_key::removal_marker(&self.local.state_dir);
             off_worker(move || write_atomic(&marker, b"")).await.map_err(|error| failed(&error))?;
         }
+
         // This node takes over the removed node's address blocks: it is running, and its copy of
         // the node's records is as recent as any.
         let successor = Some(self.me);
@@ -89,9 +92,10 @@ impl Decisions {
     pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let (node, name) = self.member(&request.node)?;
         let authority = self.authority(request)?;
-        // The operator has the key. The marker usually does not exist.
+        // The operator evidently has the CA key, so delete any marker of its removal.
         let marker = ca_key::removal_marker(&self.local.state_dir);
         let _ = off_worker(move || fs::remove_file(marker)).await;
+
         let known = self.known();
         if known.issuers().contains_key(&node) {
             return Ok(());
@@ -102,13 +106,14 @@ impl Decisions {
                 "{name} was removed as an issuer and cannot become one again; choose another node"
             )));
         }
+
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let certificate = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
         let certificate = certificate.ok_or_else(|| {
             conflict(format!("{name} has not published its certificate; upgrade its agent first"))
         })?;
-        let made = authority.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
-        let certificate = BASE64.encode(made.der());
+        let appointed = authority.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+        let certificate = BASE64.encode(appointed.der());
         self.decide(&authority, &Decision::Appoint { node, name, certificate }).await
     }
 
@@ -116,10 +121,10 @@ impl Decisions {
     pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let known = self.known();
         let wanted = Reference::new(&request.node);
-        let is_match = |one: &IssuerStatus| {
-            known.issuers().contains_key(&one.id) && wanted.matches(&one.name, one.id)
+        let is_match = |issuer: &IssuerStatus| {
+            known.issuers().contains_key(&issuer.id) && wanted.matches(&issuer.name, issuer.id)
         };
-        let Some(node) = self.issuers().into_iter().find(is_match).map(|one| one.id) else {
+        let Some(node) = self.issuers().into_iter().find(is_match).map(|issuer| issuer.id) else {
             let text = &request.node;
             return Err(Refusal::missing(format!(
                 "{text} is not an issuer; run `weft issuer ls` to list issuers"
@@ -144,9 +149,12 @@ impl Decisions {
             ));
         }
         capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
+
         let next = present.successor(OffsetDateTime::now_utc());
+        // The write holds the lock, so that it stays locked even if this request is cancelled.
         let persist = move || identity.keep_successor(&next).map(|()| (next, turn));
         let (next, _turn) = off_worker(persist).await.map_err(|error| failed(&error))?;
+
         let authority = next.root().public_key().node_id();
         let certificate = BASE64.encode(next.root().der());
         self.decide(&present, &Decision::Replace { authority, certificate }).await?;
@@ -157,25 +165,26 @@ impl Decisions {
     /// signed. Statements that are not signed again expire with the former CA.
     async fn sign_again(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
         let known = self.known();
-        let of = |authority| {
+        let decisions_by = |authority| {
             let signed = known.iter().filter(move |statement| statement.by == authority);
             signed.filter_map(Statement::decision)
         };
-        let repeated: Vec<_> = of(present.root().authority()).collect();
+        let repeated: Vec<_> = decisions_by(present.root().authority()).collect();
         let is_appointed = |issuer: NodeId| {
-            repeated
-                .iter()
-                .any(|one| matches!(one, Decision::Appoint { node, .. } if *node == issuer))
+            repeated.iter().any(
+                |decision| matches!(decision, Decision::Appoint { node, .. } if *node == issuer),
+            )
         };
-        for decision in of(former).filter(|decision| !repeated.contains(decision)) {
+
+        for decision in decisions_by(former).filter(|decision| !repeated.contains(decision)) {
             let again = match decision {
                 Decision::Replace { .. } => continue,
                 Decision::Appoint { node, .. } if is_appointed(node) => continue,
                 Decision::Appoint { node, name, certificate } => {
                     let Ok(certificate) = Certificate::from_base64(&certificate) else { continue };
-                    let made =
+                    let appointed =
                         present.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
-                    Decision::Appoint { node, name, certificate: BASE64.encode(made.der()) }
+                    Decision::Appoint { node, name, certificate: BASE64.encode(appointed.der()) }
                 }
                 other => other,
             };
@@ -210,6 +219,7 @@ impl Decisions {
             if !matches!(self.nodes_of_former_authorities().await.as_deref(), Ok([])) {
                 continue;
             }
+
             for authority in former {
                 let decision = Decision::Retire { authority };
                 let ended = match self.sign_again(authority, &issuer.authority).await {
@@ -230,8 +240,9 @@ impl Decisions {
         let is_current = |node: &NodeId| {
             let certificate = certificates.get(node);
             let certificate = certificate.and_then(|der| Certificate::from_chain(der).ok());
-            certificate.is_some_and(|one| is_by_present_authority(&identity, &one))
+            certificate.is_some_and(|certificate| is_by_present_authority(&identity, &certificate))
         };
+
         let snapshot = self.snapshots.borrow().clone();
         let cluster = &snapshot.cluster;
         let awaited = cluster.awaited_by_ca_rotation(&snapshot.state.absent);
@@ -247,21 +258,22 @@ impl Decisions {
 
     pub(crate) fn issuer_details(&self) -> Vec<IssuerDetails> {
         let known = self.known();
-        let (issuers, members) = (known.issuers().iter(), self.members());
-        let current_name = |id| Some(members.iter().find(|one| one.id == id)?.name.clone());
-        let status = |(id, issuer): (&NodeId, &Appointment)| IssuerStatus {
-            id: *id,
-            name: current_name(*id).unwrap_or_else(|| issuer.name.clone()),
-            authority: false,
-        };
-        let mut all: Vec<_> = issuers.map(status).collect();
+        let members = self.members();
+        let mut appointed = Vec::new();
+        for (&id, appointment) in known.issuers() {
+            // Prefer the member's name, because the node may have been renamed since its appointment.
+            let member = members.iter().find(|member| member.id == id);
+            let name = member.map_or(&appointment.name, |member| &member.name).clone();
+            appointed.push(IssuerStatus { id, name, authority: false });
+        }
+
         let holders = self.key_holders();
-        all.retain(|issuer| holders.iter().all(|(id, _)| *id != issuer.id));
+        appointed.retain(|issuer| holders.iter().all(|(id, _)| *id != issuer.id));
         let holders = holders.into_iter().map(|(id, name)| IssuerDetails {
             status: IssuerStatus { id, name, authority: id == self.me },
             ca_key: true,
         });
-        let others = all.into_iter().map(|status| IssuerDetails { status, ca_key: false });
+        let others = appointed.into_iter().map(|status| IssuerDetails { status, ca_key: false });
         holders.chain(others).collect()
     }
 
@@ -277,6 +289,7 @@ impl Decisions {
                 self.decide(authority, &decision).await?;
             }
         }
+
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let is_by = |der: &[u8]| {
             let certificate = Certificate::from_chain(der).ok()?;
@@ -284,6 +297,7 @@ impl Decisions {
         };
         let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
         let certified = certified.map(|(holder, _)| *holder).collect_tree();
+
         self.sign_entries(authority, |by| by == Some(node)).await?;
         self.decide(authority, &Decision::Dismiss { node, certified }).await
     }
@@ -298,7 +312,7 @@ impl Decisions {
              list issuers",
             ));
         }
-        self.persisted(|kept| kept.iter().any(|one| *one == statement)).await
+        self.persisted(|kept| kept.iter().any(|stored| *stored == statement)).await
     }
 
     /// Waits until the statements on this host's disk satisfy `is_written`.
@@ -356,17 +370,19 @@ impl Decisions {
     fn find(&self, text: &str) -> Result<Option<(NodeId, Label)>, Refusal> {
         let wanted = Reference::new(text);
         let members = self.members().into_iter().map(|member| (member.id, member.name));
-        let found: Vec<_> = members.filter(|(id, name)| wanted.matches(name, *id)).collect();
-        match &found[..] {
+        let matches: Vec<_> = members.filter(|(id, name)| wanted.matches(name, *id)).collect();
+        match &matches[..] {
             [one] => return Ok(Some(one.clone())),
             [] => {}
             [(one, _), (other, _), ..] => {
-                let (one, other) = (one.short(), other.short());
+                let one = one.short();
+                let other = other.short();
                 return Err(conflict(format!(
                     "{text} matches both node {one} and node {other}; specify the ID"
                 )));
             }
         }
+
         if self.known().removed().iter().any(|(node, name)| wanted.matches(name, *node)) {
             return Ok(None);
         }

@@ -20,6 +20,7 @@ pub fn set_aside(state_dir: &Path, identity: &Identity) -> anyhow::Result<()> {
     if identity.last_generation()?.is_some() || state_dir.join("identity/has-state").exists() {
         return Ok(());
     }
+
     let former = state_dir.join(DIRECTORY);
     for name in NODE_FILES.into_iter().filter(|name| state_dir.join(name).exists()) {
         create_directory(&former)?;

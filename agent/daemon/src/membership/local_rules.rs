@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 use weft_gossip::{Roster, identity::Identity, membership::Rules};
-use weft_host::config::{AgentConfig, Config};
+use weft_host::config::AgentConfig;
 use weft_model::{CollectTree as _, Label, NodeId};
 use weft_storage::{Persisted, StateFile};
 
@@ -39,11 +39,6 @@ pub struct LocalRules {
 
 impl LocalRules {
     /// Creates the rules with the nodes that [`load_blocked`] returned.
-    pub fn new(config: &Config, identity: &Identity, blocked: BTreeMap<NodeId, Label>) -> Self {
-        Self::configured(&config.into(), identity, blocked)
-    }
-
-    /// Like [`new`](Self::new), with the complete configuration.
     pub(crate) fn configured(
         config: &AgentConfig,
         identity: &Identity,
@@ -77,12 +72,13 @@ impl LocalRules {
     ///
     /// Fails, and changes nothing, if the change cannot be persisted.
     pub async fn set_blocked(&self, node: NodeId, name: Option<Label>) -> anyhow::Result<()> {
-        let (blocked, roster) = (self.blocked.clone(), self.roster.clone());
+        let blocked = self.blocked.clone();
+        let roster = self.roster.clone();
         // A separate task enforces the persisted change even if the client disconnects.
         let change = self.changes.spawn(async move {
-            let edit = |all: &mut BTreeMap<_, _>| match name {
-                Some(name) => all.insert(node, name),
-                None => all.remove(&node),
+            let edit = |nodes: &mut BTreeMap<_, _>| match name {
+                Some(name) => nodes.insert(node, name),
+                None => nodes.remove(&node),
             };
             blocked.change(edit).await?;
             anyhow::Ok(roster.block(blocked.current().keys().copied().collect_tree()).await?)

@@ -26,7 +26,10 @@ impl Names {
         // The member list follows a rename only after a delay, so a node's own record wins.
         let mut current = known.members();
         let members = view.members.values();
-        current.extend(members.filter_map(|it| Some((it.id, it.node.as_ref()?.name.clone()))));
+        current.extend(
+            members.filter_map(|member| Some((member.id, member.node.as_ref()?.name.clone()))),
+        );
+
         let mut names = BTreeMap::<_, BTreeSet<_>>::new();
         for (node, name) in current.into_iter().chain(blocked) {
             if !known.removed().contains_key(&node) {

@@ -29,12 +29,14 @@ pub async fn follow(
         };
         // An equal record is sent too, because the control task may have fetched another meanwhile.
         complete.send_replace(node);
+
         if published != *identity.certificate() {
             if gossip.renew_certificate().await.is_err() {
                 return;
             }
             published = identity.certificate().clone();
         }
+
         tokio::select! {
             () = stop.cancelled() => return,
             Ok(()) = observed.changed() => {}

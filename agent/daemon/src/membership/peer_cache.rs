@@ -18,8 +18,9 @@ use weft_gossip::ClusterView;
 use weft_model::{Chain, NodeId};
 use weft_storage::{FileError, StateFile, create_directory, off_worker};
 
+pub use crate::compat::peer_cache::keep;
 use crate::{
-    findings::{Findings, Reporter, unwritable},
+    findings::{Reporter, unwritable},
     host::clock,
 };
 
@@ -45,16 +46,6 @@ pub fn load(state_dir: &Path) -> PeerCache {
 }
 
 /// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
-pub async fn keep(
-    cache: PeerCache,
-    me: NodeId,
-    state_dir: PathBuf,
-    view: watch::Receiver<Arc<ClusterView>>,
-    stop: CancellationToken,
-) {
-    keep_reporting(cache, me, state_dir, view, Findings::of_process().reporter(), stop).await;
-}
-
 pub(crate) async fn keep_reporting(
     mut cache: PeerCache,
     me: NodeId,
@@ -72,14 +63,19 @@ pub(crate) async fn keep_reporting(
             Some(Ok(())) => false,
             Some(Err(_)) => return,
         };
+
         let latest = Arc::clone(&view.borrow_and_update());
         cache.learn(&latest, me, clock::unix_seconds());
         if saved.as_ref() != Some(&cache) {
             let started = time::Instant::now();
-            let (before, after) = (saved.take().unwrap_or_default(), cache.clone());
+            let before = saved.take().unwrap_or_default();
+            let after = cache.clone();
             let state_dir = state_dir.clone();
             let written = off_worker(move || save(&state_dir, &before, &after)).await;
-            findings.set(written.as_ref().err().map(|it| unwritable("the peer cache", Chain(it))));
+            findings.set(
+                written.as_ref().err().map(|error| unwritable("the peer cache", Chain(error))),
+            );
+
             // Spend at most 5% of the time on writing.
             pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
             match written {
@@ -91,6 +87,7 @@ pub(crate) async fn keep_reporting(
                 }
             }
         }
+
         if stopping {
             return;
         }
@@ -112,6 +109,7 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
     for (node, records) in after.changed_since(before) {
         StateFile::new(directory.join(format!("{node}.json"))).unsynced().write(&records)?;
     }
+
     // Only the first save, and one that drops a peer, can find files to delete.
     if before.nodes().len() > 0 && before.nodes().all(|node| after.contains(node)) {
         return Ok(());
@@ -137,6 +135,7 @@ fn node_of(path: &Path) -> Option<NodeId> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::findings::Findings;
 
     #[tokio::test]
     async fn released_task_reports_to_the_status() {

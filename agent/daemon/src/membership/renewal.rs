@@ -48,6 +48,7 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         if is_current && !is_due {
             continue;
         }
+
         let obtained = obtain(&carrier, &gossip, identity.name()).await;
         let carrier = Arc::clone(&carrier);
         let renewed = off_worker(move || {
@@ -58,8 +59,11 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             }
             let until = certificate.validity().until;
             let presented = carrier.present(certificate);
-            presented.map(|()| until).map_err(|e| RenewalError::Failed(Chain(&e).to_string()))
+            presented
+                .map(|()| until)
+                .map_err(|error| RenewalError::Failed(Chain(&error).to_string()))
         });
+
         match renewed.await {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // After a CA replacement, issuers need a few seconds to get their own new certificates.
@@ -85,13 +89,15 @@ pub(crate) async fn obtain(
     gossip: &Gossip,
     name: &Label,
 ) -> Result<Certificate, RenewalError> {
-    let (identity, now) = (carrier.identity(), OffsetDateTime::now_utc());
+    let identity = carrier.identity();
+    let now = OffsetDateTime::now_utc();
     if let Some(issuer) = identity.issuer().filter(|_| can_issue(&identity, now)) {
         let validity = Validity::starting(now, NODE_VALIDITY);
         return Ok(issuer.authority.issue(&identity.key().public_key(), name, validity));
     }
+
     let view = Arc::clone(&gossip.view().borrow());
-    let mut found = Err(RenewalError::NoIssuer);
+    let mut fallback = Err(RenewalError::NoIssuer);
     for member in view.members.values() {
         if !may_be_issuer(member) || carrier.session(member.id).is_none() {
             continue;
@@ -100,11 +106,11 @@ pub(crate) async fn obtain(
             Ok(certificate) if is_by_present_authority(&identity, &certificate) => {
                 return Ok(certificate);
             }
-            Ok(certificate) => found = Ok(certificate),
-            Err(failure) => found = found.map_err(|_| RenewalError::Failed(failure.text)),
+            Ok(certificate) => fallback = Ok(certificate),
+            Err(failure) => fallback = fallback.map_err(|_| RenewalError::Failed(failure.text)),
         }
     }
-    found
+    fallback
 }
 
 /// Returns whether `member` is an issuer, or runs a release that does not publish its role.

@@ -20,8 +20,10 @@ use weft_model::{CollectTree as _, Node, NodeId};
 /// is cancelled.
 pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
     let file = last_known_peers_file(&state_dir);
-    let (mut views, mut known) = (gossip.view(), file.load_or_relearn().unwrap_or_default());
+    let mut views = gossip.view();
+    let mut known = file.load_or_relearn().unwrap_or_default();
     let mut before: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
+
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let peers = view.members.values().filter(|member| member.id != me);
@@ -29,9 +31,10 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
             .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
             .collect_tree();
         if before.is_empty() && !present.is_empty() {
-            // The file exists only after a restore.
+            // A restored node has now reached a peer, so delete its marker if there is one.
             let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
         }
+
         for (node, addresses) in &before {
             let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
             if !present.contains_key(node) && !is_excluded {
@@ -41,10 +44,12 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
                 }
             }
         }
+
         known.extend(present.clone());
         known.retain(|node, _| !view.removed.contains(node));
         file.write_later(known.clone());
         before = present;
+
         if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
             return file.flush().await;
         }
@@ -73,20 +78,23 @@ pub async fn follow(
     let file = live_peers_file(&state_dir);
     loop {
         let current = Arc::clone(&view.borrow_and_update());
-        let found = live(&current, me);
-        // Version 0.1 reads this file, and mistakes two addresses of one peer for a cloned identity.
-        let others: BTreeSet<SocketAddr> =
-            live_peers(&current, me).map(|node| node.address).collect_tree();
+        let running = live(&current, me);
         addresses.send_if_modified(|current| {
-            let changed = *current != found;
+            let changed = *current != running;
             if changed {
-                current.clone_from(&found);
+                current.clone_from(&running);
             }
             changed
         });
+
+        // Store one address for each peer. Release 0.1.0 reads this file, and mistakes two addresses
+        // of one peer for a cloned identity.
+        let others: BTreeSet<SocketAddr> =
+            live_peers(&current, me).map(|node| node.address).collect_tree();
         if !others.is_empty() {
             file.write_later(others);
         }
+
         match stop.run_until_cancelled(view.changed()).await {
             Some(Ok(())) => {}
             Some(Err(_)) | None => return file.flush().await,
@@ -95,8 +103,8 @@ pub async fn follow(
 }
 
 fn live(view: &ClusterView, me: NodeId) -> Vec<SocketAddr> {
-    let own = view.members.get(&me).and_then(|member| member.node.as_ref());
-    own.into_iter().chain(live_peers(view, me)).flat_map(Node::agent_addresses).collect()
+    let local = view.members.get(&me).and_then(|member| member.node.as_ref());
+    local.into_iter().chain(live_peers(view, me)).flat_map(Node::agent_addresses).collect()
 }
 
 fn live_peers(view: &ClusterView, me: NodeId) -> impl Iterator<Item = &Node> {

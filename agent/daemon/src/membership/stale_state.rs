@@ -15,8 +15,9 @@ pub use weft_host::state_files::StaleState;
 use weft_model::{Chain, Member};
 use weft_storage::off_worker;
 
+pub use crate::compat::stale_state::keep_marks;
 use crate::{
-    findings::{Findings, Reporter, unwritable},
+    findings::{Reporter, unwritable},
     host::clock,
 };
 
@@ -40,10 +41,11 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
             return StaleState::Restored;
         }
         if began.elapsed() >= DETECTION_WINDOW {
-            // The check for an old copy ends with the first response from a peer, however late.
+            // Keep polling for an old copy, because the first response from a peer may come late.
             ticks.reset_after(PERSIST_INTERVAL);
             continue;
         }
+
         let failures = carrier.last_failures();
         for (address, last) in &failures {
             // A peer may reject one of two connections from the same agent, so ignore peers that
@@ -64,10 +66,6 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
 
 /// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
 /// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
-pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
-    keep_marks_reporting(identity, gossip, Findings::of_process().reporter(), stop).await;
-}
-
 pub(crate) async fn keep_marks_reporting(
     identity: Identity,
     gossip: Gossip,
@@ -77,23 +75,36 @@ pub(crate) async fn keep_marks_reporting(
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
     let mut ticks = interval(PERSIST_INTERVAL);
+
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();
-        // An old copy that recorded a new mark while isolated would look current after a restart.
+        // Require a running peer, because an old copy that recorded a new mark while isolated would
+        // look current after a restart.
         let is_peer = |member: &Member| member.id != identity.node();
-        let due = now >= mark.saturating_add(MARK_SECONDS)
+        let is_mark_due = now >= mark.saturating_add(MARK_SECONDS)
             && gossip.view().borrow().running().any(is_peer);
-        let own = identity.clone();
-        let written = match (generation > kept, due) {
-            (true, _) => off_worker(move || own.keep_generation(generation))
-                .await
-                .map(|()| kept = generation),
-            (false, true) => off_worker(move || own.keep_mark(now)).await.map(|()| mark = now),
-            (false, false) => continue,
+
+        let identity = identity.clone();
+        let written = if generation > kept {
+            let written = off_worker(move || identity.keep_generation(generation)).await;
+            if written.is_ok() {
+                kept = generation;
+            }
+            written
+        } else if is_mark_due {
+            let written = off_worker(move || identity.keep_mark(now)).await;
+            if written.is_ok() {
+                mark = now;
+            }
+            written
+        } else {
+            continue;
         };
-        findings
-            .set(written.as_ref().err().map(|it| unwritable("its gossip generation", Chain(it))));
+
+        findings.set(
+            written.as_ref().err().map(|error| unwritable("its gossip generation", Chain(error))),
+        );
         match written {
             // Setting the mark fails only when the agent is shutting down.
             Ok(()) if mark == now => drop(gossip.set_mark(mark).await),

@@ -53,6 +53,7 @@ impl Tokens {
                 format!("{} is out of range: expected 1 to {MAX_USES}", request.uses),
             ));
         }
+
         let now = OffsetDateTime::now_utc();
         let seeds: Vec<_> = self.addresses.borrow().iter().copied().take(SEEDS).collect();
         let grant = Grant { ttl, uses: request.uses };

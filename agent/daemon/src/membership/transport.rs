@@ -4,7 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
+    net::{SocketAddr, UdpSocket},
     sync::{Arc, OnceLock},
 };
 
@@ -17,10 +17,11 @@ use weft_gossip::{
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
-use weft_host::config::{AgentConfig, Config};
+use weft_host::config::AgentConfig;
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{local_rules::LocalRules, names::Names};
+pub use crate::compat::transport::{bind, quic_config};
 use crate::peer_reads;
 
 /// The cluster view. It is set once gossip has started, which is after the transport is bound.
@@ -32,21 +33,6 @@ pub struct CarrierOptions {
     pub revoked: watch::Receiver<BTreeSet<NodeId>>,
     pub dismissed: watch::Receiver<quic::Dismissed>,
     pub relay: Option<quic::RelayPath>,
-}
-
-/// Binds the agent's QUIC port for peers with a valid certificate only.
-///
-/// # Errors
-///
-/// Fails if the address is in use or does not belong to this host.
-pub fn bind(
-    config: &Config,
-    identity: &Identity,
-    options: CarrierOptions,
-    view: &ViewCell,
-) -> Result<QuicCarrier, quic::BindError> {
-    let bind = config.listen.unwrap_or_else(|| own_address(options.advertise));
-    QuicCarrier::bind(QuicConfig { bind, ..quic_config(config, identity, options, view) })
 }
 
 /// Binds the agent's QUIC port for the members of `roster`. The underlay address may be missing for
@@ -91,16 +77,6 @@ pub(crate) async fn follow_public_addresses(
 }
 
 /// Returns the configuration of the agent's QUIC transport.
-pub fn quic_config(
-    config: &Config,
-    identity: &Identity,
-    options: CarrierOptions,
-    view: &ViewCell,
-) -> QuicConfig {
-    configured(&config.into(), identity, options, view)
-}
-
-/// Like [`quic_config`], with the complete configuration.
 pub(crate) fn configured(
     config: &AgentConfig,
     identity: &Identity,
@@ -108,12 +84,15 @@ pub(crate) fn configured(
     view: &ViewCell,
 ) -> QuicConfig {
     let CarrierOptions { advertise, revoked, dismissed, relay } = options;
-    let (for_names, for_seeds) = (Arc::clone(view), Arc::clone(view));
-    let own = BTreeMap::from([(identity.node(), identity.name().clone())]);
+    let for_names = Arc::clone(view);
+    let for_seeds = Arc::clone(view);
+    let own_name = BTreeMap::from([(identity.node(), identity.name().clone())]);
+
     let admission = Admission {
         admit: Arc::new(move |name, node| {
             let view = for_names.get().map(|view| Arc::clone(&view.borrow()));
-            let held = if view.is_none() { own.clone() } else { BTreeMap::new() };
+            // Until gossip has started, only this node's name is known to be taken.
+            let held = if view.is_none() { own_name.clone() } else { BTreeMap::new() };
             Names::new(&view.unwrap_or_default(), &Statements::default(), held).check(name, node)
         }),
         seeds: Arc::new(move || {
@@ -122,6 +101,7 @@ pub(crate) fn configured(
         }),
         validity: NODE_VALIDITY,
     };
+
     QuicConfig {
         identity: identity.clone(),
         bind: config.listen.unwrap_or(advertise),
@@ -133,23 +113,6 @@ pub(crate) fn configured(
         relay,
         read: Some(peer_reads::reader(config.socket.clone())),
         timing: quic::Timing::default(),
-    }
-}
-
-/// Returns the address to bind: the advertised address, or the wildcard address if the advertised
-/// one is not local, as behind a NAT.
-fn own_address(advertise: SocketAddr) -> SocketAddr {
-    let tried = UdpSocket::bind(SocketAddr::new(advertise.ip(), 0));
-    match tried {
-        Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
-            tracing::warn!(%advertise, "advertised address is not on this host; listening on all addresses");
-            let every: IpAddr = match advertise {
-                SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
-                SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
-            };
-            SocketAddr::new(every, advertise.port())
-        }
-        _ => advertise,
     }
 }
 

@@ -40,20 +40,15 @@ pub struct Events(watch::Receiver<Arc<VecDeque<LoggedEvent>>>);
 impl Events {
     /// Returns the events with a number greater than `after`. If there are none, waits up to
     /// `max_wait` for one.
-    pub async fn since(&self, after: u64, max_wait: Duration) -> Vec<Event> {
-        self.logged_since(after, max_wait).await.into_iter().map(|it| it.event).collect()
-    }
-
-    /// Like [`since`](Self::since), with the fields that [`Event`] lacks.
     pub(crate) async fn logged_since(&self, after: u64, max_wait: Duration) -> Vec<LoggedEvent> {
         let mut events = self.0.clone();
-        let has_newer = |all: &Arc<VecDeque<LoggedEvent>>| {
-            all.back().is_some_and(|last| last.event.number > after)
+        let has_newer = |log: &Arc<VecDeque<LoggedEvent>>| {
+            log.back().is_some_and(|last| last.event.number > after)
         };
         // A timeout is not an error, and gives an empty list.
         let _ = timeout(max_wait, events.wait_for(has_newer)).await;
-        let all = events.borrow();
-        all.iter().filter(|it| it.event.number > after).cloned().collect()
+        let log = events.borrow();
+        log.iter().filter(|logged| logged.event.number > after).cloned().collect()
     }
 }
 
@@ -68,8 +63,8 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
             }
         };
         let definitions = definitions::follow(report.snapshots.clone(), append);
-        let both = async { tokio::join!(biased; definitions, follow_states(&report, append)) };
-        stop.run_until_cancelled(both).await;
+        let recording = async { tokio::join!(biased; definitions, follow_states(&report, append)) };
+        stop.run_until_cancelled(recording).await;
     };
     (Events(events), task)
 }
@@ -80,6 +75,7 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
     let mut cluster: Option<Arc<Cluster>> = None;
     let mut findings = Facts::new();
     let mut last_check: Option<Instant> = None;
+
     loop {
         interval.tick().await;
         let snapshot = report.snapshot();
@@ -87,15 +83,17 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
         if snapshot.warming_up {
             continue;
         }
-        let same = cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
+
+        let is_unchanged =
+            cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
         let mut new_changes = Vec::new();
-        if !same || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
+        if !is_unchanged || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
             last_check = Some(Instant::now());
-            let found = facts_of_findings(&report.findings(&report.encryption()));
-            new_changes = changes(&findings, &found);
-            findings = found;
+            let current = facts_of_findings(&report.findings(&report.encryption()));
+            new_changes = changes(&findings, &current);
+            findings = current;
         }
-        if !same {
+        if !is_unchanged {
             // The first snapshot after startup has no predecessor and produces no events.
             let last = cluster.replace(Arc::clone(&snapshot.cluster));
             new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
@@ -178,6 +176,7 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
     let mut note = |key, subject: String, state: String| {
         facts.insert(key, Fact { subject, state });
     };
+
     for member in cluster.members() {
         let Some(node) = &member.node else { continue };
         let state = match member.liveness {
@@ -187,6 +186,7 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
         };
         note(Key::Node(member.id), node.name.to_string(), state.to_owned());
     }
+
     for network in cluster.networks().filter(|network| !cluster.shares(other, network.id)) {
         for placed in cluster.endpoints(network.id) {
             let endpoint = placed.endpoint;
@@ -197,9 +197,12 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
                 format!("attached on {} with {}", cluster.node_name(placed.node), ips.join(", ")),
             );
         }
+
         for service in cluster.services(network.id) {
-            let ready =
-                service.backends().filter(|it| service.readiness(it) == Readiness::Ready).count();
+            let ready = service
+                .backends()
+                .filter(|backend| service.readiness(backend) == Readiness::Ready)
+                .count();
             note(
                 Key::Service(network.id, service.name.to_string()),
                 format!("{}.{}", service.name.as_service(), network.name),
@@ -228,6 +231,7 @@ fn changes(before: &Facts, after: &Facts) -> Vec<Change> {
         Key::Finding(..) => change(key, fact, &format!("{}: {}", key.end(), fact.state)),
         Key::Node(_) | Key::Container(..) | Key::Service(..) => change(key, fact, key.end()),
     });
+
     let begun = after.iter().filter(|(key, fact)| match before.get(*key) {
         None => true,
         Some(_) if matches!(key, Key::Finding(..)) => false,

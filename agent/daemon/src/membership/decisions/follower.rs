@@ -18,7 +18,7 @@ use weft_model::{Chain, CollectTree as _, NodeId};
 use weft_storage::{FileError, StateFile, off_worker};
 
 use super::RETRY;
-use crate::findings::{Findings, Reporter, unwritable};
+use crate::findings::{Reporter, unwritable};
 
 /// The member list has its own file, because release 0.1.0 would send its entries to peers as
 /// decisions. The file also holds the undone removals, which older releases ignore there.
@@ -80,10 +80,6 @@ pub struct Follower {
 impl Follower {
     /// Applies each change to the statements until `stop` is cancelled: disconnects removed nodes,
     /// updates this node's issuer role, and persists the statements.
-    pub async fn run(self, stop: CancellationToken) {
-        self.run_reporting(Findings::of_process().reporter(), stop).await;
-    }
-
     pub(crate) async fn run_reporting(mut self, findings: Reporter, stop: CancellationToken) {
         self.statements.mark_changed();
         let this = Arc::new(self);
@@ -101,11 +97,14 @@ impl Follower {
     }
 
     async fn persist(self: Arc<Self>, findings: Reporter, stop: &CancellationToken) {
-        let (mut statements, mut saved) = (self.statements.clone(), None);
+        let mut statements = self.statements.clone();
+        let mut saved = None;
 
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
             let known = Arc::clone(&statements.borrow_and_update());
-            let (this, before, after) = (Arc::clone(&self), saved.take(), Arc::clone(&known));
+            let this = Arc::clone(&self);
+            let before = saved.take();
+            let after = Arc::clone(&known);
             let written =
                 off_worker(move || (this.update_identity(&after), this.write(before, &after)));
             let (certificates, files) = written.await;
@@ -113,6 +112,7 @@ impl Follower {
                 self.kept.send_replace(Arc::clone(&known));
                 saved = Some(known);
             }
+
             let error = files.err().map(|error| Chain(&error).to_string());
             let error = error.or_else(|| certificates.err().map(|error| Chain(&error).to_string()));
             findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
@@ -126,7 +126,9 @@ impl Follower {
 
     /// Updates this node's CA and issuer certificates. Blocks.
     fn update_identity(&self, known: &Statements) -> Result<(), IdentityError> {
-        let (authority, role) = (self.follow_authority(known), self.update_issuer_role(known));
+        // Attempt both updates, even if the first fails.
+        let authority = self.follow_authority(known);
+        let role = self.update_issuer_role(known);
         authority.and(role)
     }
 
@@ -163,6 +165,7 @@ impl Follower {
                 }
             }
         }
+
         let identity = self.carrier.identity();
         let mut former = identity.authorities().skip(1).peekable();
         if former.peek().is_some() && former.all(|ca| known.is_retired(ca.authority())) {
@@ -177,9 +180,9 @@ impl Follower {
         match (appointment, identity.issuer()) {
             (Some(_), Some(issuer)) if issuer.authority.is_root() => Ok(()),
             (Some(appointment), issuer) => {
-                let own = issuer.map(|issuer| issuer.authority.certificate());
+                let current = issuer.map(|issuer| issuer.authority.certificate());
                 match Certificate::from_base64(&appointment.certificate) {
-                    Ok(certificate) if own == Some(&certificate) => Ok(()),
+                    Ok(certificate) if current == Some(&certificate) => Ok(()),
                     Ok(certificate) => self.carrier.appoint(Some(&certificate)),
                     Err(error) => {
                         tracing::error!(%error, "the issuer certificate for this node is invalid");

@@ -7,11 +7,11 @@ use tokio_util::sync::CancellationToken;
 use weft_api::types::{MemberState, MemberStatus};
 use weft_control::{records::peer_cache::PeerCache, refusal::Refusal};
 use weft_gossip::{
-    Entry, Liveness, Statement,
+    Entry, Liveness, Statement, Statements,
     identity::{Authority, Certificate, Identity},
     quic::credential,
 };
-use weft_model::NodeId;
+use weft_model::{Label, NodeId};
 
 use super::{Decisions, RETRY, conflict, failed, short_name};
 use crate::host::clock;
@@ -23,7 +23,7 @@ pub fn first_entries(identity: &Identity, peers: &PeerCache) -> Vec<Statement> {
     let Some(issuer) = identity.issuer() else { return Vec::new() };
     let view = peers.complete(&Arc::default());
     let peers = view.members.values().filter_map(|peer| Some((peer.id, &peer.node.as_ref()?.name)));
-    let entry = |(node, name): (NodeId, &weft_model::Label)| {
+    let entry = |(node, name): (NodeId, &Label)| {
         issuer.authority.list(&Entry::Member { node, name: name.clone(), revision: 0 })
     };
     peers.chain([(identity.node(), identity.name())]).map(entry).collect()
@@ -47,31 +47,41 @@ impl Decisions {
         authority: &Authority,
         is_outgoing: impl Fn(Option<NodeId>) -> bool,
     ) -> Result<(), Refusal> {
-        let (known, view) = (self.known(), Arc::clone(&self.gossip.view().borrow()));
-        let listed = known.members();
-        let changed = view.members.values().filter_map(|member| {
-            let name = &member.node.as_ref()?.name;
-            // The records of an unreachable member may predate its last rename.
-            let is_renamed = |old| old != name && view.agent(member.id).is_running();
-            listed.get(&member.id).is_none_or(is_renamed).then(|| (member.id, name.clone()))
-        });
-        let changed: Vec<_> = changed.collect();
+        let known = self.known();
+        let changed = self.new_and_renamed(&known);
+
         let mut seen = Vec::new();
         if !changed.is_empty() {
             let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
-            let (identity, now) = (self.carrier.identity(), OffsetDateTime::now_utc());
+            let identity = self.carrier.identity();
+            let now = OffsetDateTime::now_utc();
             seen.extend(changed.into_iter().filter_map(|(node, name)| {
                 let certificate = Certificate::from_chain(certificates.get(&node)?).ok()?;
                 let peer = credential(&identity, &known, &certificate, now);
                 (peer.node == node).then_some((peer, name))
             }));
         }
+
         let due = self.local.roster.rules().due_entries(&known, seen, is_outgoing);
         if due.is_empty() {
             return Ok(());
         }
         let signed = due.iter().map(|entry| authority.list(entry)).collect();
         self.gossip.learn(signed).await.map_err(|error| failed(&error))
+    }
+
+    /// Returns the members whose current name is not in the member list.
+    fn new_and_renamed(&self, known: &Statements) -> Vec<(NodeId, Label)> {
+        let view = Arc::clone(&self.gossip.view().borrow());
+        let listed = known.members();
+
+        let changed = view.members.values().filter_map(|member| {
+            let name = &member.node.as_ref()?.name;
+            // Trust only a running member's name, because other records may predate the last rename.
+            let is_renamed = |old| old != name && view.agent(member.id).is_running();
+            listed.get(&member.id).is_none_or(is_renamed).then(|| (member.id, name.clone()))
+        });
+        changed.collect()
     }
 
     /// Adds a node to the member list, so that it can return with an expired certificate. Also
@@ -84,6 +94,7 @@ impl Decisions {
                 "node {node} was removed from the cluster, and can only join as a new node"
             )));
         }
+
         let name = self.members().into_iter().find(|member| member.id == node);
         let name = name.map_or_else(|| short_name(node), |member| member.name);
         let Some(entry) = known.confirmation(node, name.clone()) else { return Ok(()) };
@@ -94,27 +105,34 @@ impl Decisions {
 
     /// Returns every node that has records on this host, is listed or is blocked, sorted by name.
     pub fn members(&self) -> Vec<MemberStatus> {
-        let (known, cluster) = (self.known(), Arc::clone(&self.snapshots.borrow().cluster));
-        let absent =
-            known.members().into_iter().map(|(id, name)| (id, (name, MemberState::Absent)));
-        let present = cluster.members().filter_map(|member| {
+        let known = self.known();
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let mut members = BTreeMap::new();
+        let mut insert = |id, name, state| {
+            members.insert(id, MemberStatus { id, name, state, listed: known.is_listed(id) });
+        };
+
+        // A later source overrides an earlier one.
+        for (id, name) in known.members() {
+            insert(id, name, MemberState::Absent);
+        }
+        for member in cluster.members() {
+            let Some(node) = &member.node else { continue };
             let state = match member.liveness {
                 Liveness::Alive => MemberState::Alive,
                 Liveness::Suspect => MemberState::Suspect,
                 Liveness::Left => MemberState::Left,
             };
-            Some((member.id, (member.node.as_ref()?.name.clone(), state)))
-        });
-        let blocked = self.local.blocked().into_iter();
-        let blocked = blocked.filter(|(id, _)| !known.removed().contains_key(id));
-        let blocked = blocked.map(|(id, name)| (id, (name, MemberState::Blocked)));
-        let mut all = BTreeMap::new();
-        // A later source overrides an earlier one.
-        all.extend(absent.chain(present).chain(blocked));
-        let status =
-            |(id, (name, state))| MemberStatus { id, name, state, listed: known.is_listed(id) };
-        let mut all: Vec<_> = all.into_iter().map(status).collect();
-        all.sort_by(|a, b| a.name.cmp(&b.name));
-        all
+            insert(member.id, node.name.clone(), state);
+        }
+        for (id, name) in self.local.blocked() {
+            if !known.removed().contains_key(&id) {
+                insert(id, name, MemberState::Blocked);
+            }
+        }
+
+        let mut members: Vec<_> = members.into_values().collect();
+        members.sort_by(|a, b| a.name.cmp(&b.name));
+        members
     }
 }

@@ -34,6 +34,7 @@ impl Decisions {
                 command!("weft node rm {}", name)
             )));
         }
+
         let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));
         if self.carrier.identity().issuer().is_some() {
             self.carrier.reserve_name(&name, node).map_err(cannot)?;
@@ -41,7 +42,8 @@ impl Decisions {
         if node == self.me {
             let obtained = renewal::obtain(&self.carrier, &self.gossip, &name).await;
             let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
-            let (carrier, name) = (Arc::clone(&self.carrier), name.clone());
+            let carrier = Arc::clone(&self.carrier);
+            let name = name.clone();
             let renamed = off_worker(move || carrier.rename(name, certificate)).await;
             renamed.map_err(|error| failed(&error))?;
         } else {
@@ -49,10 +51,12 @@ impl Decisions {
             let sent = self.carrier.rename_peer(node, address, &certificate).await;
             sent.map_err(|failure| cannot(failure.text))?;
         }
+
         // The node has persisted its name, so a late record only delays what `weft nodes` shows.
         let mut snapshots = self.snapshots.clone();
         let shown = snapshots.wait_for(|now| now.cluster.node_name(node) == name.as_str());
         let _ = timeout(WRITE_TIMEOUT, shown).await;
+
         // List the name now, because the list no longer follows a node that has stopped.
         match self.carrier.identity().issuer() {
             Some(issuer) => self.sign_entries(&issuer.authority, |_| false).await,
@@ -72,6 +76,7 @@ impl Decisions {
                 "only issuers can rename other nodes; run this command on {old} or on an issuer"
             ))
         })?;
+
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let current = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
@@ -83,6 +88,7 @@ impl Decisions {
         if record.issuer.is_none() {
             return Err(conflict(format!("cannot rename {old}: upgrade weft on that host first")));
         }
+
         let validity = Validity::starting(OffsetDateTime::now_utc(), NODE_VALIDITY);
         Ok((record.address, issuer.authority.issue(&current.public_key(), new, validity)))
     }
@@ -97,7 +103,8 @@ impl Decisions {
     }
 
     pub async fn unblock(&self, text: &str) -> Result<(), Refusal> {
-        let (wanted, mut blocked) = (Reference::new(text), self.local.blocked());
+        let wanted = Reference::new(text);
+        let mut blocked = self.local.blocked();
         blocked.retain(|node, name| wanted.matches(name, *node));
         match blocked.keys().collect::<Vec<_>>().as_slice() {
             [node] => self.set_blocked(**node, None).await,
@@ -121,6 +128,7 @@ impl Decisions {
             let message = format!("{address} is not the address of another host's agent");
             return Err(Refusal::field("address", message));
         }
+
         let mut changes = self.carrier.changes();
         self.gossip.add_seed(address).await.map_err(|error| failed(&error))?;
         let connected = async {

@@ -13,6 +13,7 @@ use weft_control::{
     projection::{host_ports, is_local_only, places, source_in_force, weight},
     refusal::Refusal,
     request::ServiceKey,
+    state::LocalEndpoint,
 };
 use weft_desired::{HostPort, HostPublish, ServicesStatus};
 use weft_model::{Label, Network, PortRange, Publication, QualifiedName};
@@ -25,17 +26,14 @@ use crate::observe::{
 };
 
 impl Report {
-    /// Returns the services of all networks, sorted by network and name.
-    pub fn services(&self) -> Vec<ServiceStatus> {
-        self.list_services(false)
-    }
-
-    /// Lists the services. With `by_project`, each project that shares a name has its own entry.
+    /// Returns the services of all networks, sorted by network and name. With `by_project`, each
+    /// project that shares a name has its own entry.
     pub(crate) fn list_services(&self, by_project: bool) -> Vec<ServiceStatus> {
         let snapshot = self.snapshot();
         let balance = self.plane.status().borrow().services.clone();
         let mut networks: Vec<&Arc<Network>> = snapshot.cluster.networks().collect();
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+
         let reading = Reading { snapshot: &snapshot, balance: &balance };
         let of_network = |network| {
             let parts = Part::all(&reading.snapshot.cluster, network, by_project);
@@ -52,6 +50,7 @@ impl Report {
         network: Option<&str>,
     ) -> Result<ServiceStatus, Refusal> {
         let mut service = self.service(name, network)?;
+
         // The counts stay unknown if this host has no frontends for the network, or conntrack
         // cannot be read.
         let Ok(connections) = self.plane.connections(service.network_id).await else {
@@ -62,15 +61,19 @@ impl Report {
         let Some(applied) = applied.and_then(|status| status.applied.clone()) else {
             return Ok(service);
         };
-        let whole = QualifiedName::of_record(name).filter(|_| service.mode == ServiceMode::Implied);
-        let name = whole.as_ref().map_or(name, |it| &it.service);
-        let own = connections.iter().filter(|(frontend, _)| {
+
+        // One project's part of an undeclared service uses the pool of the whole service.
+        let qualified =
+            QualifiedName::of_record(name).filter(|_| service.mode == ServiceMode::Implied);
+        let name = qualified.as_ref().map_or(name, |qualified| &qualified.service);
+        let frontends = connections.iter().filter(|(frontend, _)| {
             applied.frontends.get(frontend).is_some_and(|pool| pool.service == *name)
         });
         let mut counts: BTreeMap<IpAddr, u64> = BTreeMap::new();
-        for (backend, count) in own.flat_map(|(_, backends)| backends) {
+        for (backend, count) in frontends.flat_map(|(_, backends)| backends) {
             *counts.entry(backend.ip()).or_default() += count;
         }
+
         for backend in &mut service.backends {
             let of_backend = backend.addresses.iter().filter_map(|ip| counts.get(ip));
             backend.connections = Some(of_backend.sum());
@@ -82,18 +85,22 @@ impl Report {
     pub fn service(&self, name: &Label, network: Option<&str>) -> Result<ServiceStatus, Refusal> {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
-        let mut found: Vec<Part<'_>> = match network {
+        let mut parts: Vec<Part<'_>> = match network {
             Some(text) => Part::find(cluster, find(cluster, text)?.id, name).into_iter().collect(),
-            None => cluster.networks().filter_map(|n| Part::find(cluster, n.id, name)).collect(),
+            None => cluster
+                .networks()
+                .filter_map(|network| Part::find(cluster, network.id, name))
+                .collect(),
         };
         // A project's containers are often on several networks, of which one declares the service.
-        if found.iter().any(|part| part.whole.scope().is_some()) {
-            found.retain(|part| part.whole.scope().is_some());
+        if parts.iter().any(|part| part.whole.scope().is_some()) {
+            parts.retain(|part| part.whole.scope().is_some());
         }
+
         let name = name.as_service();
         let balance = self.plane.status().borrow().services.clone();
         let reading = Reading { snapshot: &snapshot, balance: &balance };
-        match found.as_slice() {
+        match parts.as_slice() {
             [service] => Ok(reading.service(service)),
             [] => Err(Refusal::missing(format!(
                 "service {name} not found{}; run `weft service ls` to list services",
@@ -125,6 +132,7 @@ impl Report {
             lag_ms: status.lag.map_or(0.0, |lag| lag.as_secs_f64() * 1e3),
             error: status.error.clone(),
         });
+
         let host = &status.host;
         let published = TableStatus {
             table: "publish".into(),
@@ -156,37 +164,45 @@ impl Report {
                 "endpoint {endpoint} not found on this host; run `weft ps` to list endpoints"
             )));
         }
+
         let taken = self.plane.status().borrow().services.host.taken.clone();
         let mut ports = Vec::new();
         for local in here {
             // Omit ports that forward nothing: those of an address family that the network lacks,
             // and those that another process is using.
-            let network = snapshot.cluster.network(local.endpoint.network);
-            let is_open = |at: &HostPort| {
-                network.is_some_and(|network| network.pool(at.family).is_some())
-                    && !taken.contains_key(at)
-            };
-            let mut add = |port: PublishedPort| {
-                let at = host_ports(port.host_ip, port.protocol, port.host_port).filter(is_open);
-                ports.extend(at.map(|at| PublishedPort { host_ip: Some(at.address()), ..port }));
-            };
-            local.ports.iter().copied().for_each(&mut add);
-            for service in snapshot.cluster.services(local.endpoint.network) {
-                let published = service.published().filter(|its| {
-                    service.backends_of(its).any(|backend| backend.endpoint.id == local.endpoint.id)
-                });
-                for its @ &Publication { host_ip, protocol, .. } in published {
-                    for (host_port, container_port) in its.pairs() {
-                        add(PublishedPort { host_ip, host_port, container_port, protocol });
+            let Some(network) = snapshot.cluster.network(local.endpoint.network) else { continue };
+            for port in configured_ports(&snapshot, local) {
+                for bound in host_ports(port.host_ip, port.protocol, port.host_port) {
+                    if network.pool(bound.family).is_some() && !taken.contains_key(&bound) {
+                        ports.push(PublishedPort { host_ip: Some(bound.address()), ..port });
                     }
                 }
             }
         }
+
         ports
             .sort_by_key(|port| (port.container_port, port.protocol, port.host_port, port.host_ip));
         ports.dedup();
         Ok(ports)
     }
+}
+
+/// Returns the ports that an endpoint publishes itself, and those of the services that it backs.
+fn configured_ports(snapshot: &Snapshot, local: &LocalEndpoint) -> Vec<PublishedPort> {
+    let mut ports = local.ports.clone();
+    for service in snapshot.cluster.services(local.endpoint.network) {
+        for publication in service.published() {
+            let mut backends = service.backends_of(publication);
+            if !backends.any(|backend| backend.endpoint.id == local.endpoint.id) {
+                continue;
+            }
+            let Publication { host_ip, protocol, .. } = *publication;
+            for (host_port, container_port) in publication.pairs() {
+                ports.push(PublishedPort { host_ip, host_port, container_port, protocol });
+            }
+        }
+    }
+    ports
 }
 
 /// The inputs from which service status is computed.
@@ -198,21 +214,26 @@ struct Reading<'a> {
 
 impl Reading<'_> {
     fn service(&self, part: &Part<'_>) -> ServiceStatus {
-        let (cluster, service) = (&self.snapshot.cluster, &part.whole);
+        let cluster = &self.snapshot.cluster;
+        let service = &part.whole;
         let network =
             cluster.network(service.network).expect("a service belongs to a known network");
-        let (definition, record) = (part.definition(), part.record());
+        let definition = part.definition();
+        let record = part.record();
+
         let of_labels = || part.backends().map(|backend| backend.prefer()).max();
         let prefer = definition.map(|definition| definition.prefer).or_else(of_labels);
         let check = match definition {
             Some(definition) => definition.check.as_ref(),
             None => part.backends().find_map(|backend| service.check(&backend)),
         };
+
         // A port that another service has taken is listed, because clients send the list back.
         let published: Vec<_> = match definition {
             Some(definition) => definition.published.iter().collect(),
             None => part.label_ports().collect(),
         };
+
         ServiceStatus {
             name: part.name.clone(),
             network: network.name.clone(),
@@ -230,7 +251,7 @@ impl Reading<'_> {
             affinity: definition.and_then(|definition| definition.affinity),
             check: check.cloned(),
             reset_after: definition.and_then(|definition| definition.reset_after),
-            published: published.into_iter().map(|its| self.publication(service, its)).collect(),
+            published: published.into_iter().map(|port| self.publication(service, port)).collect(),
             labels: definition.map(|definition| definition.user_labels()).unwrap_or_default(),
             backends: part.backends().map(|backend| self.backend(service, &backend)).collect(),
             revision: record.map_or(0, |record| record.revision),
@@ -240,68 +261,92 @@ impl Reading<'_> {
 
     fn backend<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> BackendStatus {
         let endpoint = backend.endpoint;
-        let (readiness, share) = (service.readiness(backend), service.share(backend));
-        let is_used = service.is_used(backend);
-        let cluster = &self.snapshot.cluster;
-        let has_failed_path = cluster.reach(service.network, backend.node) == Reach::PathFailed;
         BackendStatus {
             id: endpoint.id,
             name: endpoint.name.clone(),
             node: label(&self.snapshot.cluster, backend.node),
             node_id: backend.node,
             addresses: endpoint.ips().collect(),
-            state: readiness.state().into(),
-            reason: match (readiness, explain(readiness)) {
-                (Readiness::Ready, _) if has_failed_path => Some(
-                    "the path from this host has failed, so it prefers other ready backends".into(),
-                ),
-                (Readiness::HostUnreachable, _) if cluster.is_alive(backend.node) => {
-                    Some(AGENT_STOPPED.into())
-                }
-                (Readiness::Ready, _) if share < 100 => {
-                    Some(format!("slow start, at {share}% of its weight"))
-                }
-                (Readiness::Paused, Some(reason)) if is_used => Some(format!(
-                    "{reason}; connections wait for it, because no other backend is ready"
-                )),
-                (Readiness::Stopping, Some(reason)) if is_used => {
-                    Some(format!("{reason}; it keeps serving, because no other backend is ready"))
-                }
-                (_, Some(reason)) if is_used => Some(format!(
-                    "{reason}; the Docker API gives it no address, but the service's name and ports use it"
-                )),
-                (_, reason) => reason.map(str::to_owned),
-            },
-            weight: if is_used { weight(endpoint) } else { 0 },
+            state: service.readiness(backend).state().into(),
+            reason: self.reason(service, backend),
+            weight: if service.is_used(backend) { weight(endpoint) } else { 0 },
             connections: None,
         }
     }
 
-    fn publication(&self, service: &ServiceView<'_>, its: &Publication) -> PublicationStatus {
-        let (in_force, reason) = source_in_force(service, its);
-        PublicationStatus { publication: *its, in_force, reason, here: self.here(service, its) }
+    /// Explains why a backend gets less than its full share, or is used although it is not ready.
+    fn reason<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> Option<String> {
+        let cluster = &self.snapshot.cluster;
+        let readiness = service.readiness(backend);
+        let share = service.share(backend);
+        let is_used = service.is_used(backend);
+        let has_failed_path = cluster.reach(service.network, backend.node) == Reach::PathFailed;
+
+        match (readiness, explain(readiness)) {
+            (Readiness::Ready, _) if has_failed_path => Some(
+                "the path from this host has failed, so it prefers other ready backends".into(),
+            ),
+            (Readiness::HostUnreachable, _) if cluster.is_alive(backend.node) => {
+                Some(AGENT_STOPPED.into())
+            }
+            (Readiness::Ready, _) if share < 100 => {
+                Some(format!("slow start, at {share}% of its weight"))
+            }
+            (Readiness::Paused, Some(reason)) if is_used => Some(format!(
+                "{reason}; connections wait for it, because no other backend is ready"
+            )),
+            (Readiness::Stopping, Some(reason)) if is_used => {
+                Some(format!("{reason}; it keeps serving, because no other backend is ready"))
+            }
+            (_, Some(reason)) if is_used => Some(format!(
+                "{reason}; the Docker API gives it no address, but the service's name and ports \
+                 use it"
+            )),
+            (_, reason) => reason.map(str::to_owned),
+        }
+    }
+
+    fn publication(
+        &self,
+        service: &ServiceView<'_>,
+        publication: &Publication,
+    ) -> PublicationStatus {
+        let (in_force, reason) = source_in_force(service, publication);
+        PublicationStatus {
+            publication: *publication,
+            in_force,
+            reason,
+            here: self.here(service, publication),
+        }
     }
 
     /// Describes whether a published port is open on this host, and if not, why.
-    fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
-        if let Some((_, Some(holder))) = service.declared_ports().find(|(port, _)| *port == its) {
-            let port = format!("port {}", PortRange::of(its));
+    fn here(&self, service: &ServiceView<'_>, publication: &Publication) -> String {
+        if let Some((_, Some(holder))) =
+            service.declared_ports().find(|(port, _)| *port == publication)
+        {
+            let port = format!("port {}", PortRange::of(publication));
             return format!(
                 "closed: {}",
                 PortHolder::service(&self.snapshot.cluster, holder).has(port)
             );
         }
+
         let host = &self.balance.host;
-        let ports: Vec<HostPort> = places(its).collect();
+        let ports: Vec<HostPort> = places(publication).collect();
         if let Some((port, owner)) =
             ports.iter().find_map(|port| Some((port, host.taken.get(port)?)))
         {
             return PortHolder::Process(owner).has(port);
         }
-        let is_backed = service.backends_of(its).any(|backend| backend.node == self.snapshot.me);
+
+        let is_backed =
+            service.backends_of(publication).any(|backend| backend.node == self.snapshot.me);
         match ports.iter().any(|port| host.open.contains(port)) {
             true => "open".into(),
-            false if is_local_only(its) && !is_backed => "closed: no backend on this host".into(),
+            false if is_local_only(publication) && !is_backed => {
+                "closed: no backend on this host".into()
+            }
             false => match &host.error {
                 Some(error) => format!("not open: {error}"),
                 None => "not open yet".into(),

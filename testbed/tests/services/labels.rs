@@ -183,3 +183,29 @@ fn preference_selects_backends_and_fails_over() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+fn change_to_undeclared_service_names_a_working_command() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    lab.create_network("app --label-ports 8080")?;
+    let _web =
+        backend(&lab, 1, "one", &format!("{LABELS} --label com.docker.compose.project=shop"))?;
+    let _db = backend(&lab, 1, "two", "--service db")?;
+    leads_to(&lab, 1, &["one"])?;
+
+    for command in ["service rm web.shop", "unpublish web.shop 7000 --network app"] {
+        host.weft(command)?.refused(1, &["container labels"])?;
+    }
+
+    for service in ["web.shop", "db"] {
+        let update = format!("service update {service} --affinity 10m");
+        let remedy = format!("service create {service} --network app");
+        host.weft(&update)?.refused(1, &[&remedy])?;
+
+        host.weft(&remedy)?.ok()?;
+        ensure!(host.weft_json(&update)?["affinity"] == 600);
+    }
+    lab.finish();
+    Ok(())
+}

@@ -8,7 +8,9 @@ use weft_model::{
     command,
 };
 
-use super::service::{path, print_summary, publications_path, spanning_warning};
+use super::service::{
+    explain_undeclared, path, print_summary, publications_path, spanning_warning,
+};
 use crate::{
     Client,
     client::encode,
@@ -229,7 +231,8 @@ impl Unpublish {
         if let Some(network) = &self.network {
             path.push_str(&format!("&network={}", encode(network)));
         }
-        let status: ServiceDetails = agent.delete(&path).await?;
+        let status: ServiceDetails =
+            agent.delete(&path).await.map_err(|error| explain_undeclared(error, &before))?;
         print_summary(&status, out)
     }
 }

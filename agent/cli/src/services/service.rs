@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     Client, Format,
-    client::encode,
+    client::{ClientError, encode},
     common::{
         agent_support, consent, escape,
         findings::Changed,
@@ -214,8 +214,8 @@ impl Service {
             Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { services, network } => {
                 let names: Vec<_> = services.iter().map(Label::as_service).collect();
-                let path = |name: &String| path(name, network.as_deref());
-                out.remove_each(&names, async |name| agent.delete(&path(name)).await).await?;
+                let network = network.as_deref();
+                out.remove_each(&names, async |name| remove(agent, name, network).await).await?;
             }
         }
         Ok(())
@@ -317,7 +317,7 @@ impl Update {
             };
             let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
             if field != Some("revision") || retries.next().is_none() {
-                return Err(error.into());
+                return Err(explain_undeclared(error, &before));
             }
             // An agent before 0.3.0 rejects the parameter.
             if !error.is_conflict() {
@@ -402,6 +402,35 @@ pub(crate) fn path(service: &impl Display, network: Option<&str>) -> String {
 pub(crate) fn publications_path(service: &Label, network: Option<&str>) -> String {
     let query = network.map(|network| format!("?network={}", encode(network)));
     format!("{}/publications{}", path(service, None), query.unwrap_or_default())
+}
+
+async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Result<()> {
+    let Err(error) = agent.delete::<()>(&path(&name, network)).await else { return Ok(()) };
+    if error.is_missing()
+        && let Ok(service) = agent.get::<ServiceStatus>(&path(&name, network)).await
+        && service.from_labels
+    {
+        return Err(explain_undeclared(error, &service));
+    }
+    Err(error.into())
+}
+
+/// Rewords "not found" for a `service` that exists, but has no declaration to change.
+pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) -> anyhow::Error {
+    if !error.is_missing() || service.mode != ServiceMode::Implied {
+        return error.into();
+    }
+
+    let name = service.name.as_service();
+    let create = command!("weft service create {} --network {}", name, service.network);
+    if service.from_labels {
+        anyhow::anyhow!(
+            "service {name} is defined by container labels; change the labels, or replace them \
+             with `{create}`"
+        )
+    } else {
+        anyhow::anyhow!("service {name} is not declared; declare it with `{create}`")
+    }
 }
 
 /// Warns if a new declaration has replaced the service that labels defined `before`.

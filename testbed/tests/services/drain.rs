@@ -48,7 +48,10 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
         ensure!(left.stdout.contains("1 connection is open"), "{left}");
         Ok(left)
     })?;
-    left.refused(4, &["one on app", "1 connection is open, from client", "--ignore"])?;
+    left.refused(
+        4,
+        &["timed out after 500ms", "one on app", "1 connection is open, from client", "--ignore"],
+    )?;
     lab.host(2).weft("drain one --node h1 --ignore client --timeout 1h")?.ok()?;
     all_see(&lab, "one", "draining")?;
     let only_two = || {

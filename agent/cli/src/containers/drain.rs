@@ -120,7 +120,9 @@ impl Drain {
             Some(option) => format!("; to skip clients, repeat the command with {option}"),
             None => "; to skip a peer, repeat the command with --ignore PEER".to_owned(),
         };
-        Err(DrainIncomplete(pending.join("; ") + &hint).into())
+        let message =
+            format!("the drain timed out after {timeout:?}: {}{hint}", pending.join("; "));
+        Err(DrainIncomplete(message).into())
     }
 }
 

@@ -91,7 +91,9 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
         lab.host(2).weft("service rm web")?.ok()?;
     }
     lab.host(2).weft("service rm db")?.ok()?;
-    lab.host(2).weft("publish web 8082:7000")?.ok()?;
+    let published = lab.host(2).weft("publish web 8082:7000")?;
+    ensure!(published.stderr.contains("published *:8082->7000/tcp"), "{published}");
+    ensure!(published.ok()?.trim() == "web on app");
     let declared = lab.host(2).weft("service inspect web")?.ok()?;
     ensure!(
         [":8080->", ":8082->", "tcp:7000"].iter().all(|it| declared.contains(it)),

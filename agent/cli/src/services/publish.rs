@@ -9,7 +9,8 @@ use weft_model::{
 };
 
 use super::service::{
-    explain_undeclared, path, print_summary, publications_path, spanning_warning,
+    describe_publication, explain_undeclared, path, print_summary, publications_path,
+    spanning_warning,
 };
 use crate::{
     Client,
@@ -17,7 +18,7 @@ use crate::{
     common::{
         agent_support, consent,
         findings::Changed,
-        output::{self, Output},
+        output::{self, Format, Output},
         parse,
     },
 };
@@ -191,6 +192,10 @@ impl Publish {
         }
         spanning_warning(&status).into_iter().for_each(output::warn);
         print_summary(&status, out)?;
+        if out.format == Format::Table {
+            // Use standard error, because scripts read the VIP from the end of the summary.
+            output::report(format_args!("published {}", describe_publication(&publication)));
+        }
         Changed::default().ports(&status).warn_of_findings(agent).await;
         Ok(())
     }

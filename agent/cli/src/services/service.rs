@@ -476,7 +476,7 @@ fn row(status: &ServiceStatus) -> [String; 7] {
         output::list(&status.vips),
         output::list(status.ports.iter().map(port)),
         format!("{ready}/{}", status.backends.len()),
-        output::list(status.published.iter().map(|item| published(&item.publication))),
+        output::list(status.published.iter().map(|item| describe_publication(&item.publication))),
     ]
 }
 
@@ -498,7 +498,7 @@ fn port(port: &ServicePort) -> String {
 }
 
 /// Formats a published port as Docker does: `*:8080->80/tcp`.
-fn published(item: &Publication) -> String {
+pub(super) fn describe_publication(item: &Publication) -> String {
     let ip = item.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
     let mode = match item.mode {
         PublishMode::Ingress => "",
@@ -556,7 +556,7 @@ fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
 
 fn publication_row(item: &PublicationStatus) -> [String; 4] {
     [
-        published(&item.publication),
+        describe_publication(&item.publication),
         format!("{:?}", item.in_force).to_lowercase(),
         item.reason.clone(),
         item.here.clone(),

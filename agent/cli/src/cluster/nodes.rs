@@ -250,7 +250,7 @@ const HEADINGS: [&str; 9] =
     ["NODE", "NAME", "STATE", "ADDRESS", "VTEP", "RTT", "ENCRYPTION", "ENDPOINTS", "VERSION"];
 
 /// Returns the higher loss of the VXLAN and the encrypted path.
-fn loss_percent(node: &NodeDetails) -> Option<u8> {
+pub(crate) fn loss_percent(node: &NodeDetails) -> Option<u8> {
     let vxlan = node.status.vxlan.as_ref().map(|path| path.loss_percent);
     vxlan.max(node.encrypted_loss_percent)
 }

@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use tokio::task::{JoinSet, spawn_blocking};
-use weft_api::types::{ClusterFindings, ContainerTraffic, NodeLiveness, NodeStatus, Status};
+use weft_api::types::{ClusterFindings, ContainerTraffic, NodeDetails, NodeLiveness, Status};
 use weft_model::{CollectTree as _, Label};
 
 use self::{
@@ -51,7 +51,7 @@ struct Reading {
     at: Instant,
     status: Status,
     findings: ClusterFindings,
-    nodes: Vec<NodeStatus>,
+    nodes: Vec<NodeDetails>,
     /// The traffic counters of each container, by node name.
     traffic: BTreeMap<Label, Vec<ContainerTraffic>>,
 }
@@ -130,9 +130,11 @@ fn is_quit(key: &KeyEvent) -> bool {
 /// respond.
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let status: Status = agent.get("/v1/status").await?;
-    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await?;
     let mut requests = JoinSet::new();
-    for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
+    for node in
+        nodes.iter().map(|node| &node.status).filter(|node| node.state == NodeLiveness::Alive)
+    {
         let (agent, name) = (agent.without_progress(), node.name.clone());
         let path = if node.this {
             "/v1/traffic".to_owned()

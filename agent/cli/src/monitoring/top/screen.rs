@@ -8,7 +8,7 @@ use ratatui::{
     text::{Line, Span},
     widgets::{Row, Table, TableState},
 };
-use weft_api::types::{ClusterFindings, NodeLiveness, NodeStatus, Severity, Status};
+use weft_api::types::{ClusterFindings, NodeDetails, NodeLiveness, Severity, Status};
 
 use super::{
     HEADINGS,
@@ -47,7 +47,7 @@ impl Screen {
         &mut self,
         frame: &mut Frame<'_>,
         (status, cluster): (&Status, &ClusterFindings),
-        hosts: &[NodeStatus],
+        hosts: &[NodeDetails],
         rates: &[Rate],
     ) {
         let groups = causes::group(cluster);
@@ -94,7 +94,8 @@ impl Screen {
     }
 }
 
-fn host(node: &NodeStatus, status: &Status) -> Row<'static> {
+fn host(details: &NodeDetails, status: &Status) -> Row<'static> {
+    let node = &details.status;
     let path = node.vxlan.as_ref();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let colour = match node.state {
@@ -106,7 +107,7 @@ fn host(node: &NodeStatus, status: &Status) -> Row<'static> {
         format!("{}{}", node.name, if node.this { " *" } else { "" }),
         nodes::state(node, &status.findings).into(),
         or_dash(node.rtt_ms.map(|ms| format!("{ms:.2} ms"))),
-        or_dash(path.map(|path| format!("{} %", path.loss_percent))),
+        or_dash(nodes::loss_percent(details).map(|percent| format!("{percent} %"))),
         or_dash(path.map(|path| path.path_mtu.to_string())),
         node.endpoints.to_string(),
     ])
@@ -153,8 +154,9 @@ mod tests {
                 "peers": [], "networks": []},
         });
         let status: Status = serde_json::from_value(status).unwrap();
-        let hosts = [node("h1", true), node("h2", false)];
-        let hosts = hosts.map(|node| serde_json::from_value::<NodeStatus>(node).unwrap());
+        let mut hosts = [node("h1", true), node("h2", false)];
+        hosts[1]["encrypted_loss_percent"] = json!(15);
+        let hosts = hosts.map(|node| serde_json::from_value::<NodeDetails>(node).unwrap());
         let rates = [("web", 1.5e9), ("db", 12_000.0), ("idle", 0.0)].map(|(name, bytes)| Rate {
             name: name.parse().unwrap(),
             network: "app".parse().unwrap(),

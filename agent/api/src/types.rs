@@ -39,7 +39,9 @@ pub use self::drain::{Drain, DrainStatus, WaitedFor};
 #[doc(hidden)]
 pub use self::drain::{DrainDetails, DrainPeer, DrainStopping, Exited};
 #[doc(hidden)]
-pub use self::dry_run::{ClosedPort, DryRun, DryRunOutcome, NameRefusal, RefusedChange};
+pub use self::dry_run::{
+    ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, NameRefusal, RefusedChange,
+};
 #[doc(hidden)]
 pub use self::encryption::{EncryptNetwork, HostFault, TunnelTest};
 pub use self::events::Event;

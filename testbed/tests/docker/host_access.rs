@@ -105,3 +105,44 @@ fn host_reaches_only_its_own_unguarded_containers() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+fn deny_warns_of_a_proxy_on_the_host_and_the_remedy_works() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    lab.create_network("app --docker")?;
+    let web = host.container("web")?;
+    let address = web.attach("app", "")?.ips().next().context("web has no address")?;
+    let _echo = Echo::start(&web, PORT)?;
+    let namespace = host.namespace()?;
+    let proxy = || By::Tcp.ask(&namespace, SocketAddr::new(address, PORT));
+    eventually(TIMEOUT, "the proxy reaches web", proxy)?;
+
+    let file = lab.dir().join("deny.toml");
+    std::fs::write(&file, "[[network.app.policy]]\naction = 'deny'\nto = 'later'")?;
+    for (command, warns) in [
+        ("policy deny app --audit", false),
+        ("policy deny app --to-cidr 192.0.2.0/24", false),
+        ("policy deny app --from other --port 22 --dry-run", true),
+        (&format!("apply -f {} --dry-run", file.display()), true),
+        (&format!("apply -f {}", file.display()), true),
+        (&format!("apply -f {}", file.display()), false),
+        ("network create isolated --docker --icc=false", true),
+        ("network create plain", false),
+        ("policy deny plain", false),
+    ] {
+        let ran = host.weft(command)?;
+        ensure!(ran.code == 0 && ran.stderr.contains("`weft expose") == warns, "{ran}");
+    }
+
+    let denied = host.weft("policy deny app")?;
+    ensure!(denied.stderr.contains("closes web to"), "{denied}");
+    eventually(TIMEOUT, "the proxy is cut off", || proxy().err().context("it is open"))?;
+
+    for remedy in denied.stderr.split('`').skip(1).step_by(2) {
+        host.sh(&remedy.replace("SERVICE", "web"))?;
+    }
+    eventually(TIMEOUT, "the proxy reaches web again", proxy)?;
+    lab.finish();
+    Ok(())
+}

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_control::apply::Change;
@@ -38,6 +40,25 @@ pub struct DryRunOutcome {
     /// other containers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub closed_ports: Vec<ClosedPort>,
+    /// The networks on which a new deny policy would close containers to their own host.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub closed_to_hosts: Vec<ClosedToHosts>,
+}
+
+/// The containers of a network that their own host could no longer reach without `weft expose`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct ClosedToHosts {
+    pub network: Label,
+    /// Empty if the policy selects no container yet.
+    pub containers: BTreeSet<Label>,
+    /// The names of the containers' hosts.
+    pub nodes: BTreeSet<String>,
+}
+
+impl ClosedToHosts {
+    pub fn new(network: Label) -> Self {
+        Self { network, containers: BTreeSet::new(), nodes: BTreeSet::new() }
+    }
 }
 
 /// A port that a service from labels would lose.

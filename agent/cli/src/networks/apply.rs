@@ -16,7 +16,7 @@ use weft_control::apply::{
 };
 use weft_model::{CollectTree as _, Label};
 
-use super::{broken_flows, manifest, name_refusals, selectors};
+use super::{broken_flows, host_access, manifest, name_refusals, selectors};
 use crate::{
     Client,
     common::{
@@ -232,6 +232,7 @@ impl Applier<'_> {
             name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
         }
         name_refusals::warn(&outcome.name_refusals);
+        host_access::warn(&outcome.closed_to_hosts);
         self.broken = outcome.broken;
         self.run.checked();
         Ok(None)

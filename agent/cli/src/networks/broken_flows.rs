@@ -3,14 +3,13 @@
 use std::io::{self, Write as _};
 
 use serde_json::json;
-use weft_api::types::{DryRun, DryRunOutcome, NetworkStatus, Observations, ObservedFlow};
+use weft_api::types::{DryRun, DryRunOutcome, Observations, ObservedFlow};
 use weft_control::apply::Change;
 use weft_model::{Label, Policy, PolicyAction, command};
 
-use super::name_refusals;
+use super::{host_access, name_refusals, policy_trial};
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support::require_field,
         duration::rounded,
@@ -27,9 +26,7 @@ pub(crate) async fn of_policy(
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
     require_field(agent, ("DryRun", "flows"), "--dry-run").await?;
-    let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
-    let (network, owner) = (status.network.name, Label::standing_for("dry-run"));
-    let changes = vec![Change::AddPolicy { network, owner, policy }];
+    let changes = policy_trial::additions(agent, network, vec![policy]).await?;
     let request = DryRun { changes: changes.clone(), flows: true };
     let mut outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await?;
     if let Some(refused) = outcome.refused {
@@ -43,6 +40,7 @@ pub(crate) async fn of_policy(
     })?;
     warn(&broken, &changes);
     name_refusals::warn(&outcome.name_refusals);
+    host_access::warn(&outcome.closed_to_hosts);
     Ok(())
 }
 

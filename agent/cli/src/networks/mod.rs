@@ -14,3 +14,5 @@ mod suggest;
 mod manifest_writer;
 mod name_refusals;
 mod encryption;
+mod host_access;
+mod policy_trial;

@@ -4,26 +4,12 @@ use std::{collections::BTreeSet, slice};
 
 use weft_api::{
     text::first_names,
-    types::{DryRun, DryRunOutcome, NameRefusal, NetworkStatus, PolicyStatus},
+    types::{DryRun, DryRunOutcome, NameRefusal, PolicyStatus},
 };
 use weft_control::apply::{Change, Manifest};
-use weft_model::{Label, Policy, command};
+use weft_model::{Label, command};
 
-use crate::{Client, client::encode, common::output};
-
-/// Returns the refusals that `policy` would start. The request that adds it reports any error.
-pub(crate) async fn of_policy(agent: &Client, network: &str, policy: &Policy) -> Vec<NameRefusal> {
-    let refusals = async {
-        let path = format!("/v1/networks/{}", encode(network));
-        let status: NetworkStatus = agent.get(&path).await.ok()?;
-        let (network, owner) = (status.network.name, Label::standing_for("dry-run"));
-        let changes = vec![Change::AddPolicy { network, owner, policy: policy.clone() }];
-        let request = DryRun { changes, flows: false };
-        let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.ok()?;
-        Some(outcome.name_refusals)
-    };
-    if policy.rule().may_start_refusal() { refusals.await.unwrap_or_default() } else { Vec::new() }
-}
+use crate::{Client, common::output};
 
 /// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
 /// refusals. No failure prevents the removal.

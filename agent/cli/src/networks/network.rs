@@ -19,7 +19,7 @@ use weft_model::{DockerMode, Driver, InvalidName, Label, NetworkSettings, Subnet
 
 pub(crate) use self::settings::set_docker_mode;
 use self::settings::{Settings, Update};
-use super::{encryption, network_rm};
+use super::{encryption, host_access, network_rm};
 use crate::{
     Client,
     client::encode,
@@ -199,6 +199,7 @@ impl Create {
         }
         top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
         clear_text.into_iter().for_each(output::warn);
+        host_access::warn_if_isolated(&created.network);
         recommend_ipv6(agent, &created.network).await;
         out.show_line(&created, created.network.id)?;
         if created.network.labels.contains_key(DOCKER_LABEL) {

@@ -1,14 +1,14 @@
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
-use weft_api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
+use weft_api::types::{CreatePolicy, DryRunOutcome, NetworkStatus, PolicyStatus};
 use weft_control::syntax::with_protocol;
 use weft_model::{
     Cidr, Domain, Egress, Family, Label, PolicyAction, PolicyRule, PolicyTarget, PortRange,
     Resolvable, Selector, command,
 };
 
-use super::{broken_flows, name_refusals, selectors, suggest::Suggest};
+use super::{broken_flows, host_access, name_refusals, policy_trial, selectors, suggest::Suggest};
 use crate::{
     Client,
     client::encode,
@@ -239,10 +239,18 @@ async fn add(
     agent: &Client,
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
-    let refusals = name_refusals::of_policy(agent, network, &policy).await;
+    let is_deny = policy.action == PolicyAction::Deny && !policy.audit;
+    let effects = if is_deny || policy.rule().may_start_refusal() {
+        policy_trial::effects(agent, network, vec![policy.clone()]).await
+    } else {
+        DryRunOutcome::default()
+    };
+
     let name: Label = agent.post(&path(network), &CreatePolicy(policy)).await?;
     out.show_line(&name, &name)?;
-    name_refusals::warn(&refusals);
+    name_refusals::warn(&effects.name_refusals);
+    host_access::warn(&effects.closed_to_hosts);
+
     // The policy exists now, so a failure to look for warnings must not fail the command.
     let all = list(agent, Some(network)).await.unwrap_or_default();
     let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };

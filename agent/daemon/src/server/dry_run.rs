@@ -3,13 +3,17 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
-use weft_api::types::{ClosedPort, DryRun, DryRunOutcome, Observations, RefusedChange};
+use weft_api::types::{
+    ClosedPort, ClosedToHosts, DryRun, DryRunOutcome, Observations, PolicyStatus, RefusedChange,
+};
 use weft_control::{
+    HOST_SANDBOX,
     apply::Change,
     cluster::{Cluster, lookup},
+    projection::refusing_host,
     refusal::Refusal,
 };
-use weft_model::{CollectTree as _, Network, reserved::host_access};
+use weft_model::{CollectTree as _, Network, PolicyAction, reserved::host_access};
 use weft_storage::off_worker;
 
 use super::{Answer, Api, Body, Json, name_refusals, routes::routes};
@@ -31,11 +35,14 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         _ => None,
     });
     let networks: BTreeSet<String> = networks.collect_tree();
+
     let before = Arc::clone(&api.report.snapshot().cluster);
     match api.control.dry_run(request.changes.clone()).await? {
         Ok(cluster) => {
             for network in cluster.networks() {
                 outcome.policies.extend(policy_statuses(&cluster, network));
+                outcome.closed_to_hosts.extend(closed_to_hosts(&before, &cluster, network));
+
                 let mut network = Network::clone(network);
                 host_access::unmark(&mut network.labels);
                 outcome.networks.push(network);
@@ -61,15 +68,66 @@ fn closed_ports(before: &Cluster, after: &Cluster) -> Vec<ClosedPort> {
     closed.collect()
 }
 
+/// Returns the containers of `network` that their hosts reach directly `before`, but not `after`.
+fn closed_to_hosts(before: &Cluster, after: &Cluster, network: &Network) -> Option<ClosedToHosts> {
+    if !host_access::is_marked(network) || network.internal {
+        return None;
+    }
+    let denies = new_denies(before, after, network);
+    if denies.is_empty() {
+        return None;
+    }
+
+    // Leave out the exposed hosts, which connect from an address to which policies apply.
+    let exposed: BTreeSet<_> = after
+        .endpoints(network.id)
+        .filter(|placed| placed.endpoint.sandbox == HOST_SANDBOX)
+        .map(|placed| placed.node)
+        .collect_tree();
+
+    let mut closed = ClosedToHosts::new(network.name.clone());
+    for placed in after.endpoints(network.id).filter(|placed| !exposed.contains(&placed.node)) {
+        let was_open = refusing_host(before, network, placed.endpoint).is_none();
+        if was_open && refusing_host(after, network, placed.endpoint).is_some() {
+            closed.containers.insert(placed.endpoint.name.clone());
+            closed.nodes.insert(after.node_name(placed.node));
+        }
+    }
+
+    let awaits_containers = denies.iter().any(|deny| deny.destinations == Some(0));
+    (awaits_containers || !closed.containers.is_empty()).then_some(closed)
+}
+
+/// Returns the policies of `network` that deny connections to containers, and that only `after` has.
+fn new_denies(before: &Cluster, after: &Cluster, network: &Network) -> Vec<PolicyStatus> {
+    let mut known = Vec::new();
+    if before.network(network.id).is_some() {
+        known.extend(policy_statuses(before, network));
+    }
+
+    let mut denies = Vec::new();
+    for status in policy_statuses(after, network) {
+        let rule = status.policy.rule();
+        let is_deny = rule.action == PolicyAction::Deny && !rule.audit && rule.to().is_some();
+        if is_deny && known.iter().all(|old| old.policy != status.policy) {
+            denies.push(status);
+        }
+    }
+    denies
+}
+
 /// Returns the observed flows of `networks` that the policies of `after` would break.
 async fn broken_flows(
     api: &Api,
     networks: BTreeSet<String>,
     after: Arc<Cluster>,
 ) -> Result<Observations, Refusal> {
-    let (snapshot, mut report) = (api.report.snapshot(), Observations::default());
-    // The changes may also create networks.
-    for network in networks.into_iter().filter(|it| lookup::network(&snapshot.cluster, it).is_ok())
+    let snapshot = api.report.snapshot();
+    let mut report = Observations::default();
+
+    // Skip the networks that the changes create, because they have no flows yet.
+    for network in
+        networks.into_iter().filter(|name| lookup::network(&snapshot.cluster, name).is_ok())
     {
         report.merge(api.diagnosis.observations(&FlowQuery::all_of(network)).await?);
     }

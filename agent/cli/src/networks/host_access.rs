@@ -1,0 +1,41 @@
+//! Warns that a deny policy closes its destinations to their own host, whatever its sources and
+//! ports. Flows do not record a host's connections, so no list of broken flows shows this.
+
+use weft_api::{text::first_names, types::ClosedToHosts};
+use weft_model::{DockerMode, Network, command};
+
+use crate::common::output;
+
+pub(super) fn warn(networks: &[ClosedToHosts]) {
+    for closed in networks {
+        output::warn(describe(closed));
+    }
+}
+
+/// Warns if `icc=false`, which acts as a deny policy, closes a new network to its hosts.
+pub(super) fn warn_if_isolated(network: &Network) {
+    let is_gateway = DockerMode::of(&network.labels) == Some(DockerMode::Gateway);
+    if is_gateway && network.options.isolated {
+        warn(&[ClosedToHosts::new(network.name.clone())]);
+    }
+}
+
+fn describe(ClosedToHosts { network, containers, nodes }: &ClosedToHosts) -> String {
+    let containers = if containers.is_empty() {
+        "its destinations".to_owned()
+    } else {
+        first_names(&Vec::from_iter(containers.iter().map(ToString::to_string)))
+    };
+    let node = match nodes.first() {
+        Some(only) if nodes.len() == 1 => only,
+        _ => "NODE",
+    };
+
+    format!(
+        "a deny on network {network} also closes {containers} to the local host, apart from \
+         published ports; if a proxy on the host connects there, run `{}` on that host, and \
+         allow it with `{}`",
+        command!("weft expose {}", network),
+        command!("weft policy allow {} --from {} --to SERVICE", network, node)
+    )
+}

@@ -241,6 +241,15 @@ pub struct NodeDetails {
     pub encrypted_loss_percent: Option<u8>,
 }
 
+/// The effects of a rollback that only the host itself can see: the response to `GET /v1/rollback`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[doc(hidden)]
+pub struct HostRollback {
+    /// The underlay address that a release before 0.6.0 would select, if that is another.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub earlier_address: Option<IpAddr>,
+}
+
 /// The state of the VXLAN path to a peer, as measured by probes.
 #[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Serialize)]
 pub struct VxlanPath {

@@ -133,6 +133,23 @@ pub(crate) fn current(config: &AgentConfig, host: &Namespace) -> Result<IpAddr, 
     Ok(resolve(config, stored, host)?.1.ip)
 }
 
+/// Returns the address that a release before 0.6.0 would select, if that is another. Such a release
+/// ignores the source that the kernel chooses for the default route.
+#[doc(hidden)]
+pub fn before_0_6_0(
+    config: &AgentConfig,
+    host: &Namespace,
+) -> Result<Option<IpAddr>, UnderlayError> {
+    let stored = AdvertiseOption::load(&config.state_dir).ok().flatten();
+    let (_, now) = resolve(config, stored, host)?;
+
+    let last = LastAddress::file(&config.state_dir).load_or_relearn();
+    let fallbacks = Fallbacks::file(&config.state_dir).load_or_relearn().unwrap_or_default();
+    let detect = || Ok(advertise_address(host)?.ip());
+    let earlier = fallbacks.select(last.as_ref(), &candidates(now.selector, host)?, detect)?;
+    Ok((earlier.ip != now.ip).then_some(earlier.ip))
+}
+
 fn resolve(
     config: &AgentConfig,
     stored: Option<AdvertiseOption>,

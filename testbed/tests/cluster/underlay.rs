@@ -265,3 +265,44 @@ fn new_subnet_is_checked_against_the_current_routes() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+fn rollback_names_a_host_that_would_change_its_address() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let one = lab.host(1);
+    one.weft("init")?.ok()?;
+    one.start_agent()?;
+
+    let two = lab.host(2);
+    two.sh(&format!(
+        "ip addr flush dev eth0; ip addr add 10.19.0.5/16 dev eth0
+         ip addr add {}/24 dev eth0; ip route replace default via {}",
+        two.address(),
+        lab.router()
+    ))?;
+    two.weft(&format!("join {} --name h2", one.weft("token create")?.ok()?))?.ok()?;
+    two.start_agent()?;
+
+    let dry_run =
+        |version| one.weft(&format!("node upgrade --rollback {version} --dry-run --ssh false"));
+    let plan = eventually(TIMEOUT, "the dry run names h2", || {
+        let ran = dry_run("0.5.0")?;
+        ensure!(ran.stdout.contains("node h2") && ran.stdout.contains("to 10.19.0.5"), "{ran}");
+        Ok(ran.stdout)
+    })?;
+    ensure!(!plan.contains("node h1"), "{plan}");
+    ensure!(dry_run("0.6.0")?.stdout.contains("supports the current"));
+
+    let Some(setting) = plan.split('`').nth(1) else { anyhow::bail!("no remedy in {plan}") };
+    two.stop_agent(Stop::Gracefully)?;
+    two.configure(setting)?;
+    two.start_agent()?;
+    eventually(TIMEOUT, "h2 would keep its address", || {
+        let ran = dry_run("0.5.0")?;
+        ensure!(ran.stdout.contains("supports the current"), "{ran}");
+        ensure!(!ran.stderr.contains("cannot check"), "{ran}");
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}

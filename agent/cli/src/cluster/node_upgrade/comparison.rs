@@ -3,12 +3,12 @@
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use weft_api::types::NodeStatus;
+use weft_api::types::{HostRollback, NetworkStatus, NodeLiveness, NodeStatus, Status};
 
 use super::{
     host::Host,
     plan,
-    rollback::{Impact, NetworkUse, Release, Rollback},
+    rollback::{Impact, NetworkUse, Release, Rollback, V0_6, V0_7, hosts},
 };
 use crate::{
     Client,
@@ -30,10 +30,11 @@ pub(super) async fn compare(
     plan::ensure_supported(version)?;
 
     let networks = read_networks(nodes, hosts, agent).await?;
-    let impacts: Vec<_> = networks
+    let mut impacts: Vec<_> = networks
         .iter()
         .flat_map(|network| Rollback { from, to, nodes, network, networks: &networks }.impacts())
         .collect();
+    impacts.extend(compare_hosts(to, nodes, agent).await?);
 
     let (opening, stopping): (Vec<_>, Vec<_>) = impacts.iter().partition(|impact| impact.opens);
     for (listed, heading) in [(opening, "allow more"), (stopping, "stop working")] {
@@ -48,6 +49,66 @@ pub(super) async fn compare(
         writeln!(out, "{version} supports the current policies, services and ports.")?;
     }
     Ok(impacts)
+}
+
+/// Returns the effects that only each host's own agent can see. Warns of those that do not respond.
+async fn compare_hosts(
+    to: Release,
+    nodes: &[NodeStatus],
+    agent: &Client,
+) -> anyhow::Result<Vec<Impact>> {
+    let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+    networks.retain(|status| status.network.encrypted);
+
+    let mut impacts = Vec::new();
+    for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
+        let undoes = |release| to < release && Some(release) <= Release::of(&node.version);
+        if undoes(V0_6) {
+            impacts.extend(compare_address(node, agent).await);
+        }
+        if undoes(V0_7) && !networks.is_empty() {
+            impacts.extend(compare_paths(node, &networks, agent).await);
+        }
+    }
+    Ok(impacts)
+}
+
+async fn compare_address(node: &NodeStatus, agent: &Client) -> Option<Impact> {
+    let Ok(host) = agent.get::<HostRollback>(&path(node, "rollback")).await else {
+        output::warn(format_args!(
+            "cannot check whether {} would keep its address; if its interface has several, set \
+             `advertise = \"{}\"` in its /etc/weft/weft.toml",
+            node.name, node.vtep
+        ));
+        return None;
+    };
+    Some(hosts::other_address(node, host.earlier_address?))
+}
+
+async fn compare_paths(
+    node: &NodeStatus,
+    networks: &[NetworkStatus],
+    agent: &Client,
+) -> Vec<Impact> {
+    let encryption = match agent.get::<Status>(&path(node, "status")).await {
+        Ok(status) => status.encryption,
+        Err(why) => {
+            output::warn(format_args!("cannot check the encrypted paths of {}: {why}", node.name));
+            return Vec::new();
+        }
+    };
+
+    networks
+        .iter()
+        .filter(|status| {
+            encryption.networks.iter().any(|used| used.network_id == status.network.id)
+        })
+        .filter_map(|status| hosts::narrow_paths(node, &encryption.peers, status))
+        .collect()
+}
+
+fn path(node: &NodeStatus, resource: &str) -> String {
+    if node.this { format!("/v1/{resource}") } else { format!("/v1/nodes/{}/{resource}", node.id) }
 }
 
 /// Reads the networks that the local agent knows, and the bridge networks of the other `hosts`.

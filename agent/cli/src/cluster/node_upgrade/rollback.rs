@@ -4,6 +4,7 @@
 //! older than this command.
 
 mod effects;
+pub(super) mod hosts;
 mod selectors;
 mod policies;
 mod services;
@@ -26,8 +27,8 @@ pub(super) struct Release(u32, u32);
 
 const V0_4: Release = Release(0, 4);
 const V0_5: Release = Release(0, 5);
-const V0_6: Release = Release(0, 6);
-const V0_7: Release = Release(0, 7);
+pub(super) const V0_6: Release = Release(0, 6);
+pub(super) const V0_7: Release = Release(0, 7);
 
 impl Release {
     pub(super) fn of(version: &str) -> Option<Self> {

@@ -25,7 +25,7 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     // The host's file stays, so Compose keeps following the placement.
     (Capability::ComposePlacement, V0_6, |_| Vec::new()),
     (Capability::LastingDrain, V0_6, services::withdrawn),
-    // This affects no stored object, only the traffic on a narrow path.
+    // This depends on the paths between hosts, which `hosts::narrow_paths` checks.
     (Capability::FramePieces, V0_7, |_| Vec::new()),
     (Capability::EncryptedFailover, V0_7, services::behind_stopped_agents),
 ];

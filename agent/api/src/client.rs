@@ -1,7 +1,17 @@
 //! An HTTP client for the JSON API on the agent's Unix socket.
 //!
+//! This module sends the requests. Its submodules have a method for each call, by subject. A
+//! method takes a network, node or endpoint by its name or its ID.
+//!
 //! Every request has a deadline. It is long, because an attach may wait a minute for an address
 //! block. A command therefore also checks that the agent responds at all while it waits.
+
+mod cluster;
+mod containers;
+mod diagnostics;
+mod networks;
+mod services;
+mod route;
 
 use std::{
     io,
@@ -18,13 +28,14 @@ use hyper::{
     http::response::Parts,
 };
 use hyper_util::rt::TokioIo;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::{
     net::UnixStream,
     time::{self, Instant},
 };
 
+pub use self::{diagnostics::TunnelScope, networks::SuggestionQuery, route::encode};
 use super::types::Problem;
 use crate::{DEFAULT_STATE_DIR, progress};
 
@@ -204,13 +215,6 @@ async fn exchange(
             _ = &mut connection, if open => open = false,
         }
     }
-}
-
-/// Percent-encodes one path segment or query value (RFC 3986 §2.3).
-pub fn encode(text: &str) -> String {
-    const RESERVED: &AsciiSet =
-        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
-    utf8_percent_encode(text, RESERVED).to_string()
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -33,9 +33,9 @@ enum Command {
 impl Authority {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         if matches!(self.command, Command::Replace) {
-            let () = agent.post("/v1/authorities", &()).await?;
+            agent.replace_authority().await?;
         }
-        let authorities: Vec<AuthorityStatus> = agent.get("/v1/authorities").await?;
+        let authorities = agent.authorities().await?;
         let row = |status: &AuthorityStatus| {
             let state = if status.present { "current" } else { "retiring" };
             let needed_by = output::list(&status.needed_by);

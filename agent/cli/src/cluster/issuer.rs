@@ -54,31 +54,40 @@ struct IssuerArgs {
 
 impl Issuer {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let dismisses = matches!(self.command, Command::Rm(_));
-        let (path, verb, args) = match self.command {
+        match self.command {
             Command::Ls => {
-                let issuers: Vec<IssuerDetails> = agent.get("/v1/issuers").await?;
-                let row = |issuer: &IssuerDetails| {
-                    let key = if issuer.has_ca_key() { "authority" } else { "issuer" };
-                    [issuer.status.id.short(), issuer.status.name.to_string(), key.to_owned()]
-                };
-                return Ok(out.show_all(&issuers, ["NODE", "NAME", "CERTIFICATE"], row)?);
+                out.show_all(&agent.issuers().await?, ["NODE", "NAME", "CERTIFICATE"], row)?
             }
-            Command::Add(args) => ("/v1/issuers", "added", args),
-            Command::Rm(args) => ("/v1/issuers/dismiss", "removed", args),
-        };
-        let authority_key = args.authority_key.map(|path| {
+            Command::Add(args) => {
+                let request = args.into_request()?;
+                agent.add_issuer(&request).await?;
+                out.show_line(&json!({"added": [&request.node]}), &request.node)?;
+            }
+            Command::Rm(args) => {
+                let request = args.into_request()?;
+                agent.dismiss_issuer(&request).await?;
+                warn_of_undone_removals(&request.node);
+                out.show_line(&json!({"removed": [&request.node]}), &request.node)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl IssuerArgs {
+    fn into_request(self) -> anyhow::Result<IssuerRequest> {
+        let authority_key = self.authority_key.map(|path| {
             read_input(&path)
                 .map(key_in)
                 .with_context(|| format!("cannot read the CA key from {}", path.display()))
         });
-        let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
-        let () = agent.post(path, &request).await?;
-        if dismisses {
-            warn_of_undone_removals(&request.node);
-        }
-        Ok(out.show_line(&json!({verb: [&request.node]}), &request.node)?)
+        Ok(IssuerRequest { node: self.node, authority_key: authority_key.transpose()? })
     }
+}
+
+fn row(issuer: &IssuerDetails) -> [String; 3] {
+    let key = if issuer.has_ca_key() { "authority" } else { "issuer" };
+    [issuer.status.id.short(), issuer.status.name.to_string(), key.to_owned()]
 }
 
 /// Returns the CA key in a backup. Any other text is taken as the key itself.

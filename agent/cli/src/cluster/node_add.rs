@@ -2,15 +2,14 @@ use std::{env, fs, io::Write, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use serde::de::IgnoredAny;
 use tokio::time::{self, Instant};
-use weft_api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, NodeStatus, Status};
+use weft_api::types::{CreateToken, NodeLiveness, NodeStatus};
 use weft_host::{advertise::AdvertiseOption, config::AgentConfig};
 use weft_model::{Chain, ClusterId, Label};
 
 use crate::{
     Client,
-    client::{ClientError, encode},
+    client::ClientError,
     common::{
         output::{self, Output},
         remote::{self, Destinations, Script, Shell, Ssh},
@@ -100,7 +99,7 @@ impl Add {
         }
         out.show(&added, |_| Ok(()))?;
         ensure!(failed.is_empty(), "cannot add {}; see the errors above", output::list(&failed));
-        if agent.get::<Vec<IgnoredAny>>("/v1/networks").await.is_ok_and(|all| all.is_empty()) {
+        if agent.networks().await.is_ok_and(|all| all.is_empty()) {
             writeln!(out, "{}", crate::setup::up::NEXT_NETWORK)?;
         }
         let config = AgentConfig::load(None).unwrap_or_default();
@@ -114,18 +113,18 @@ impl Add {
         agent: &Client,
         out: &mut impl Write,
     ) -> anyhow::Result<NodeStatus> {
-        let status: Status = agent.get("/v1/status").await?;
+        let status = agent.status().await?;
         let own = env::current_exe().context("cannot locate the weft binary")?;
         let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
         let body = CreateToken { ttl_seconds: 600, uses: 1 };
-        let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
+        let token = agent.create_token(&body).await?;
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
         let input = [token.token.as_bytes(), b"\n", &program].concat();
         let arguments = self.arguments(status.cluster);
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
         let stdout = shell.run_once(&SCRIPT, &arguments, &input);
         // The token is still valid if the host did not need it. Otherwise it no longer exists.
-        let _: Result<(), _> = agent.delete(&format!("/v1/tokens/{}", encode(&token.id))).await;
+        let _ = agent.remove_token(&token.id).await;
         let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;
         let node = remote::own_node(&stdout).with_context(|| {
             format!("cannot find the output of `weft nodes` in the response from {target}")
@@ -135,7 +134,7 @@ impl Add {
 
         let deadline = Instant::now() + JOIN_TIMEOUT;
         loop {
-            let known: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+            let known = agent.nodes().await?;
             let peer = known.iter().find(|known| known.id == node.id);
             if let Some(peer) = peer.filter(|peer| peer.state == NodeLiveness::Alive) {
                 let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
@@ -144,7 +143,7 @@ impl Add {
                 return Ok(peer.clone());
             }
             if deadline <= Instant::now() {
-                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                let members = agent.members().await?;
                 let (name, port) = (&node.name, node.address.port());
                 ensure!(
                     members.iter().any(|member| member.id == node.id),

@@ -24,7 +24,7 @@ use serde_json::json;
 use tokio::time::{self, Instant};
 use weft_api::{
     progress,
-    types::{ClusterFindings, MemberStatus, NodeStatus},
+    types::{MemberStatus, NodeStatus},
 };
 use weft_model::{Chain, CollectTree as _, Label};
 
@@ -104,10 +104,10 @@ impl Upgrade {
         let files = self.files()?;
         let previous = read_all(&self.previous)?;
 
-        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let nodes = agent.nodes().await?;
         let local = nodes.iter().find(|node| node.this).context("no local node")?;
         plan::ensure_supported(&local.version)?;
-        let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+        let members = agent.members().await?;
         let (included, skipped) = self.select(&members, &nodes)?;
 
         let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
@@ -128,7 +128,7 @@ impl Upgrade {
         let (hosts, version) = staged?;
         let impacts = compare(&version, &nodes, &hosts, agent, out).await?;
 
-        let findings: ClusterFindings = agent.get("/v1/findings").await?;
+        let findings = agent.findings().await?;
         let baseline = Baseline::of(&findings);
         let steps = all_or_none(hosts.iter().map(|host| {
             self.step(host, &version, &baseline).with_context(|| host.cannot_upgrade())
@@ -402,9 +402,9 @@ async fn new_problems(
     ignored: &Ignored,
     agent: &Client,
 ) -> anyhow::Result<Vec<String>> {
-    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let nodes = agent.nodes().await?;
     // Do not use the status, whose findings would not parse if the agent is newer than this command.
-    let findings: ClusterFindings = agent.get("/v1/findings").await?;
+    let findings = agent.findings().await?;
 
     let mut problems = pending.baseline.new_problems(&findings, ignored);
     let version = &pending.version;

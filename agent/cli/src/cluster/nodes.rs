@@ -11,7 +11,6 @@ use weft_model::{Label, NodeId};
 use super::{issuer, node_add, node_upgrade};
 use crate::{
     Client,
-    client::encode,
     common::{
         consent,
         output::{self, Output},
@@ -26,10 +25,10 @@ pub(crate) struct Nodes {}
 
 impl Nodes {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await?;
+        let nodes = agent.node_details().await?;
         // An agent that has not been restarted since an upgrade lacks these routes.
-        let findings: Vec<Finding> = agent.get("/v1/findings/local").await.unwrap_or_default();
-        let mut others: Vec<MemberStatus> = agent.get("/v1/members").await.unwrap_or_default();
+        let findings = agent.local_findings().await.unwrap_or_default();
+        let mut others = agent.members().await.unwrap_or_default();
         others.retain(|member| nodes.iter().all(|node| node.status.id != member.id));
 
         let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
@@ -150,30 +149,29 @@ impl Node {
             Command::Upgrade(command) => command.run(agent, out).await?,
             Command::Rm { nodes, force } => remove(&nodes, force, agent, out).await?,
             Command::Members => {
-                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                let members = agent.members().await?;
                 out.show_all(&members, ["NODE", "NAME", "STATE", "LISTED"], member_row)?;
             }
             Command::Rename { node, name } => {
-                let (path, request) =
-                    (format!("/v1/members/{}/name", encode(&node)), RenameNode { name });
-                let () = agent.post(&path, &request).await?;
+                let request = RenameNode { name };
+                agent.rename_node(&node, &request).await?;
                 out.show_line(&request, &request.name)?;
             }
             Command::Connect { address } => {
                 let address = address.socket_address();
-                let () = agent.post("/v1/peers", &ConnectPeer { address }).await?;
+                agent.connect_peer(&ConnectPeer { address }).await?;
                 out.show_line(&json!({"connected": [address]}), address)?;
             }
             Command::Block { node } => {
-                let () = agent.post("/v1/blocks", &BlockNode { node: node.clone() }).await?;
+                agent.block_node(&BlockNode { node: node.clone() }).await?;
                 out.show_line(&json!({"blocked": [&node]}), &node)?;
             }
             Command::Unblock { node } => {
-                let () = agent.delete(&format!("/v1/blocks/{}", encode(&node))).await?;
+                agent.unblock_node(&node).await?;
                 out.show_line(&json!({"unblocked": [&node]}), &node)?;
             }
             Command::Admit { id } => {
-                let () = agent.post("/v1/members", &AdmitNode { id }).await?;
+                agent.admit_node(&AdmitNode { id }).await?;
                 out.show_line(&json!({"admitted": [id]}), id)?;
             }
         }
@@ -189,7 +187,7 @@ async fn remove(
 ) -> anyhow::Result<()> {
     let before = issuers(agent).await.unwrap_or_default();
     check_ca_key(nodes, &before, force, agent).await?;
-    let remove = async |node: &String| agent.delete(&format!("/v1/nodes/{}", encode(node))).await;
+    let remove = async |node: &String| agent.remove_node(node).await;
     let removed = out.remove_each(nodes, remove).await;
     let Some(after) = issuers(agent).await else { return removed };
     for gone in before.iter().filter(|one| after.iter().all(|it| it.status.id != one.status.id)) {
@@ -220,7 +218,7 @@ async fn check_ca_key(
     if holders.is_empty() || !holders.iter().all(is_named) {
         return Ok(());
     }
-    let all: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let all = agent.nodes().await?;
     // The agent refuses to remove itself, or to remove anything unless it is an issuer.
     let may_remove = all.iter().any(|node| {
         node.this && issuers.iter().any(|it| it.status.id == node.id && !it.has_ca_key())
@@ -243,7 +241,7 @@ async fn check_ca_key(
 }
 
 async fn issuers(agent: &Client) -> Option<Vec<IssuerDetails>> {
-    agent.get("/v1/issuers").await.ok()
+    agent.issuers().await.ok()
 }
 
 const HEADINGS: [&str; 9] =

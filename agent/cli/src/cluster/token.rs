@@ -1,9 +1,9 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use weft_api::types::{CreateToken, CreatedToken, TokenStatus};
+use weft_api::types::CreateToken;
 
-use crate::{Client, client::encode, common::output::Output};
+use crate::{Client, common::output::Output};
 
 /// Manage join tokens
 #[derive(Args, Debug)]
@@ -46,18 +46,17 @@ impl Token {
         match self.command {
             Command::Create { ttl, uses } => {
                 let body = CreateToken { ttl_seconds: ttl.as_secs(), uses };
-                let created: CreatedToken = agent.post("/v1/tokens", &body).await?;
+                let created = agent.create_token(&body).await?;
                 out.show_line(&created, &created.token)?;
             }
             Command::Ls => {
-                let tokens: Vec<TokenStatus> = agent.get("/v1/tokens").await?;
+                let tokens = agent.tokens().await?;
                 out.show_all(&tokens, ["ID", "EXPIRES", "USES LEFT"], |token| {
                     [token.id.clone(), token.expires.clone(), token.uses_left.to_string()]
                 })?;
             }
             Command::Rm { ids } => {
-                let path = |id: &str| format!("/v1/tokens/{}", encode(id));
-                out.remove_each(&ids, async |id| agent.delete(&path(id)).await).await?;
+                out.remove_each(&ids, async |id| agent.remove_token(id).await).await?;
             }
         }
         Ok(())

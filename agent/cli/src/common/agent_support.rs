@@ -37,7 +37,7 @@ async fn require(
     option: &str,
     part: impl Fn(&Value) -> &Value,
 ) -> anyhow::Result<()> {
-    let api: Value = agent.get("/v1/openapi.json").await?;
+    let api = agent.openapi().await?;
     anyhow::ensure!(
         !part(&api).is_null(),
         "the agent on this host does not support {option}; restart it with `systemctl restart \

@@ -4,7 +4,7 @@
 use std::io::{self, BufRead, IsTerminal, Write};
 
 use anyhow::ensure;
-use weft_api::types::{Attach, ClosedPort, DryRun, DryRunOutcome, ServiceStatus};
+use weft_api::types::{Attach, ClosedPort, DryRun};
 use weft_control::{
     apply::Change,
     projection::{host_ports, overlap, places},
@@ -43,7 +43,7 @@ pub(crate) async fn for_change(
         return Ok(());
     }
     let request = DryRun { changes: vec![change], flows: false };
-    match agent.post::<DryRunOutcome>("/v1/dry-run", &request).await {
+    match agent.dry_run(&request).await {
         Ok(outcome) => for_closing(force, &outcome.closed_ports, remedy),
         // An older agent cannot try the change, and the real request explains an invalid one.
         Err(error) if error.refusal().is_some_and(|(status, _)| status.is_client_error()) => Ok(()),
@@ -64,7 +64,7 @@ pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> 
         |port: &Publication| places(port).any(|at| fixed.iter().any(|it| overlap(it, &at)));
     let own = new.service.as_ref().map(Label::as_str);
     let own = own.or_else(|| new.labels.get(SERVICE_LABEL).map(String::as_str));
-    let services: Vec<ServiceStatus> = agent.get("/v1/services").await?;
+    let services = agent.services(None).await?;
     let mut closed = Vec::new();
     for service in services.iter().filter(|it| it.from_labels && Some(it.name.as_str()) != own) {
         let open = service.published.iter().filter(|it| it.here == "open");

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use weft_api::types::{
-    ClusterFindings, Finding, FindingId, FindingText, NodeStatus, ServiceStatus, Severity,
-    SharedFinding, Status, UnknownNode,
+    ClusterFindings, Finding, FindingId, FindingText, ServiceStatus, Severity, SharedFinding,
+    Status, UnknownNode,
 };
 use weft_model::Label;
 
@@ -28,7 +28,7 @@ pub(crate) async fn of_cluster(
     status: &Status,
 ) -> Result<ClusterFindings, ClientError> {
     let me = &status.node.name;
-    let all = match agent.get::<ClusterFindings>("/v1/findings").await {
+    let all = match agent.findings().await {
         Err(error) if error.is_missing() => of_older_agent(agent).await?,
         all => all?,
     };
@@ -40,7 +40,7 @@ pub(crate) async fn of_cluster(
 
 /// Lists all other nodes as unknown, for an agent that has not been restarted since an upgrade.
 async fn of_older_agent(agent: &Client) -> Result<ClusterFindings, ClientError> {
-    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let nodes = agent.nodes().await?;
     let reason = "the agent on this host cannot read them; restart it to finish the upgrade";
     let others = nodes.into_iter().filter(|node| !node.this);
     let unknown = others.map(|node| UnknownNode { node: node.name, reason: reason.to_owned() });
@@ -114,7 +114,7 @@ impl Changed {
         }
         tokio::time::sleep(SETTLE_TIME).await;
         // The change has been made, so a failed query must not fail the command.
-        let all: ClusterFindings = agent.get("/v1/findings").await.unwrap_or_default();
+        let all = agent.findings().await.unwrap_or_default();
         for finding in all.findings.iter().filter(|one| self.is_subject_of(&one.text)) {
             output::report(describe(finding));
         }

@@ -2,24 +2,25 @@
 
 use weft_api::{
     addresses::{is_public, spans_public},
+    client::TunnelScope,
     progress,
-    types::{NodeStatus, Status, TunnelTest},
+    types::{Status, TunnelTest},
 };
 
 use crate::Client;
 
 /// Returns whether hosts reach each other at public addresses, including those of a NAT.
 pub(crate) async fn has_public_paths(agent: &Client) -> bool {
-    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await.unwrap_or_default();
+    let nodes = agent.nodes().await.unwrap_or_default();
     let crosses_nat = |status: Status| {
         status.encryption.peers.iter().filter_map(|peer| peer.address).any(|at| is_public(at.ip()))
     };
     spans_public(&Vec::from_iter(nodes.iter().map(|node| node.vtep.ip())))
-        || nodes.len() > 1 && agent.get("/v1/status").await.is_ok_and(crosses_nat)
+        || nodes.len() > 1 && agent.status().await.is_ok_and(crosses_nat)
 }
 
-/// Tests the tunnels between the hosts that `query` selects.
-pub(crate) async fn test_tunnels(agent: &Client, query: &str) -> anyhow::Result<TunnelTest> {
-    let (path, agent) = (format!("/v1/encryption/test?{query}"), agent.without_progress());
-    Ok(progress::show("testing the encrypted paths", agent.get(&path)).await?)
+/// Tests the tunnels between the hosts that `scope` selects.
+pub(crate) async fn test_tunnels(agent: &Client, scope: TunnelScope) -> anyhow::Result<TunnelTest> {
+    let agent = agent.without_progress();
+    Ok(progress::show("testing the encrypted paths", agent.test_tunnels(scope)).await?)
 }

@@ -149,7 +149,7 @@ impl Attach {
         let body =
             self.endpoint.into_request(self.network, sandbox, self.ifname, self.gw_priority)?;
         consent::for_attaching(agent, force, &body).await?;
-        let attached: Attached = agent.post("/v1/endpoints", &body).await?;
+        let attached = agent.attach(&body).await?;
         show(&attached, out)
     }
 }

@@ -4,13 +4,13 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
-use weft_api::types::{Attached, EndpointStatus, Sandbox};
+use weft_api::types::{Attached, Sandbox};
 use weft_control::cluster::lookup::Reference;
 use weft_host::sandbox::Locate;
 use weft_model::{CollectTree as _, Label};
 use weft_vxlan::Namespace;
 
-use crate::{Client, client::encode};
+use crate::Client;
 
 /// The prefix that marks an argument as a container name.
 const PREFIX: &str = "container:";
@@ -31,11 +31,10 @@ pub(crate) fn parse(text: &str) -> Option<Result<Label, String>> {
 
 /// Finds the local container that has an endpoint with this name or ID.
 pub(crate) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Container> {
-    let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
+    let here = agent.local_endpoints().await?;
     let mut endpoints: Vec<Attached> = Vec::new();
     for endpoint in here.iter().filter(|endpoint| endpoint.reachable) {
-        let id = endpoint.id.to_string();
-        endpoints.push(agent.get(&format!("/v1/endpoints/{}", encode(&id))).await?);
+        endpoints.push(agent.endpoint(endpoint.id).await?);
     }
     let wanted = Reference::new(name.as_str());
     let named =

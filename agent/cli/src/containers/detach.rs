@@ -1,6 +1,6 @@
 use clap::Args;
 
-use crate::{Client, client::encode, common::output::Output};
+use crate::{Client, common::output::Output};
 
 /// Detach a local container from a network
 ///
@@ -19,10 +19,7 @@ pub(crate) struct Detach {
 
 impl Detach {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut path = format!("/v1/endpoints/{}", encode(&self.endpoint));
-        if let Some(network) = &self.network {
-            path.push_str(&format!("?network={}", encode(network)));
-        }
-        out.remove_each(&[self.endpoint], async |_| agent.delete(&path).await).await
+        let network = self.network.as_deref();
+        out.remove_each(&[self.endpoint], async |name| agent.detach(name, network).await).await
     }
 }

@@ -8,7 +8,6 @@ use std::{
 };
 
 use clap::Args;
-use serde::de::DeserializeOwned;
 use weft_api::types::{self, DrainDetails, DrainStatus, DrainStopping, EndpointStatus, NodeStatus};
 use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, EndpointId, command};
@@ -86,11 +85,11 @@ impl Drain {
             agent_support::require_0_4_0(agent, "--ignore").await?;
         }
         if undo {
-            let endpoints = send(agent, "/v1/drain/undo", &mut body, &mut node).await?;
+            let endpoints = send(agent, &mut body, &mut node, Client::undo_drain).await?;
             warn_if_still_draining(agent, &body.target, node.as_deref(), &endpoints).await;
             return Ok(out.show_line(&endpoints, &target)?);
         }
-        let begun: Vec<DrainDetails> = send(agent, "/v1/drain", &mut body, &mut node).await?;
+        let begun: Vec<DrainDetails> = send(agent, &mut body, &mut node, Client::drain).await?;
         let ids: BTreeSet<EndpointId> = begun.iter().map(|it| it.status.id).collect_tree();
         let replaced = advice::warn(agent, &begun, &ignore).await;
         let mut printed = BTreeMap::new();
@@ -100,7 +99,7 @@ impl Drain {
         if stop {
             // The agent stops one container at a time.
             let extra = STOP_TIMEOUT.saturating_mul(ids.len().try_into().unwrap_or(u32::MAX));
-            match agent.with_extra_time(extra).post("/v1/drain/stop", &body).await {
+            match agent.with_extra_time(extra).stop_drained(&body).await {
                 // The container has already exited.
                 Err(error) if error.is_missing() => {}
                 stopped => stopped?,
@@ -128,25 +127,26 @@ impl Drain {
 
 /// Posts `body` for `node`. Without a node, a target that is not on this host may be the name of
 /// another node, and both arguments are then changed to select it.
-async fn send<T: DeserializeOwned>(
+async fn send<T>(
     agent: &Client,
-    route: &str,
+
     body: &mut types::Drain,
     node: &mut Option<String>,
+    call: impl AsyncFn(&Client, Option<&str>, &types::Drain) -> Result<T, ClientError>,
 ) -> anyhow::Result<T> {
     if node.is_none() {
-        let error = match agent.post(route, &*body).await {
+        let error = match call(agent, None, body).await {
             Err(error) if error.is_missing() && body.network.is_none() => error,
             outcome => return Ok(outcome?),
         };
-        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let nodes = agent.nodes().await?;
         let wanted = Reference::new(&body.target);
         let named = nodes.iter().find(|it| wanted.is_name(&it.name)).ok_or(error)?;
         // The endpoint of `weft expose` has the name of its own node, and nothing else.
         let is_exposure = |it: &EndpointStatus| {
             it.node_id == named.id && it.labels.is_empty() && it.aliases.is_empty()
         };
-        let endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
+        let endpoints = agent.endpoints().await?;
         if let Some(EndpointStatus { name, node, .. }) =
             endpoints.iter().find(|it| it.name == named.name && !is_exposure(it))
         {
@@ -162,7 +162,7 @@ async fn send<T: DeserializeOwned>(
         *node = Some(named.id.to_string());
     }
     agent_support::require_0_4_0(agent, "draining another host").await?;
-    Ok(agent.post(&progress::path(route, node.as_deref()), &*body).await?)
+    Ok(call(agent, node.as_deref(), body).await?)
 }
 
 /// Warns about those of `endpoints` that another drain keeps out of service, after the drain of
@@ -174,15 +174,16 @@ async fn warn_if_still_draining(
     endpoints: &BTreeSet<EndpointId>,
 ) {
     // The undo has succeeded, so a failed query must not fail the command.
-    let all: Vec<DrainStatus> =
-        agent.get(&progress::path("/v1/drain", node)).await.unwrap_or_default();
-    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await.unwrap_or_default();
+    let all = agent.drains(node).await.unwrap_or_default();
+    let nodes = agent.nodes().await.unwrap_or_default();
     let is_called = |it: &NodeStatus, text| Reference::new(text).matches(&it.name, it.id);
     let Some(host) = nodes.iter().find(|it| node.map_or(it.this, |text| is_called(it, text)))
     else {
         return;
     };
-    for DrainStatus { name, network, .. } in all.iter().filter(|it| endpoints.contains(&it.id)) {
+    for DrainStatus { name, network, .. } in
+        all.iter().map(|drain| &drain.status).filter(|it| endpoints.contains(&it.id))
+    {
         // The record of another node may not show the undo yet.
         let (why, undo) = if host.draining && !is_called(host, target) {
             ("its host is drained", command!("weft drain {} --undo", host.name))
@@ -209,12 +210,12 @@ pub(crate) async fn stopping(
     period: Duration,
 ) -> Result<bool, ClientError> {
     let body = DrainStopping { endpoints: endpoints.clone(), seconds: period.as_secs() };
-    match agent.post::<BTreeSet<EndpointId>>("/v1/drain/stopping", &body).await {
+    match agent.drain_stopping(&body).await {
         // An agent of release 0.2.0 has only drains that last until they are undone.
         Err(error) if error.is_missing() => {
             for id in endpoints {
                 let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
-                let _: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
+                agent.drain(None, &body).await?;
             }
             Ok(false)
         }

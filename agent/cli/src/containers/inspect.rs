@@ -5,9 +5,7 @@ use weft_control::cluster::lookup::Reference;
 
 use crate::{
     Client,
-    client::encode,
     common::{docker_format, output::Output},
-    services::service,
 };
 
 /// Show details of containers, networks, services or nodes
@@ -57,10 +55,9 @@ impl Inspect {
             let mut found = matches.find(|found| !found.is_empty());
             // The list has no entry for one project's part of a service.
             if found.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
-                let path = service::path(&encode(name), self.network.as_deref());
-                found = match agent.get(&path).await {
+                found = match agent.service(name, self.network.as_deref()).await {
                     Err(error) if error.is_conflict() => return Err(error.into()),
-                    service => service.ok().map(|service| vec![service]),
+                    service => service.ok().map(|service| vec![json!(service)]),
                 };
             }
             let Some(found) = found else {
@@ -79,14 +76,13 @@ impl Inspect {
 impl Objects {
     async fn fetch(agent: &Client, network: Option<&str>) -> anyhow::Result<Self> {
         let mut all = Self {
-            endpoints: agent.get("/v1/endpoints").await?,
-            networks: agent.get("/v1/networks").await?,
-            services: agent.get("/v1/services").await?,
-            nodes: agent.get("/v1/nodes").await?,
+            endpoints: agent.endpoints().await?,
+            networks: agent.networks().await?,
+            services: agent.services(None).await?,
+            nodes: agent.nodes().await?,
         };
         if let Some(network) = network {
-            let only: NetworkStatus =
-                agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+            let only = agent.network(network).await?;
             all.endpoints.retain(|endpoint| endpoint.network_id == only.network.id);
             all.services.retain(|service| service.network_id == only.network.id);
         }

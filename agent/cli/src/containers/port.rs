@@ -7,7 +7,6 @@ use weft_model::Protocol;
 
 use crate::{
     Client, Format,
-    client::encode,
     common::{output::Output, parse},
 };
 
@@ -27,8 +26,7 @@ pub(crate) struct Port {
 
 impl Port {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let path = format!("/v1/endpoints/{}/ports", encode(&self.container));
-        let mut ports: Vec<PublishedPort> = agent.get(&path).await?;
+        let mut ports = agent.endpoint_ports(&self.container).await?;
         if let Some((port, protocol)) = self.port {
             let wanted = (port.get(), protocol);
             ports.retain(|port| (port.container_port, port.protocol) == wanted);

@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 
 use clap::Args;
 use serde_json::{Value, json};
-use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus};
+use weft_api::types::{EndpointStatus, NodeStatus};
 use weft_control::cluster::lookup::{self, Reference};
 use weft_model::NetworkId;
 
@@ -12,7 +12,6 @@ use self::ports::Ports;
 use super::{container, run::UNATTACHED, unattached::Unattached};
 use crate::{
     Client,
-    client::encode,
     common::{
         docker_format,
         output::{self, Format, Output},
@@ -46,8 +45,8 @@ impl Ps {
             Some(text) => Some(NetworkFilter::find(agent, text).await?),
             None => None,
         };
-        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-        let mut endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
+        let mut nodes = agent.nodes().await?;
+        let mut endpoints = agent.endpoints().await?;
         let mut others = Unattached::all(&agent.directory().join(UNATTACHED));
         if let Some(text) = &self.node {
             let wanted = Reference::new(text);
@@ -93,12 +92,12 @@ impl NetworkFilter {
         let wanted = Reference::new(text);
         if let Some(name) = container::parse(wanted.as_str()) {
             let name = name.map_err(anyhow::Error::msg)?;
-            let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
+            let here = agent.local_endpoints().await?;
             let is_known = here.iter().any(|endpoint| endpoint.name == name);
             anyhow::ensure!(is_known, container::not_found(&name));
             return Ok(Self::Mode(wanted.as_str().into()));
         }
-        match agent.get::<NetworkStatus>(&format!("/v1/networks/{}", encode(text))).await {
+        match agent.network(text).await {
             Ok(status) => Ok(Self::Id(status.network.id)),
             Err(error) if error.is_missing() && docker_format::predefined(text).is_some() => {
                 Ok(Self::Mode(wanted.as_str().into()))

@@ -22,7 +22,6 @@ use super::{
 };
 use crate::{
     Client,
-    client::encode,
     common::{consent, duration, output::Output},
 };
 
@@ -206,7 +205,7 @@ async fn attach_all(
     consent::for_attaching(agent, force, &request).await?;
     let mut attached = Vec::new();
     loop {
-        match agent.post::<Attached>("/v1/endpoints", &request).await {
+        match agent.attach(&request).await {
             Ok(endpoint) => attached.push(endpoint),
             Err(error) => {
                 detach_all(agent, &attached).await?;
@@ -226,8 +225,7 @@ async fn attach_all(
 /// is gone.
 async fn detach_all(agent: &Client, attached: &[Attached]) -> anyhow::Result<()> {
     for endpoint in attached {
-        let id = endpoint.endpoint.id.to_string();
-        let () = agent.delete(&format!("/v1/endpoints/{}", encode(&id))).await?;
+        agent.detach(endpoint.endpoint.id, None).await?;
     }
     Ok(())
 }

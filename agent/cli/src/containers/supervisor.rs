@@ -19,7 +19,7 @@ use nix::{
     unistd::Pid,
 };
 use tokio::signal::unix::{SignalKind, signal};
-use weft_api::types::{Drain, DrainStatus, Exited};
+use weft_api::types::{Drain, Exited};
 use weft_model::{EndpointId, Label};
 
 use super::drain;
@@ -102,7 +102,7 @@ pub(crate) async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>
     let Ok(status @ 1..) = u8::try_from(code) else { return };
     for id in endpoints {
         // The agent may be down, or of a release that lacks the route.
-        let _ = agent.post::<()>(&format!("/v1/endpoints/{id}/exit"), &Exited { status }).await;
+        let _ = agent.report_exit(*id, &Exited { status }).await;
     }
 }
 
@@ -146,8 +146,8 @@ async fn drained(
     begun: &Cell<Vec<EndpointId>>,
 ) {
     let waited = async {
-        let before: Vec<DrainStatus> = agent.get("/v1/drain").await?;
-        let is_new = |id: &EndpointId| before.iter().all(|status| status.id != *id);
+        let before = agent.drains(None).await?;
+        let is_new = |id: &EndpointId| before.iter().all(|drain| drain.status.id != *id);
         begun.set(endpoints.iter().copied().filter(is_new).collect());
         drain::stopping(agent, endpoints, limit.saturating_add(exit_timeout)).await?;
         if endpoints.iter().any(is_new) {
@@ -179,7 +179,7 @@ async fn end_drain_after(
         tokio::time::sleep(period).await;
         for id in begun {
             let body = Drain { target: id.to_string(), network: None, to_stop: false };
-            let _: BTreeSet<EndpointId> = agent.post("/v1/drain/undo", &body).await?;
+            agent.undo_drain(None, &body).await?;
         }
     }
     Ok(())

@@ -16,7 +16,6 @@ use axum::{
 use clap::Args;
 use serde::Deserialize;
 use tokio::{net::TcpListener, signal};
-use weft_api::types::ClusterFindings;
 
 use super::causes;
 use crate::{Client, client::ClientError, common::output::Output};
@@ -38,7 +37,7 @@ pub(crate) struct Dashboard {
 impl Dashboard {
     pub(crate) async fn run(self, agent: Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // Fail early, with the client's error, if the agent is unreachable.
-        let _: serde_json::Value = agent.get("/v1/status").await?;
+        agent.status_json().await?;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
@@ -101,7 +100,7 @@ async fn proxy(State(agent): State<Arc<Client>>, uri: Uri) -> Response {
 
 /// Returns the findings of all hosts, grouped as `weft status` shows them.
 async fn grouped_findings(State(agent): State<Arc<Client>>) -> Response {
-    match agent.get::<ClusterFindings>("/v1/findings").await {
+    match agent.findings().await {
         Ok(cluster) => {
             let grouped = serde_json::json!({
                 "findings": causes::group(&cluster),

@@ -32,7 +32,7 @@ const WAIT: u64 = 30;
 
 impl Events {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut events: Vec<LoggedEvent> = agent.get("/v1/events").await?;
+        let mut events = agent.events().await?;
         if !self.watch {
             return Ok(out.show_all(&events, ["TIME", "KIND", "SUBJECT", "STATE"], row)?);
         }
@@ -46,7 +46,7 @@ impl Events {
                 last = event.event.number;
             }
             out.flush()?;
-            events = agent.get(&format!("/v1/events?after={last}&wait={WAIT}")).await?;
+            events = agent.events_after(last, WAIT).await?;
         }
     }
 }

@@ -6,7 +6,6 @@ use weft_model::{CollectTree as _, command};
 
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support::require_field,
         duration,
@@ -50,15 +49,10 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Flows {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut path = format!("/v1/flows?denied={}", self.denied && out.format == Format::Json);
-        if let Some(network) = &self.network {
-            path.push_str(&format!("&network={}", encode(network)));
-        }
-        if let Some(since) = self.since {
+        if self.since.is_some() {
             require_field(agent, ("FlowReport", "observed_seconds"), "--since").await?;
-            path.push_str(&format!("&since={since}"));
         }
-        let mut report: Observations = agent.get(&path).await?;
+        let mut report = self.read(agent, out.format).await?;
         if !self.watch {
             out.show(&report, |out| out.table(HEADINGS, self.rows(&report).into_values()))?;
             self.warnings(&report).into_values().for_each(output::warn);
@@ -83,8 +77,15 @@ impl Flows {
             new.for_each(|(_, text)| output::warn(text));
             warned = warnings;
             tokio::time::sleep(WATCH_INTERVAL).await;
-            report = agent.get(&path).await?;
+            report = self.read(&agent, out.format).await?;
         }
+    }
+
+    async fn read(&self, agent: &Client, format: Format) -> anyhow::Result<Observations> {
+        // The agent selects by the verdict at the time. A table selects by the current one, so it
+        // needs all flows.
+        let only_denied = self.denied && format == Format::Json;
+        Ok(agent.flows(self.network.as_deref(), self.since, only_denied).await?)
     }
 
     fn rows(&self, report: &Observations) -> BTreeMap<Subject, Row> {

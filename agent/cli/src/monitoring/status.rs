@@ -74,7 +74,7 @@ impl Status {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
             let is_last = || deadline.is_none_or(|deadline| deadline <= Instant::now());
-            let status = agent.get::<types::Status>("/v1/status").await;
+            let status = agent.status().await;
             if !is_last() && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
                 time::sleep(POLL_INTERVAL).await;
                 continue;
@@ -82,10 +82,10 @@ impl Status {
             let complete = async {
                 let status = status?;
                 let (cluster, notes) =
-                    tokio::join!(findings::of_cluster(agent, &status), agent.get("/v1/notes"));
+                    tokio::join!(findings::of_cluster(agent, &status), agent.notes());
                 // An agent that has not been restarted since an upgrade has no notes.
                 let (cluster, notes) = (cluster?, notes.unwrap_or_default());
-                anyhow::Ok(Reading { status, cluster, notes, nodes: agent.get("/v1/nodes").await? })
+                anyhow::Ok(Reading { status, cluster, notes, nodes: agent.nodes().await? })
             };
             let reading = complete.await;
             if is_last() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {

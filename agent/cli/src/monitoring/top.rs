@@ -21,7 +21,6 @@ use self::{
 };
 use crate::{
     Client,
-    client::encode,
     common::{
         duration,
         output::{self, Format, Output},
@@ -129,19 +128,18 @@ fn is_quit(key: &KeyEvent) -> bool {
 /// Fetches the local status and the traffic counters of every live node. Skips nodes that do not
 /// respond.
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
-    let status: Status = agent.get("/v1/status").await?;
-    let nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await?;
+    let status = agent.status().await?;
+    let nodes = agent.node_details().await?;
     let mut requests = JoinSet::new();
     for node in
         nodes.iter().map(|node| &node.status).filter(|node| node.state == NodeLiveness::Alive)
     {
-        let (agent, name) = (agent.without_progress(), node.name.clone());
-        let path = if node.this {
-            "/v1/traffic".to_owned()
-        } else {
-            format!("/v1/nodes/{}/traffic", encode(&node.id.to_string()))
-        };
-        requests.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
+        let agent = agent.without_progress();
+        let node = node.clone();
+        requests.spawn(async move {
+            let traffic = agent.traffic_on(&node).await.ok()?;
+            Some((node.name, traffic))
+        });
     }
     let at = Instant::now();
     let findings = crate::common::findings::of_cluster(agent, &status).await?;

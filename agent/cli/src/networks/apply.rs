@@ -1,5 +1,5 @@
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::Write as _,
     path::{Path, PathBuf},
 };
@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 use weft_api::{
     client::ClientError,
-    types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceDetails, ServiceStatus},
+    types::{DryRun, DryRunOutcome, Observations, RefusedChange},
 };
 use weft_control::apply::{
     Audit, Change, Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step,
@@ -92,7 +92,7 @@ impl Apply {
         ended.retain(|audit| steps.iter().any(|step| matches!(&step.change, Change::RemovePolicy { name, .. } if *name == audit.name)));
         for Audit { network, name, .. } in ended.iter().filter(|_| !dry_run) {
             // The file is applied, and this affects only a later `weft policy rm`.
-            let _ = agent.delete::<()>(&format!("/v1/networks/{network}/audits/{name}")).await;
+            let _ = agent.end_audit(network, name).await;
         }
         let mut result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
         if let Some(broken) = &applier.broken {
@@ -123,12 +123,11 @@ impl Apply {
 async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
     let mut running = Vec::new();
     for audit in audits {
-        let all: BTreeMap<Label, u64> =
-            match agent.get(&format!("/v1/networks/{}/audits", audit.network)).await {
-                // The file creates the network, or the agent is older than 0.5.0.
-                Err(error) if error.is_missing() => continue,
-                all => all?,
-            };
+        let all = match agent.audits(&audit.network).await {
+            // The file creates the network, or the agent is older than 0.5.0.
+            Err(error) if error.is_missing() => continue,
+            all => all?,
+        };
         running.extend((all.get(&audit.name) == Some(&audit.revision)).then_some(audit));
     }
     Ok(running)
@@ -137,12 +136,14 @@ async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Ve
 /// Returns the networks that `steps` have touched, and the published ports in them.
 async fn changed(agent: &Client, steps: &[Step]) -> Changed {
     let networks: BTreeSet<&Label> = steps.iter().map(|step| &step.network).collect_tree();
-    let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
+    let services = agent.services(None).await.unwrap_or_default();
     let services = services.iter().filter(|service| networks.contains(&service.network));
-    networks
-        .iter()
-        .copied()
-        .fold(services.fold(Changed::default(), Changed::ports), Changed::network)
+
+    let mut changed = Changed::default();
+    for service in services {
+        changed = changed.ports(service);
+    }
+    networks.into_iter().fold(changed, Changed::network)
 }
 
 /// Executes the decisions of a [`Run`].
@@ -194,7 +195,7 @@ impl Applier<'_> {
     async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
         let request = DryRun { changes, flows: dry_run };
-        let mut outcome = match self.agent.post("/v1/dry-run", &request).await {
+        let mut outcome = match self.agent.dry_run(&request).await {
             Err(error) if error.is_missing() => {
                 output::warn(
                     "the agent on this host cannot check the changes in advance; restart it with \
@@ -216,7 +217,7 @@ impl Applier<'_> {
             }
         }
         name_refusals::check_with_kept(self.agent, &request, &mut outcome).await?;
-        let services: Vec<ServiceDetails> = self.agent.get("/v1/services").await?;
+        let services = self.agent.services(None).await?;
         let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
         warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);

@@ -3,7 +3,7 @@
 use std::io::{self, Write as _};
 
 use serde_json::json;
-use weft_api::types::{DryRun, DryRunOutcome, Observations, ObservedFlow};
+use weft_api::types::{DryRun, Observations, ObservedFlow};
 use weft_control::apply::Change;
 use weft_model::{Label, Policy, PolicyAction, command};
 
@@ -28,7 +28,7 @@ pub(crate) async fn of_policy(
     require_field(agent, ("DryRun", "flows"), "--dry-run").await?;
     let changes = policy_trial::additions(agent, network, vec![policy]).await?;
     let request = DryRun { changes: changes.clone(), flows: true };
-    let mut outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await?;
+    let mut outcome = agent.dry_run(&request).await?;
     if let Some(refused) = outcome.refused {
         anyhow::bail!(refused.error);
     }

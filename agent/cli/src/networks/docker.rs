@@ -5,7 +5,10 @@ use tokio::{io, net::UnixStream};
 use tokio_util::task::TaskTracker;
 use weft_host::socket;
 
-use super::{docker_setup::Setup, network::Create};
+use super::{
+    docker_setup::Setup,
+    network::{Create, Destination},
+};
 use crate::{Client, common::output::Output};
 
 /// Check the Docker driver, or set it up for Swarm
@@ -82,7 +85,7 @@ impl Docker {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
             Command::Network(Network { command: NetworkCommand::Create(create) }) => {
-                create.run("/v1/docker/networks", agent, out).await
+                create.run(Destination::Docker, agent, out).await
             }
             Command::Setup(setup) => setup.run(out),
             Command::Relay(relay) => relay.run().await,

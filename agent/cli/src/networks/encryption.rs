@@ -2,14 +2,14 @@
 
 use anyhow::{bail, ensure};
 use weft_api::{
+    client::TunnelScope,
     progress,
-    types::{CreateNetwork, EncryptNetwork, HostFault, NetworkStatus, TunnelTest},
+    types::{CreateNetwork, EncryptNetwork, HostFault, TunnelTest},
 };
 use weft_model::{Label, Network, command};
 
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support, consent, output,
         underlay::{has_public_paths, test_tunnels},
@@ -33,11 +33,10 @@ impl Switch {
     /// Changes nothing.
     pub(super) async fn prepare(agent: &Client, name: &str, force: bool) -> anyhow::Result<Self> {
         agent_support::require_route(agent, ROUTE, "encrypting an existing network").await?;
-        let path = format!("/v1/networks/{}", encode(name));
-        let network = agent.get::<NetworkStatus>(&path).await?.network;
+        let network = agent.network(name).await?.network;
         let mut test = TunnelTest::default();
         if force || !network.encrypted {
-            test = test_tunnels(agent, &format!("network={}", network.id)).await?;
+            test = test_tunnels(agent, TunnelScope::Network(network.id)).await?;
         }
         if !network.encrypted {
             confirm(&network, &test, force)?;
@@ -52,10 +51,11 @@ impl Switch {
     /// Fails if a host that was reachable has not switched.
     pub(super) async fn run(self, agent: &Client) -> anyhow::Result<()> {
         let Self { network: Network { id, name, .. }, force, cut_off } = self;
-        let (path, agent) = (ROUTE.replace("{network}", &id.to_string()), agent.without_progress());
+        let agent = agent.without_progress();
         let body = EncryptNetwork { force };
         let pending: Vec<HostFault> =
-            progress::show("waiting for the hosts to switch", agent.post(&path, &body)).await?;
+            progress::show("waiting for the hosts to switch", agent.encrypt_network(id, &body))
+                .await?;
         for HostFault { node, reason } in &pending {
             output::warn(format_args!("{node} has not switched: {reason}"));
         }

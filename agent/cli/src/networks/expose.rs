@@ -1,9 +1,9 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use clap::Args;
-use weft_api::types::{self, Attached};
+use weft_api::types::{self};
 
-use crate::{Client, client::encode, common::output::Output, containers::attach};
+use crate::{Client, common::output::Output, containers::attach};
 
 /// Connect this host to networks
 ///
@@ -37,7 +37,7 @@ impl Expose {
         );
         for network in self.networks {
             let request = types::Expose { network, addresses: addresses.clone() };
-            let attached: Attached = agent.post("/v1/exposures", &request).await?;
+            let attached = agent.expose(&request).await?;
             attach::show(&attached, out)?;
         }
         Ok(())
@@ -58,7 +58,6 @@ pub(crate) struct Hide {
 
 impl Hide {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let path = |network: &str| format!("/v1/exposures/{}", encode(network));
-        out.remove_each(&self.networks, async |network| agent.delete(&path(network)).await).await
+        out.remove_each(&self.networks, async |network| agent.hide(network).await).await
     }
 }

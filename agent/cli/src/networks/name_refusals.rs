@@ -7,7 +7,7 @@ use weft_api::{
     types::{DryRun, DryRunOutcome, NameRefusal, PolicyStatus},
 };
 use weft_control::apply::{Change, Manifest};
-use weft_model::{Label, command};
+use weft_model::command;
 
 use crate::{Client, common::output};
 
@@ -21,7 +21,7 @@ pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) ->
         .iter()
         .map(|it| Change::RemovePolicy { network: it.network.clone(), name: it.name.clone() });
     let request = DryRun { changes: changes.collect(), flows: false };
-    let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.unwrap_or_default();
+    let outcome = agent.dry_run(&request).await.unwrap_or_default();
     let mut refusals = outcome.name_refusals;
     for refusal in &mut refusals {
         if keep_names(agent, slice::from_ref(&*refusal)).await.is_err() {
@@ -53,7 +53,7 @@ pub(crate) async fn check_with_kept(
         return Ok(());
     }
     let all = DryRun { changes: [kept, request.changes.clone()].concat(), flows: request.flows };
-    let combined: DryRunOutcome = agent.post("/v1/dry-run", &all).await?;
+    let combined = agent.dry_run(&all).await?;
     if let Some(refused) = combined.refused {
         anyhow::bail!("cannot keep the used names resolving: {}", refused.error);
     }
@@ -65,7 +65,7 @@ pub(crate) async fn check_with_kept(
 pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyhow::Result<()> {
     for NameRefusal { network, policies, .. } in refusals {
         for policy in policies {
-            let _: Label = agent.post(&format!("/v1/networks/{network}/policies"), policy).await?;
+            agent.add_policy(network, None, policy).await?;
         }
     }
     Ok(())

@@ -6,9 +6,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
-use weft_api::types::{
-    CreateNetwork, NetworkState, NetworkStatus, NodeDetails, NodeLiveness, NodeStatus,
-};
+use weft_api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeLiveness};
 use weft_control::capabilities::DOCKER_BINDING_LABEL;
 use weft_host::checks::Cause;
 use weft_host::container::{
@@ -22,7 +20,6 @@ use self::settings::{Settings, Update};
 use super::{encryption, host_access, network_rm};
 use crate::{
     Client,
-    client::encode,
     common::{
         docker_format,
         findings::Changed,
@@ -141,10 +138,10 @@ impl Network {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
             Command::Create(create) => {
-                create.run("/v1/networks", agent, out).await?;
+                create.run(Destination::Cluster, agent, out).await?;
             }
             Command::Ls => {
-                let networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+                let networks = agent.networks().await?;
                 let predefined = || predefined(&networks);
                 let existing = networks.iter().map(|status| json!(status));
                 let all: Vec<_> =
@@ -154,11 +151,10 @@ impl Network {
             }
             // As in Docker, `inspect` prints JSON regardless of `--format`.
             Command::Inspect { networks, verbose } => {
-                let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+                let nodes = agent.nodes().await?;
                 let mut found = Vec::new();
                 for network in &networks {
-                    let path = format!("/v1/networks/{}", encode(network));
-                    found.push(match agent.get::<NetworkStatus>(&path).await {
+                    found.push(match agent.network(network).await {
                         Ok(status) => docker_format::describe(&status, &nodes, verbose),
                         Err(error) => match docker_format::predefined(network) {
                             Some(shown) if error.is_missing() => shown,
@@ -178,11 +174,17 @@ impl Network {
     }
 }
 
+/// The place in which a command creates a network.
+pub(crate) enum Destination {
+    Cluster,
+    /// The cluster, and Docker on every host.
+    Docker,
+}
+
 impl Create {
-    /// Creates the network by posting to the API route `path`.
     pub(crate) async fn run(
         self,
-        path: &str,
+        destination: Destination,
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
@@ -191,11 +193,14 @@ impl Create {
         let mut request = self.into_request()?;
         crate::common::agent_support::require_for_network(agent, &request).await?;
         let clear_text = encryption::offer(agent, &mut request).await?;
-        let mut created: NetworkStatus = agent.post(path, &request).await?;
+        let mut created = match destination {
+            Destination::Cluster => agent.create_network(&request).await?,
+            Destination::Docker => agent.create_docker_network(&request).await?,
+        };
         if let Some(update) = update {
             let (id, name) = (created.network.id, &created.network.name);
             let context = format!("network {name} was created, but its settings were not applied");
-            created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
+            created = agent.update_network(id, &update).await.context(context)?;
         }
         top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
         clear_text.into_iter().for_each(output::warn);
@@ -244,7 +249,7 @@ async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
     let is_local = network.driver.is_local();
     let hosts = if is_local { "this host" } else { "every host" };
     let Some(Cause { evidence, remedy }) = Cause::ipv6_only(hosts, network) else { return };
-    let mut nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await.unwrap_or_default();
+    let mut nodes = agent.node_details().await.unwrap_or_default();
     nodes.retain(|it| it.status.this || !is_local && it.status.state != NodeLiveness::Left);
     if !nodes.is_empty() && nodes.iter().all(|it| it.ipv6_only) {
         output::warn(format_args!("{evidence}; {remedy}"));

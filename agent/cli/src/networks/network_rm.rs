@@ -1,23 +1,22 @@
 //! Removes a network after listing the services and policies that are deleted with it.
 
 use anyhow::ensure;
-use weft_api::types::{NetworkStatus, PolicyStatus, ServiceMode, ServiceStatus};
+use weft_api::types::ServiceMode;
 
 use crate::{
     Client,
-    client::encode,
     common::{consent, output},
 };
 
 /// Removes `network`. Asks first if that deletes anything else, unless `force` is set or the command
 /// has no terminal.
 pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow::Result<()> {
-    let path = |network: &str| format!("/v1/networks/{}?force={force}", encode(network));
-    let status: NetworkStatus = match agent.get(&format!("/v1/networks/{}", encode(network))).await
-    {
+    let status = match agent.network(network).await {
         Ok(status) => status,
         // The removal has its own errors for unknown and predefined networks.
-        Err(error) if error.is_missing() => return Ok(agent.delete(&path(network)).await?),
+        Err(error) if error.is_missing() => {
+            return Ok(agent.remove_network(network, force).await?);
+        }
         Err(error) => return Err(error.into()),
     };
     let (id, name) = (status.network.id.to_string(), &status.network.name);
@@ -31,7 +30,7 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
         let question = format!("Removing network {name} also deletes:\n{declarations}\nContinue?");
         ensure!(consent::ask(&question)?, "network {name} was not removed");
     }
-    let () = agent.delete(&path(&id)).await?;
+    agent.remove_network(&id, force).await?;
     if !asks && !declarations.is_empty() {
         output::report(format_args!("deleted with network {name}:\n{declarations}"));
     }
@@ -40,9 +39,8 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
 
 /// Lists the declared services and the policies of a network, one on each indented line.
 async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
-    let services: Vec<ServiceStatus> =
-        agent.get(&format!("/v1/services?network={network}")).await?;
-    let policies: Vec<PolicyStatus> = agent.get(&format!("/v1/policies?network={network}")).await?;
+    let services = agent.services(Some(network)).await?;
+    let policies = agent.policies(Some(network)).await?;
     let services = services.iter().filter(|service| service.mode != ServiceMode::Implied);
     let services = services.map(|service| {
         let ports = service.published.iter().map(|published| {

@@ -1,7 +1,7 @@
 use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
-use weft_api::types::{CreatePolicy, DryRunOutcome, NetworkStatus, PolicyStatus};
+use weft_api::types::{CreatePolicy, DryRunOutcome, PolicyStatus};
 use weft_control::syntax::with_protocol;
 use weft_model::{
     Cidr, Domain, Egress, Family, Label, PolicyAction, PolicyRule, PolicyTarget, PortRange,
@@ -11,7 +11,6 @@ use weft_model::{
 use super::{broken_flows, host_access, name_refusals, policy_trial, selectors, suggest::Suggest};
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support::require_for_policy,
         duration,
@@ -149,15 +148,14 @@ impl Policy {
             Command::Learn(learn) => learn.run(agent, out).await,
             Command::Suggest(suggest) => suggest.run(agent, out).await,
             Command::Ls { network } => {
-                let policies = list(agent, network.as_deref()).await?;
+                let policies = agent.policies(network.as_deref()).await?;
                 out.show_all(&policies, HEADINGS, row)?;
                 warn_of_selectors(agent, &policies).await;
                 Ok(())
             }
             Command::Rm { network, policies } => {
-                let path = path(&network);
-                let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
-                let before = list(agent, Some(&network)).await.unwrap_or_default();
+                let remove = async |name: &Label| agent.remove_policy(&network, name).await;
+                let before = agent.policies(Some(&network)).await.unwrap_or_default();
                 let removed =
                     Vec::from_iter(before.iter().filter(|it| policies.contains(&it.name)));
                 let refusals = name_refusals::before_removal(agent, &removed).await;
@@ -246,18 +244,17 @@ async fn add(
         DryRunOutcome::default()
     };
 
-    let name: Label = agent.post(&path(network), &CreatePolicy(policy)).await?;
+    let name = agent.add_policy(network, None, &CreatePolicy(policy)).await?;
     out.show_line(&name, &name)?;
     name_refusals::warn(&effects.name_refusals);
     host_access::warn(&effects.closed_to_hosts);
 
     // The policy exists now, so a failure to look for warnings must not fail the command.
-    let all = list(agent, Some(network)).await.unwrap_or_default();
+    let all = agent.policies(Some(network)).await.unwrap_or_default();
     let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
     warn_of_selectors(agent, std::slice::from_ref(added)).await;
     if let Some((family, range)) = open_family(&added.policy, &all)
-        && let Ok(status) =
-            agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
+        && let Ok(status) = agent.network(added.network_id).await
         && status.network.pool(family).is_some()
     {
         output::warn(format_args!(
@@ -316,15 +313,6 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[P
 fn outlasts_learning(policy: &PolicyRule) -> bool {
     let for_all = PolicyRule { from: Selector::default(), ..policy.clone() };
     policy.is_egress() && !policy.is_default_deny() && for_all.is_default_deny()
-}
-
-async fn list(agent: &Client, network: Option<&str>) -> anyhow::Result<Vec<PolicyStatus>> {
-    let query = network.map(|network| format!("?network={}", encode(network)));
-    Ok(agent.get(&format!("/v1/policies{}", query.unwrap_or_default())).await?)
-}
-
-fn path(network: &str) -> String {
-    format!("/v1/networks/{}/policies", encode(network))
 }
 
 fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {

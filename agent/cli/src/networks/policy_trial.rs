@@ -1,10 +1,10 @@
 //! Tries new policies in the agent's dry run.
 
-use weft_api::types::{DryRun, DryRunOutcome, NetworkStatus};
+use weft_api::types::{DryRun, DryRunOutcome};
 use weft_control::apply::Change;
 use weft_model::{Label, Policy};
 
-use crate::{Client, client::encode};
+use crate::Client;
 
 /// Returns the effects of adding `policies`, for use in warnings. Returns none if the trial fails,
 /// because the request that adds the policies reports the error.
@@ -13,7 +13,7 @@ pub(super) async fn effects(agent: &Client, network: &str, policies: Vec<Policy>
         return DryRunOutcome::default();
     };
     let request = DryRun { changes, flows: false };
-    agent.post("/v1/dry-run", &request).await.unwrap_or_default()
+    agent.dry_run(&request).await.unwrap_or_default()
 }
 
 /// Returns the changes that add `policies` to the network with the name or ID `network`.
@@ -22,7 +22,7 @@ pub(super) async fn additions(
     network: &str,
     policies: Vec<Policy>,
 ) -> anyhow::Result<Vec<Change>> {
-    let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+    let status = agent.network(network).await?;
     let changes = policies.into_iter().map(|policy| Change::AddPolicy {
         network: status.network.name.clone(),
         owner: Label::standing_for("dry-run"),

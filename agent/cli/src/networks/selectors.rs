@@ -3,14 +3,14 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use weft_api::types::{EndpointStatus, NetworkStatus, Resolved};
+use weft_api::types::EndpointStatus;
 use weft_host::container::labels::{readable, stable_selector};
 use weft_model::{
     CollectTree as _, DnsName, Label, NO_PROJECT, Policy, PolicyAction, QualifiedName, Selector,
     project_labels, project_of,
 };
 
-use crate::{Client, client::encode, common::output};
+use crate::{Client, common::output};
 
 /// Replaces a dotted name that only DNS knows, such as `db.appnet` or a Swarm stack's `db.shop`,
 /// with the selector of the containers that it resolves to.
@@ -22,7 +22,7 @@ pub(crate) async fn resolve(
     if !text.contains('.') || text.parse::<DnsName>().is_err() {
         return Ok(());
     }
-    let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+    let status = agent.network(network).await?;
     let is_used = |own: Selector| status.endpoints.iter().any(|it| selects(&own, it));
     // The selector of one replica's service would also match the others.
     let first = text.split('.').next().unwrap_or_default();
@@ -36,8 +36,8 @@ pub(crate) async fn resolve(
         *text = own;
         return Ok(());
     }
-    let path = format!("/v1/resolve?name={}&network={}", encode(text), status.network.id);
-    let answers = match agent.get::<Resolved>(&path).await {
+
+    let answers = match agent.resolve(text, Some(&status.network.id.to_string())).await {
         Err(error) if error.is_missing() => return Ok(()),
         resolved => resolved?.answers,
     };
@@ -84,7 +84,7 @@ pub(crate) async fn refuse_replica_names(
         [&policy.from, &policy.to].into_iter().filter_map(|it| Some((it, it.name.as_ref()?)));
     let denies = policy.action == PolicyAction::Deny && !policy.audit;
     for (own, name) in names.filter(|(_, name)| denies && name.as_str().contains("-on-")) {
-        let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+        let status = agent.network(network).await?;
         if let Some(replica) = status.endpoints.iter().find(|it| replica_name(it) == *name)
             && !status.endpoints.iter().any(|it| selects(own, it))
         {
@@ -134,7 +134,7 @@ pub(crate) fn warnings(
 
 /// Returns the endpoints for [`warnings`], or none if the agent fails to list them.
 pub(crate) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
-    agent.get("/v1/endpoints").await.unwrap_or_default()
+    agent.endpoints().await.unwrap_or_default()
 }
 
 /// Returns whether `text` could be `SERVICE.PROJECT`, and the `resolved` selector has another project.

@@ -1,20 +1,15 @@
 use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
-use weft_api::types::{ServiceDetails, ServiceStatus};
 use weft_control::{apply::Change, syntax::with_protocol};
 use weft_model::{
     AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
     command,
 };
 
-use super::service::{
-    describe_publication, explain_undeclared, path, print_summary, publications_path,
-    spanning_warning,
-};
+use super::service::{describe_publication, explain_undeclared, print_summary, spanning_warning};
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support, consent,
         findings::Changed,
@@ -155,21 +150,20 @@ impl Publish {
         let publication = first.with_ports(ports, target).map_err(anyhow::Error::msg)?;
         agent_support::require_for_service(agent, &self.service).await?;
         agent_support::require_for_ports(agent, &[publication]).await?;
-        let before =
-            agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
+        let before = agent.service(&self.service, self.network.as_deref()).await;
         let is_labelled = before.as_ref().is_ok_and(|before| before.from_labels);
         // An older agent would close the ports of the labels.
         if is_labelled && !self.force && before.as_ref().is_ok_and(|it| !it.published.is_empty()) {
             agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
         }
-        let path = publications_path(&self.service, self.network.as_deref());
+
         let change = Change::PublishPort {
-            network: self.network,
-            service: self.service,
+            network: self.network.clone(),
+            service: self.service.clone(),
             publication: Box::new(publication),
         };
         consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
-        let status: ServiceDetails = agent.post(&path, &publication).await?;
+        let status = agent.publish(&self.service, self.network.as_deref(), &publication).await?;
         let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
         let replaced = replaced.filter(|it| it.listens_like(&publication));
         let removed = replaced.flat_map(|it| it.allow_from.ranges());
@@ -205,8 +199,7 @@ impl Unpublish {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
         // The agent identifies a range by its first port, and would remove all of it.
-        let before: ServiceStatus =
-            agent.get(&path(&self.service, self.network.as_deref())).await?;
+        let before = agent.service(&self.service, self.network.as_deref()).await?;
         let published = before.published.iter().map(|it| it.publication);
         let mut removed = published.filter(|it| {
             (it.target, it.protocol) == (target.first, protocol)
@@ -225,19 +218,11 @@ impl Unpublish {
                 )
             );
         }
-        let mut path = format!(
-            "{}/publications?target={}&protocol={protocol}",
-            path(&self.service, None),
-            target.first
-        );
-        if let Some(port) = port {
-            path.push_str(&format!("&port={}", port.first));
-        }
-        if let Some(network) = &self.network {
-            path.push_str(&format!("&network={}", encode(network)));
-        }
-        let status: ServiceDetails =
-            agent.delete(&path).await.map_err(|error| explain_undeclared(error, &before))?;
+        let port = port.map(|span| span.first);
+        let status = agent
+            .unpublish(&self.service, self.network.as_deref(), port, target.first, protocol)
+            .await
+            .map_err(|error| explain_undeclared(error, &before))?;
         print_summary(&status, out)
     }
 }

@@ -1,5 +1,4 @@
 use std::{
-    fmt::Display,
     io::{self, Write},
     time::Duration,
 };
@@ -21,7 +20,7 @@ use super::{
 };
 use crate::{
     Client, Format,
-    client::{ClientError, encode},
+    client::ClientError,
     common::{
         agent_support, consent, escape,
         findings::Changed,
@@ -189,16 +188,11 @@ impl Service {
         match self.command {
             Command::Create { create, force } => create.run(force, agent, out).await?,
             Command::Ls { network } => {
-                let path = match network {
-                    Some(network) => format!("/v1/services?network={}", encode(&network)),
-                    None => "/v1/services".into(),
-                };
-                let mut services: Vec<ServiceDetails> = agent.get(&path).await?;
+                let mut services = agent.services(network.as_deref()).await?;
                 // Scripts expect one JSON entry for each name.
                 let is_shared = |it: &ServiceDetails| !it.projects.is_empty();
                 if out.format == Format::Table && services.iter().any(is_shared) {
-                    let separator = if path.contains('?') { '&' } else { '?' };
-                    services = agent.get(&format!("{path}{separator}by_project=true")).await?;
+                    services = agent.services_by_project(network.as_deref()).await?;
                 }
                 let headings =
                     ["NAME", "NETWORK", "MODE", "ADDRESS", "PORTS", "BACKENDS", "PUBLISHED"];
@@ -207,7 +201,7 @@ impl Service {
             Command::Inspect { services, network } => {
                 let mut found: Vec<ServiceDetails> = Vec::new();
                 for service in &services {
-                    found.push(agent.get(&path(service, network.as_deref())).await?);
+                    found.push(agent.service(service, network.as_deref()).await?);
                 }
                 out.show(&found, |out| found.iter().try_for_each(|one| describe(one, out)))?;
             }
@@ -225,7 +219,7 @@ impl Service {
 impl Create {
     /// Creates the service, or updates it if it exists.
     async fn run(self, force: bool, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let before = agent.get::<ServiceStatus>(&path(&self.name, Some(&self.network))).await;
+        let before = agent.service(&self.name, Some(&self.network)).await;
         // An implied service has no stored definition to update.
         if let Ok(before) = &before
             && before.mode != ServiceMode::Implied
@@ -241,8 +235,8 @@ impl Create {
             consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
                 .await?;
         }
-        let created: ServiceDetails = agent.post("/v1/services", &request).await?;
-        warn_if_labels_replaced(before.ok());
+        let created = agent.create_service(&request).await?;
+        warn_if_labels_replaced(before.as_deref().ok());
         spanning_warning(&created).into_iter().for_each(output::warn);
         print_summary(&created, out)?;
         Changed::default().ports(&created).warn_of_findings(agent).await;
@@ -284,17 +278,17 @@ impl From<Create> for Update {
 
 impl Update {
     async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let before = agent.get(&path(&self.name, self.network.as_deref())).await?;
+        let before = agent.service(&self.name, self.network.as_deref()).await?;
         self.change(&before, agent, out).await
     }
 
     async fn change(
         self,
-        before: &ServiceStatus,
+        before: &ServiceDetails,
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let path = path(&self.name, self.network.as_deref());
+        let network = self.network.as_deref();
         agent_support::require_for_ports(agent, &self.publish_add).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
         if !self.publish_add.is_empty() {
@@ -309,9 +303,10 @@ impl Update {
         let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
         let updated: ServiceDetails = loop {
             let update = self.clone().into_request(&before)?;
-            let separator = if self.network.is_some() { '&' } else { '?' };
-            let conditional = format!("{path}{separator}revision={}", before.revision);
-            let error = match agent.patch(&conditional, &update).await {
+            let error = match agent
+                .update_service(&self.name, network, Some(before.revision), &update)
+                .await
+            {
                 Ok(updated) => break updated,
                 Err(error) => error,
             };
@@ -321,10 +316,10 @@ impl Update {
             }
             // An agent before 0.3.0 rejects the parameter.
             if !error.is_conflict() {
-                break agent.patch(&path, &update).await?;
+                break agent.update_service(&self.name, network, None, &update).await?;
             }
             tokio::time::sleep(RETRY_INTERVAL).await;
-            before = agent.get(&path).await?;
+            before = agent.service(&self.name, network).await?;
         };
         print_summary(&updated, out)?;
         if !updated.ports.is_empty() {
@@ -392,22 +387,10 @@ impl Update {
     }
 }
 
-/// Returns the API path of a service.
-pub(crate) fn path(service: &impl Display, network: Option<&str>) -> String {
-    let network = network.map(|network| format!("?network={}", encode(network)));
-    format!("/v1/services/{service}{}", network.unwrap_or_default())
-}
-
-/// Returns the API path of a service's published ports.
-pub(crate) fn publications_path(service: &Label, network: Option<&str>) -> String {
-    let query = network.map(|network| format!("?network={}", encode(network)));
-    format!("{}/publications{}", path(service, None), query.unwrap_or_default())
-}
-
 async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Result<()> {
-    let Err(error) = agent.delete::<()>(&path(&name, network)).await else { return Ok(()) };
+    let Err(error) = agent.remove_service(name, network).await else { return Ok(()) };
     if error.is_missing()
-        && let Ok(service) = agent.get::<ServiceStatus>(&path(&name, network)).await
+        && let Ok(service) = agent.service(name, network).await
         && service.from_labels
     {
         return Err(explain_undeclared(error, &service));
@@ -434,7 +417,7 @@ pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) ->
 }
 
 /// Warns if a new declaration has replaced the service that labels defined `before`.
-fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
+fn warn_if_labels_replaced(before: Option<&ServiceStatus>) {
     if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
         let name = name.as_service();
         output::warn(format_args!(

@@ -3,7 +3,6 @@
 
 use std::{io::Write, path::Path};
 
-use weft_api::types::IssuerStatus;
 use weft_gossip::identity::Identity;
 use weft_storage::{FileError, read, write_atomic};
 
@@ -24,13 +23,13 @@ pub(crate) async fn suggest(
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
     // The command has succeeded, so skip the suggestion if its inputs are unavailable.
-    let issuers: Vec<IssuerStatus> = agent.get("/v1/issuers").await.unwrap_or_default();
+    let issuers = agent.issuers().await.unwrap_or_default();
     let (Ok(identity), [only]) = (Identity::load(state_dir), issuers.as_slice()) else {
         return Ok(());
     };
     let current = identity.ca().public_key().fingerprint();
     let saved = read(&state_dir.join(BACKUP_MARKER)).ok().flatten();
-    if only.id == identity.node() && saved.is_none_or(|saved| saved != current) {
+    if only.status.id == identity.node() && saved.is_none_or(|saved| saved != current) {
         writeln!(
             out,
             "Only this host can add and remove nodes. In case it is lost, run `weft issuer add \

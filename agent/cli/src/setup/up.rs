@@ -13,7 +13,6 @@ use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
 use weft_api::client::ClientError;
-use weft_api::types::Status;
 use weft_host::{config::AgentConfig, state_files};
 use weft_model::command;
 
@@ -57,7 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Up {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let is_running = agent.get::<Status>("/v1/status").await.is_ok();
+        let is_running = agent.status().await.is_ok();
         anyhow::ensure!(
             is_running || Path::new(SYSTEMD).is_dir(),
             "cannot start the agent: this host does not run systemd; run `weft init` or \
@@ -91,7 +90,7 @@ impl Up {
         }
         let deadline = Instant::now() + START_TIMEOUT;
         let status = loop {
-            match agent.get::<Status>("/v1/status").await {
+            match agent.status().await {
                 Ok(status) => break status,
                 Err(error) if deadline <= Instant::now() => return Err(error.into()),
                 Err(_) => time::sleep(POLL_INTERVAL).await,
@@ -127,12 +126,12 @@ impl Up {
 
 /// Waits for Docker's networks, because the next command may start containers.
 async fn wait_for_docker(agent: &Client) {
-    match agent.get::<()>("/v1/docker/wait?strict=true").await {
+    match agent.wait_for_docker_strictly().await {
         Ok(()) => {}
         Err(error @ ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
             crate::common::output::warn(error)
         }
         // An agent of release 0.4.0 lacks the parameter, and older ones lack the route.
-        Err(_) => drop(agent.get::<()>("/v1/docker/wait").await),
+        Err(_) => drop(agent.wait_for_docker().await),
     }
 }

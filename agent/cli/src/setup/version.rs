@@ -2,7 +2,6 @@ use std::io::Write as _;
 
 use clap::Args;
 use serde_json::json;
-use weft_api::types::NodeStatus;
 
 use crate::{Client, common::output::Output};
 
@@ -17,7 +16,7 @@ pub(crate) struct Version {}
 
 impl Version {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let nodes: Vec<NodeStatus> = match agent.get("/v1/nodes").await {
+        let nodes = match agent.nodes().await {
             Err(error) if error.is_unanswered() => Vec::new(),
             nodes => nodes?,
         };

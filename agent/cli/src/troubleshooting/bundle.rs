@@ -9,11 +9,11 @@ use std::{
 
 use anyhow::Context as _;
 use clap::Args;
-use serde_json::{Value, json};
-use weft_api::types::{NodeLiveness, NodeStatus};
+use serde_json::json;
+use weft_api::types::NodeLiveness;
 
 use self::redact::redact;
-use crate::{Client, client::encode, common::output::Output};
+use crate::{Client, common::output::Output};
 
 /// Create a support bundle with the state of all nodes
 ///
@@ -35,16 +35,11 @@ const RESOURCES: [&str; 6] = ["status", "nodes", "networks", "endpoints", "servi
 
 impl Bundle {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let nodes = agent.nodes().await?;
         let mut archive = tar::Builder::new(Vec::new());
         for node in nodes.iter().filter(|node| node.state != NodeLiveness::Left) {
             for part in RESOURCES {
-                let path = if node.this {
-                    format!("/v1/{part}")
-                } else {
-                    format!("/v1/nodes/{}/{part}", encode(&node.id.to_string()))
-                };
-                let (kind, text) = match agent.get::<Value>(&path).await {
+                let (kind, text) = match agent.resource_json(node, part).await {
                     Ok(mut value) => {
                         redact(&mut value);
                         ("json", serde_json::to_string_pretty(&value)?)

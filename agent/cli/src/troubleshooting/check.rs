@@ -26,7 +26,7 @@ pub(crate) struct Check {
 
 impl Check {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let found = match agent.get::<Vec<Step>>("/v1/check").await {
+        let found = match agent.check().await {
             Ok(found) => found,
             Err(error) if error.is_unreachable() => self.without_agent(&error)?,
             Err(error) => return Err(error.into()),

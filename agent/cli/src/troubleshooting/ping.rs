@@ -1,8 +1,7 @@
 use clap::Args;
-use weft_api::types::Step;
 
 use super::steps;
-use crate::{Client, client::encode, common::output::Output};
+use crate::{Client, common::output::Output};
 
 /// Test connectivity to a node or container
 ///
@@ -23,10 +22,6 @@ pub(crate) struct Ping {
 
 impl Ping {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut path = format!("/v1/ping?target={}", encode(&self.target));
-        if let Some(from) = &self.from {
-            path.push_str(&format!("&from={}", encode(from)));
-        }
-        steps::show(&agent.get::<Vec<Step>>(&path).await?, out)
+        steps::show(&agent.ping(&self.target, self.from.as_deref()).await?, out)
     }
 }

@@ -1,9 +1,8 @@
 use clap::Args;
-use weft_api::types::{Resolved, ResolvedAddress};
+use weft_api::types::ResolvedAddress;
 
 use crate::{
     Client,
-    client::encode,
     common::output::{self, Output},
 };
 
@@ -23,11 +22,7 @@ pub(crate) struct Resolve {
 
 impl Resolve {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut path = format!("/v1/resolve?name={}", encode(&self.name));
-        if let Some(network) = &self.network {
-            path.push_str(&format!("&network={}", encode(network)));
-        }
-        let resolved: Resolved = agent.get(&path).await?;
+        let resolved = agent.resolve(&self.name, self.network.as_deref()).await?;
         let rows = resolved.answers.iter().map(row);
         Ok(out.show(&resolved, |out| out.table(["ADDRESS", "NETWORK", "ENDPOINT", "NODE"], rows))?)
     }

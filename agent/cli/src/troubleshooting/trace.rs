@@ -1,13 +1,11 @@
 use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
-use weft_api::types::Step;
 use weft_model::Protocol;
 
 use super::steps;
 use crate::{
     Client,
-    client::encode,
     common::{output::Output, parse},
 };
 
@@ -39,12 +37,7 @@ struct Target {
 
 impl Trace {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let Target { host, port } = self.to;
-        let port = port.map_or_else(String::new, |(port, protocol)| {
-            format!("&port={port}&protocol={protocol}")
-        });
-        let path = format!("/v1/trace?from={}&to={}{port}", encode(&self.from), encode(&host));
-        steps::show(&agent.get::<Vec<Step>>(&path).await?, out)
+        steps::show(&agent.trace(&self.from, &self.to.host, self.to.port).await?, out)
     }
 }
 

@@ -1,11 +1,10 @@
 use std::io::Write as _;
 
 use clap::Args;
-use weft_api::types::{self, NameRecord, NetworkAnswer, NetworkStatus};
+use weft_api::types::{NameRecord, NetworkAnswer};
 
 use crate::{
     Client,
-    client::encode,
     common::output::{self, Output},
 };
 
@@ -28,11 +27,9 @@ pub(crate) struct Why {
 
 impl Why {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut why: types::Why =
-            agent.get(&format!("/v1/why?name={}", encode(&self.name))).await?;
+        let mut why = agent.why(&self.name).await?;
         if let Some(network) = &self.network {
-            let only: NetworkStatus =
-                agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+            let only = agent.network(network).await?;
             why.records.retain(|record| record.network == only.network.name);
             why.answers.retain(|answer| answer.network == only.network.name);
         }

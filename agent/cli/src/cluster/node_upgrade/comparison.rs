@@ -3,7 +3,7 @@
 use std::io::Write as _;
 
 use anyhow::Context as _;
-use weft_api::types::{HostRollback, NetworkStatus, NodeLiveness, NodeStatus, Status};
+use weft_api::types::{NetworkStatus, NodeLiveness, NodeStatus};
 
 use super::{
     host::Host,
@@ -57,7 +57,7 @@ async fn compare_hosts(
     nodes: &[NodeStatus],
     agent: &Client,
 ) -> anyhow::Result<Vec<Impact>> {
-    let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+    let mut networks = agent.networks().await?;
     networks.retain(|status| status.network.encrypted);
 
     let mut impacts = Vec::new();
@@ -74,7 +74,7 @@ async fn compare_hosts(
 }
 
 async fn compare_address(node: &NodeStatus, agent: &Client) -> Option<Impact> {
-    let Ok(host) = agent.get::<HostRollback>(&path(node, "rollback")).await else {
+    let Ok(host) = agent.rollback_on(node).await else {
         output::warn(format_args!(
             "cannot check whether {} would keep its address; if its interface has several, set \
              `advertise = \"{}\"` in its /etc/weft/weft.toml",
@@ -90,7 +90,7 @@ async fn compare_paths(
     networks: &[NetworkStatus],
     agent: &Client,
 ) -> Vec<Impact> {
-    let encryption = match agent.get::<Status>(&path(node, "status")).await {
+    let encryption = match agent.status_on(node).await {
         Ok(status) => status.encryption,
         Err(why) => {
             output::warn(format_args!("cannot check the encrypted paths of {}: {why}", node.name));
@@ -107,10 +107,6 @@ async fn compare_paths(
         .collect()
 }
 
-fn path(node: &NodeStatus, resource: &str) -> String {
-    if node.this { format!("/v1/{resource}") } else { format!("/v1/nodes/{}/{resource}", node.id) }
-}
-
 /// Reads the networks that the local agent knows, and the bridge networks of the other `hosts`.
 async fn read_networks(
     nodes: &[NodeStatus],
@@ -118,9 +114,9 @@ async fn read_networks(
     agent: &Client,
 ) -> anyhow::Result<Vec<NetworkUse>> {
     let mut networks = NetworkUse::group(
-        agent.get("/v1/networks").await?,
-        &agent.get::<Vec<_>>("/v1/services").await?,
-        &agent.get::<Vec<_>>("/v1/policies").await?,
+        agent.networks().await?,
+        &agent.services(None).await?,
+        &agent.policies(None).await?,
         &nodes.iter().find(|node| node.this).context("no local node")?.name,
     );
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_api::types::{DrainDetails, EndpointStatus, ServiceMode, ServiceStatus};
+use weft_api::types::{DrainDetails, EndpointStatus, ServiceDetails, ServiceMode, ServiceStatus};
 use weft_host::container::labels::VOLUME;
 use weft_model::{CollectTree as _, EndpointId, project_labels};
 
@@ -16,8 +16,8 @@ pub(super) async fn warn(
     ignore: &[String],
 ) -> BTreeSet<EndpointId> {
     // The drain has begun, so a failed query must not fail the command.
-    let endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await.unwrap_or_default();
-    let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
+    let endpoints = agent.endpoints().await.unwrap_or_default();
+    let services = agent.services(None).await.unwrap_or_default();
     let (warnings, replaced) = of_services(begun, &endpoints, &services);
     warnings.iter().for_each(|text| output::warn(format_args!("{text}")));
 
@@ -62,7 +62,7 @@ pub(super) fn ignore_option(
 fn of_services(
     begun: &[DrainDetails],
     endpoints: &[EndpointStatus],
-    services: &[ServiceStatus],
+    services: &[ServiceDetails],
 ) -> (BTreeSet<String>, BTreeSet<EndpointId>) {
     let labels: BTreeMap<_, _> = endpoints.iter().map(|it| (it.id, &it.labels)).collect_tree();
     // A new replica would start with an empty volume. Only Docker reports volumes.
@@ -83,7 +83,8 @@ fn of_services(
             )
         }));
     }
-    for ServiceStatus { name, network, mode, backends, .. } in services {
+    for service in services {
+        let ServiceStatus { name, network, mode, backends, .. } = &**service;
         let project = |id| {
             labels.get(&id).filter(|_| *mode == ServiceMode::Implied).map(|it| project_labels(it))
         };

@@ -16,7 +16,7 @@ use weft_model::{EndpointId, parse};
 use super::DrainIncomplete;
 use crate::{
     Client, Format,
-    client::{ClientError, encode},
+    client::ClientError,
     common::output::{self, Output},
 };
 
@@ -85,7 +85,7 @@ impl Wait<'_> {
     async fn poll(&self, agent: &Client, limit: Duration) -> anyhow::Result<Vec<DrainDetails>> {
         let (started, mut has_warned) = (Instant::now(), false);
         loop {
-            let error = match agent.get(&path("/v1/drain", self.node)).await {
+            let error = match agent.drains(self.node).await {
                 Ok(all) => return Ok(all),
                 Err(error) => error,
             };
@@ -133,11 +133,6 @@ impl Progress<'_> {
         }?;
         out.flush()
     }
-}
-
-/// Returns the path of `route` for `node`, or for this node.
-pub(super) fn path(route: &str, node: Option<&str>) -> String {
-    node.map_or_else(|| route.to_owned(), |node| format!("{route}?node={}", encode(node)))
 }
 
 /// Removes the clients and nodes that `peer` names, or all clients of a service that keeps serving.

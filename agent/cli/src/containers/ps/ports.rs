@@ -8,7 +8,7 @@ use std::{
 };
 
 use tokio::{sync::Semaphore, task::JoinSet, time::timeout};
-use weft_api::types::{EndpointStatus, NodeLiveness, NodeStatus, PublishedPort, ServiceStatus};
+use weft_api::types::{EndpointStatus, NodeLiveness, NodeStatus, PublishedPort};
 use weft_model::{EndpointId, NodeId};
 
 use crate::{Client, common::output};
@@ -36,18 +36,19 @@ impl Ports {
             if node.this {
                 ports.add(node.id, endpoints);
             } else if node.state == NodeLiveness::Alive {
-                let (agent, slots, id) = (agent.without_progress(), Arc::clone(&slots), node.id);
+                let agent = agent.without_progress();
+                let slots = Arc::clone(&slots);
+                let node = node.clone();
                 requests.spawn(timeout(TIMEOUT, async move {
                     let _slot = slots.acquire().await;
-                    let path = format!("/v1/nodes/{id}/endpoints?here=true");
-                    agent.get::<Vec<EndpointStatus>>(&path).await.map(|there| (id, there))
+                    agent.endpoints_on(&node).await.map(|there| (node.id, there))
                 }));
             }
         }
         for (node, there) in requests.join_all().await.into_iter().flatten().flatten() {
             ports.add(node, &there);
         }
-        for service in agent.get::<Vec<ServiceStatus>>("/v1/services").await? {
+        for service in agent.services(None).await? {
             let published = service.published.iter().flat_map(|it| {
                 let (host_ip, protocol) = (it.publication.host_ip, it.publication.protocol);
                 let pairs = it.publication.pairs();

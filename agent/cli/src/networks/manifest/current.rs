@@ -1,8 +1,6 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_api::types::{
-    CreateService, NetworkState, NetworkStatus, PolicyStatus, ServiceDetails, ServiceMode, Vip,
-};
+use weft_api::types::{CreateService, NetworkState, ServiceDetails, ServiceMode, Vip};
 use weft_control::{
     apply::{Audit, Current, Existing, ServiceEntry},
     services::options::Options,
@@ -12,9 +10,9 @@ use crate::Client;
 
 /// Reads the declarations from the agent. Omits services that only labels define.
 pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Current> {
-    let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
-    let services: Vec<ServiceDetails> = agent.get("/v1/services").await?;
-    let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
+    let mut networks = agent.networks().await?;
+    let services = agent.services(None).await?;
+    let policies = agent.policies(None).await?;
     networks.retain(|status| status.state == NetworkState::Ready);
     networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
     let existing = networks.into_iter().map(|status| {

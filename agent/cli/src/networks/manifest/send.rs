@@ -3,12 +3,7 @@
 use weft_api::types::CreatePolicy;
 use weft_control::apply::{Batch, Change};
 
-use crate::{
-    Client,
-    common::agent_support,
-    networks::network::set_docker_mode,
-    services::service::{path, publications_path},
-};
+use crate::{Client, common::agent_support, networks::network::set_docker_mode};
 
 /// Returns the changes at the start of `changes` that one request can make.
 pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
@@ -18,7 +13,7 @@ pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
 /// Makes at least the first of `changes`, which come from [`next_request`], and returns how many.
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
     if changes.len() > 1 {
-        match agent.post::<usize>("/v1/policies/batch", &changes).await {
+        match agent.change_policies(changes).await {
             // A single request returns the reason for a refusal, and 0.3.0 has no batches.
             Ok(0) => {}
             Err(error) if error.is_missing() => {}
@@ -29,42 +24,41 @@ pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<u
 }
 
 async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {
-    let response: Result<serde::de::IgnoredAny, _> = match change {
+    match change {
         Change::CreateNetwork(request) => {
             agent_support::require_for_network(agent, request).await?;
-            agent.post("/v1/networks", request).await
+            agent.create_network(request).await?;
         }
         Change::UpdateNetwork { network, update } => {
-            agent.patch(&format!("/v1/networks/{network}"), update).await
+            agent.update_network(network, update).await?;
         }
         Change::SetDockerMode { network, mode } => {
-            return set_docker_mode(agent, network.as_str(), *mode).await;
+            set_docker_mode(agent, network.as_str(), *mode).await?;
         }
-        Change::RemoveNetwork { network } => agent.delete(&format!("/v1/networks/{network}")).await,
+        Change::RemoveNetwork { network } => agent.remove_network(network, false).await?,
+
         Change::CreateService(request) => {
             agent_support::require_for_service(agent, &request.name).await?;
             agent_support::require_for_ports(agent, &request.published).await?;
-            agent.post("/v1/services", request).await
+            agent.create_service(request).await?;
         }
         Change::UpdateService { network, service, update } => {
             let ports = update.published.as_deref().unwrap_or_default();
             agent_support::require_for_ports(agent, ports).await?;
-            agent.patch(&path(service, Some(network.as_str())), update).await
+            agent.update_service(service, Some(network.as_str()), None, update).await?;
         }
         Change::RemoveService { network, service } => {
-            agent.delete(&path(service, Some(network.as_str()))).await
+            agent.remove_service(service, Some(network.as_str())).await?;
         }
         Change::PublishPort { network, service, publication } => {
-            agent.post(&publications_path(service, network.as_deref()), publication).await
+            agent.publish(service, network.as_deref(), publication).await?;
         }
+
         Change::AddPolicy { network, owner, policy } => {
             agent_support::require_for_policy(agent, policy).await?;
-            let path = format!("/v1/networks/{network}/policies?owner={owner}");
-            agent.post(&path, &CreatePolicy(policy.clone())).await
+            agent.add_policy(network, Some(owner), &CreatePolicy(policy.clone())).await?;
         }
-        Change::RemovePolicy { network, name } => {
-            agent.delete(&format!("/v1/networks/{network}/policies/{name}")).await
-        }
-    };
-    Ok(response.map(drop)?)
+        Change::RemovePolicy { network, name } => agent.remove_policy(network, name).await?,
+    }
+    Ok(())
 }

@@ -8,7 +8,6 @@ use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange
 
 use crate::{
     Client,
-    client::encode,
     common::{
         agent_support, consent,
         findings::Changed,
@@ -146,10 +145,10 @@ impl Update {
                  --no-docker-api or --dismiss-conflicts",
             )?;
         self.settings.check_open_ports(agent, &self.network, self.force).await?;
-        let path = format!("/v1/networks/{}", encode(&self.network));
+
         // A label that takes effect wins its port from younger containers on other networks.
         if let Some(more) = more.as_ref().filter(|more| !more.label_ports.is_empty()) {
-            let before: NetworkStatus = agent.get(&path).await?;
+            let before = agent.network(&self.network).await?;
             let all = [before.settings.label_ports, more.label_ports.clone()].concat();
             check_label_ports(agent, &self.network, all, self.force, consent::OTHER_PORT).await?;
         }
@@ -174,18 +173,18 @@ impl Update {
                 "adding to a list",
             )
             .await?;
-            let _: NetworkStatus = agent.post(&format!("{path}/settings"), more).await?;
+            agent.extend_settings(&self.network, more).await?;
         }
-        let before: NetworkStatus = agent.get(&path).await?;
-        let mut status: NetworkStatus = agent.patch(&path, &update).await?;
+        let before = agent.network(&self.network).await?;
+        let mut status = agent.update_network(&self.network, &update).await?;
         warn_of_removed(&before.settings, &status, &update);
         if self.dismiss_conflicts {
-            agent.delete::<()>(&format!("{path}/conflicts")).await?;
+            agent.dismiss_conflicts(&self.network).await?;
         }
         // This comes last, because it cannot be undone.
         if let Some(encryption) = encryption {
             encryption.run(agent).await?;
-            status = agent.get(&path).await?;
+            status = agent.network(&self.network).await?;
         }
         out.show_line(&status, &status.network.name)?;
         Changed::default().network(&status.network.name).warn_of_findings(agent).await;
@@ -217,10 +216,9 @@ pub(crate) async fn set_docker_mode(
 ) -> anyhow::Result<()> {
     let route = "/v1/networks/{network}/docker";
     agent_support::require_route(agent, route, "adding an existing network to Docker").await?;
-    let path = route.replace("{network}", &encode(network));
-    let _: NetworkStatus = match mode {
-        Some(mode) => agent.post(&path, &AddToDocker { mode }).await?,
-        None => agent.delete(&path).await?,
+    match mode {
+        Some(mode) => agent.add_to_docker(network, &AddToDocker { mode }).await?,
+        None => agent.remove_from_docker(network).await?,
     };
     Ok(())
 }

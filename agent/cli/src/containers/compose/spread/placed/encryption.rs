@@ -4,6 +4,7 @@ use weft_model::{Chain, CollectTree as _};
 
 use crate::{
     Client,
+    client::TunnelScope,
     common::underlay::test_tunnels,
     containers::compose::{
         advice::Advice,
@@ -38,8 +39,8 @@ pub(super) async fn decide(
         return Ok(false);
     }
 
-    let nodes = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(",");
-    let test = match test_tunnels(agent, &format!("nodes={nodes}")).await {
+    let scope = TunnelScope::Nodes(nodes.into_iter().collect());
+    let test = match test_tunnels(agent, scope).await {
         Ok(test) => test,
         Err(_) if candidates.is_empty() => return Ok(false),
         Err(error) => return Err(stays_plain(&Chain(error.as_ref()).to_string())),

@@ -1,0 +1,100 @@
+//! The calls for services and their published ports.
+//!
+//! `network` may be `None` if only one network has the service.
+
+use std::{fmt::Display, num::NonZeroU16};
+
+use weft_control::services::options::Extended;
+use weft_model::{Label, Protocol, Publication};
+
+use super::{Client, ClientError, route::Route};
+use crate::types::{CreateService, ServiceDetails, UpdateService};
+
+impl Client {
+    /// Lists the services of one network, or of all.
+    pub async fn services(
+        &self,
+        network: Option<&str>,
+    ) -> Result<Vec<ServiceDetails>, ClientError> {
+        self.get(&Route::new("services").optional("network", network)).await
+    }
+
+    /// Like [`services`](Self::services), with an entry for each project's part of a service.
+    pub async fn services_by_project(
+        &self,
+        network: Option<&str>,
+    ) -> Result<Vec<ServiceDetails>, ClientError> {
+        let route = Route::new("services").optional("network", network).param("by_project", true);
+        self.get(&route).await
+    }
+
+    pub async fn service(
+        &self,
+        name: impl Display,
+        network: Option<&str>,
+    ) -> Result<ServiceDetails, ClientError> {
+        let route = Route::new("services").join(name).optional("network", network);
+        self.get(&route).await
+    }
+
+    pub async fn create_service(
+        &self,
+        request: &Extended<CreateService>,
+    ) -> Result<ServiceDetails, ClientError> {
+        self.post("/v1/services", request).await
+    }
+
+    /// With `revision`, fails with a conflict if the service has changed since.
+    pub async fn update_service(
+        &self,
+        name: &Label,
+        network: Option<&str>,
+        revision: Option<u64>,
+        request: &Extended<UpdateService>,
+    ) -> Result<ServiceDetails, ClientError> {
+        let route = Route::new("services")
+            .join(name)
+            .optional("network", network)
+            .optional("revision", revision);
+        self.patch(&route, request).await
+    }
+
+    pub async fn remove_service(
+        &self,
+        name: impl Display,
+        network: Option<&str>,
+    ) -> Result<(), ClientError> {
+        let route = Route::new("services").join(name).optional("network", network);
+        self.delete(&route).await
+    }
+
+    pub async fn publish(
+        &self,
+        name: &Label,
+        network: Option<&str>,
+        request: &Publication,
+    ) -> Result<ServiceDetails, ClientError> {
+        let route =
+            Route::new("services").join(name).join("publications").optional("network", network);
+        self.post(&route, request).await
+    }
+
+    /// Closes the host ports that lead to the container port `target`, or only `port`.
+    pub async fn unpublish(
+        &self,
+        name: &Label,
+        network: Option<&str>,
+        port: Option<NonZeroU16>,
+        target: NonZeroU16,
+        protocol: Protocol,
+    ) -> Result<ServiceDetails, ClientError> {
+        let route = Route::new("services")
+            .join(name)
+            .join("publications")
+            .param("target", target)
+            .param("protocol", protocol)
+            .optional("port", port)
+            .optional("network", network);
+        self.delete(&route).await
+    }
+}

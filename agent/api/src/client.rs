@@ -133,6 +133,7 @@ impl Client {
         } else {
             response.await
         }?;
+
         if !status.is_success() {
             let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem {
                 error: format!("{status}: {}", String::from_utf8_lossy(&body)),
@@ -199,20 +200,22 @@ async fn exchange(
         .header("content-type", "application/json")
         .body(Full::new(body))
         .expect("callers percent-encode the path");
+
     let (mut sender, connection) =
         http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
     let send = async {
         let (head, body) = sender.send_request(request).await?.into_parts();
         Ok((head, body.collect().await?.to_bytes()))
     };
+
     // A hyper connection makes progress only while it is polled, so poll it until the response is
     // complete.
     tokio::pin!(connection, send);
-    let mut open = true;
+    let mut is_open = true;
     loop {
         tokio::select! {
-            answer = &mut send => return answer.map_err(ClientError::Broken),
-            _ = &mut connection, if open => open = false,
+            response = &mut send => return response.map_err(ClientError::Broken),
+            _ = &mut connection, if is_open => is_open = false,
         }
     }
 }
@@ -295,8 +298,8 @@ impl ClientError {
 
     /// Returns whether the agent responded with 409 Conflict and named `field` as the cause.
     pub fn is_conflict_of(&self, field: &str) -> bool {
-        let of_field = |(_, problem): (_, &Problem)| problem.field.as_deref() == Some(field);
-        self.is_conflict() && self.refusal().is_some_and(of_field)
+        let cause = self.refusal().and_then(|(_, problem)| problem.field.as_deref());
+        self.is_conflict() && cause == Some(field)
     }
 
     /// Returns whether the agent responded with 404 Not Found.

@@ -16,6 +16,7 @@ pub async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
     if !terminal.is_terminal() {
         return work.await;
     }
+
     tokio::pin!(work);
     let started = Instant::now();
     let mut seconds = time::interval_at(started + SECOND, SECOND);

@@ -429,7 +429,7 @@ pub struct IssuerDetails {
 }
 
 impl IssuerDetails {
-    /// Also reads the answer of a 0.3.0 agent.
+    /// Checks both fields, because an agent of release 0.3.0 sets only `authority`.
     pub fn has_ca_key(&self) -> bool {
         self.ca_key || self.status.authority
     }

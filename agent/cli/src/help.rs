@@ -27,8 +27,10 @@ const GROUP_SEPARATOR: &str = "\n \n";
 /// Returns the help template of the root command.
 pub(crate) fn template() -> String {
     let root = Command::augment_subcommands(clap::Command::new("weft"));
-    let (header, literal) = (root.get_styles().get_header(), root.get_styles().get_literal());
+    let header = root.get_styles().get_header();
+    let literal = root.get_styles().get_literal();
     let width = root.get_subcommands().map(|command| command.get_name().len()).max().unwrap_or(0);
+
     let row = |command: &clap::Command| {
         let about = command.get_about().map(ToString::to_string).unwrap_or_default();
         format!("\n  {literal}{:width$}{literal:#}  {about}", command.get_name())

@@ -183,6 +183,7 @@ impl Cli {
         let client = Client::for_command(&socket);
         let stdout = &mut io::stdout().lock();
         let out = &mut Output::new(format, stdout);
+
         match self.command {
             // The agent and `weft run` change namespaces, so they must start before any thread
             // does.

@@ -21,14 +21,18 @@ pub(crate) fn as_positional(mut words: Vec<OsString>) -> Vec<OsString> {
     if !starts_with_network(command) {
         return words;
     }
-    let (mut networks, mut at) = (Vec::new(), start);
-    while let Some(word) = words.get(at).map(|word| word.to_string_lossy()).filter(|it| it != "--")
-    {
+
+    let mut networks = Vec::new();
+    let mut at = start;
+    while at < words.len() && words[at] != "--" {
+        let word = words[at].to_string_lossy();
+        // The value is the next word, or follows an equals sign.
         let (value, length) = match word.strip_prefix(FLAG) {
             Some("") => (words.get(at + 1).and_then(|next| next.to_str()), 2),
             rest => (rest.and_then(|rest| rest.strip_prefix('=')), 1),
         };
-        // clap reports a flag that has no value.
+
+        // Leave a flag without a value in place, so that clap reports it.
         match value.filter(|value| !value.starts_with('-')).map(OsString::from) {
             Some(value) => {
                 networks.push(value);
@@ -43,11 +47,15 @@ pub(crate) fn as_positional(mut words: Vec<OsString>) -> Vec<OsString> {
 
 /// Returns the innermost command that `words` name, and the index of the word after its name.
 fn subcommand<'a>(root: &'a Command, words: &[OsString]) -> (&'a Command, usize) {
-    let (mut command, mut at) = (root, 1);
+    let mut command = root;
+    let mut at = 1;
     while let Some(word) = words.get(at).filter(|_| command.has_subcommands()) {
         let long = word.to_str().and_then(|word| word.strip_prefix("--"));
         match (command.find_subcommand(word), long) {
-            (Some(inner), _) => (command, at) = (inner, at + 1),
+            (Some(inner), _) => {
+                command = inner;
+                at += 1;
+            }
             // Only global options precede a command, and each has a value.
             (None, Some(long)) => at += if long.contains('=') { 1 } else { 2 },
             (None, None) => break,
@@ -58,7 +66,7 @@ fn subcommand<'a>(root: &'a Command, words: &[OsString]) -> (&'a Command, usize)
 
 fn starts_with_network(command: &Command) -> bool {
     let first = command.get_positionals().next();
-    first.is_some_and(|it| ["network", "networks"].contains(&it.get_id().as_str()))
+    first.is_some_and(|argument| ["network", "networks"].contains(&argument.get_id().as_str()))
 }
 
 #[cfg(test)]

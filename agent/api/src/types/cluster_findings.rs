@@ -61,7 +61,9 @@ impl ClusterFindings {
 
     /// Returns each finding once for every node that reports it.
     pub fn by_node(&self) -> impl Iterator<Item = (&FindingText, &Label)> {
-        self.findings.iter().flat_map(|one| one.nodes.iter().map(move |node| (&one.text, node)))
+        self.findings
+            .iter()
+            .flat_map(|shared| shared.nodes.iter().map(move |node| (&shared.text, node)))
     }
 }
 

@@ -35,8 +35,10 @@ pub struct EncryptNetwork {
 impl TunnelTest {
     /// Returns the reasons not to encrypt, if there are any. `force` accepts unreachable hosts.
     pub fn obstacles(&self, force: bool) -> Option<String> {
-        let unreachable = self.unreachable.iter().filter(|_| !force).map(|it| &it.reason);
-        let all = Vec::from_iter(self.faults.iter().chain(unreachable).map(String::as_str));
-        (!all.is_empty()).then(|| all.join("; "))
+        let mut reasons = self.faults.clone();
+        if !force {
+            reasons.extend(self.unreachable.iter().map(|host| host.reason.clone()));
+        }
+        (!reasons.is_empty()).then(|| reasons.join("; "))
     }
 }

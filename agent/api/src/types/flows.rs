@@ -193,7 +193,7 @@ impl Observations {
 
 impl From<Observations> for FlowReport {
     fn from(Observations { flows, gaps, recorded, .. }: Observations) -> Self {
-        Self { flows: flows.into_iter().map(|it| it.flow).collect(), gaps, recorded }
+        Self { flows: flows.into_iter().map(|observed| observed.flow).collect(), gaps, recorded }
     }
 }
 
@@ -212,16 +212,14 @@ impl ObservedFlow {
 
 impl From<Flow> for ObservedFlow {
     fn from(flow: Flow) -> Self {
-        let (source_selector, destination_selector, domain) = Default::default();
-        let (open, current_verdict, current_policy) = Default::default();
         Self {
             flow,
-            source_selector,
-            destination_selector,
-            domain,
-            open,
-            current_verdict,
-            current_policy,
+            source_selector: None,
+            destination_selector: None,
+            domain: None,
+            open: 0,
+            current_verdict: None,
+            current_policy: None,
         }
     }
 }

@@ -68,8 +68,9 @@ pub(crate) async fn require_for_service(agent: &Client, service: &Label) -> anyh
 
 /// Fails if an option differs from its default and the agent would ignore it.
 pub(crate) async fn require_for_options(agent: &Client, options: &Options) -> anyhow::Result<()> {
-    // Every release has the other options, and the first one cannot describe its API.
-    let newer = OPTIONS.iter().filter(|it| it.extension.is_some() || it.name == "prefer");
+    // Check only the newer options, because release 0.1.0 has the others but no API description.
+    let newer =
+        OPTIONS.iter().filter(|option| option.extension.is_some() || option.name == "prefer");
     for option in newer.filter(|option| options.get(option).is_some()) {
         require_field(agent, ("CreateService", option.field), &format!("--{}", option.name))
             .await?;

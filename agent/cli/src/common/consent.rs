@@ -10,7 +10,7 @@ use weft_control::{
     projection::{host_ports, overlap, places},
     request::SERVICE_LABEL,
 };
-use weft_model::{Label, Publication};
+use weft_model::Label;
 
 use super::output;
 use crate::Client;
@@ -45,7 +45,7 @@ pub(crate) async fn for_change(
     let request = DryRun { changes: vec![change], flows: false };
     match agent.dry_run(&request).await {
         Ok(outcome) => for_closing(force, &outcome.closed_ports, remedy),
-        // An older agent cannot try the change, and the real request explains an invalid one.
+        // Continue if an older agent cannot try the change. If it is invalid, the real request fails.
         Err(error) if error.refusal().is_some_and(|(status, _)| status.is_client_error()) => Ok(()),
         Err(error) => Err(error.into()),
     }
@@ -54,27 +54,35 @@ pub(crate) async fn for_change(
 /// Requires consent if a port of the new endpoint would replace, on this host, one that labels publish
 /// for another service.
 pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> anyhow::Result<()> {
-    let fixed =
-        new.ports.iter().filter_map(|it| Some(host_ports(it.host_ip, it.protocol, it.host_port?)));
-    let fixed: Vec<_> = fixed.flatten().collect();
-    if force || fixed.is_empty() {
+    let fixed_ports: Vec<_> = new
+        .ports
+        .iter()
+        .filter_map(|port| Some(host_ports(port.host_ip, port.protocol, port.host_port?)))
+        .flatten()
+        .collect();
+    if force || fixed_ports.is_empty() {
         return Ok(());
     }
-    let is_taken =
-        |port: &Publication| places(port).any(|at| fixed.iter().any(|it| overlap(it, &at)));
-    let own = new.service.as_ref().map(Label::as_str);
-    let own = own.or_else(|| new.labels.get(SERVICE_LABEL).map(String::as_str));
-    let services = agent.services(None).await?;
+
+    let labelled_service = new.labels.get(SERVICE_LABEL).map(String::as_str);
+    let own_service = new.service.as_ref().map(Label::as_str).or(labelled_service);
+
     let mut closed = Vec::new();
-    for service in services.iter().filter(|it| it.from_labels && Some(it.name.as_str()) != own) {
-        let open = service.published.iter().filter(|it| it.here == "open");
-        closed.extend(open.map(|it| it.publication).filter(is_taken).map(|publication| {
-            ClosedPort {
-                network: service.network.clone(),
-                service: service.name.clone(),
-                publication,
+    for service in agent.services(None).await? {
+        if !service.from_labels || Some(service.name.as_str()) == own_service {
+            continue;
+        }
+        for port in service.published.iter().filter(|port| port.here == "open") {
+            let is_taken = places(&port.publication)
+                .any(|place| fixed_ports.iter().any(|fixed| overlap(fixed, &place)));
+            if is_taken {
+                closed.push(ClosedPort {
+                    network: service.network.clone(),
+                    service: service.name.clone(),
+                    publication: port.publication,
+                });
             }
-        }));
+        }
     }
     for_closing(force, &closed, OTHER_PORT)
 }
@@ -87,7 +95,8 @@ pub(crate) fn for_closing(force: bool, closed: &[ClosedPort], remedy: &str) -> a
 /// Describes the effect of a command that closes `closed`, unless that is empty.
 pub(crate) fn closing(closed: &[ClosedPort]) -> Option<String> {
     let ports = closed.iter().map(|ClosedPort { network, service, publication }| {
-        let (ports, protocol) = (publication.ports(), publication.protocol);
+        let ports = publication.ports();
+        let protocol = publication.protocol;
         format!("port {ports}/{protocol} of service {} in network {network}", service.as_service())
     });
     (!closed.is_empty())

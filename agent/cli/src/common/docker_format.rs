@@ -9,7 +9,7 @@ use weft_api::{
     types::{EndpointStatus, NetworkState, NetworkStatus, NodeStatus},
 };
 use weft_control::cluster::lookup::Reference;
-use weft_model::{CollectTree as _, Family, Network, Pool};
+use weft_model::{Family, Network, Pool};
 
 /// Describes a network in Docker's format. `nodes` lists all cluster nodes, including this node.
 ///
@@ -20,6 +20,7 @@ pub(crate) fn describe(status: &NetworkStatus, nodes: &[NodeStatus], verbose: bo
     let network = &status.network;
     let created = i64::try_from(network.created).ok();
     let created = created.and_then(|seconds| OffsetDateTime::from_unix_timestamp(seconds).ok());
+
     let mut shown = json!({
         "Name": network.name,
         "Id": network.id,
@@ -83,7 +84,9 @@ pub(crate) fn predefined_status(name: &str) -> Value {
 fn pool(pool: &Pool) -> Value {
     let mut config = Map::new();
     config.insert("Subnet".into(), json!(pool.subnet));
-    config.extend(pool.range.map(|range| ("IPRange".into(), json!(range))));
+    if let Some(range) = pool.range {
+        config.insert("IPRange".into(), json!(range));
+    }
     config.insert("Gateway".into(), json!(pool.gateway));
     if !pool.aux.is_empty() {
         config.insert("AuxiliaryAddresses".into(), json!(pool.aux));
@@ -118,17 +121,27 @@ fn address(endpoint: &EndpointStatus, family: Family) -> String {
 
 fn options(network: &Network) -> BTreeMap<&'static str, String> {
     let options = &network.options;
-    let mtu = options.mtu.map(|mtu| ("mtu", mtu.to_string()));
-    let switches = [
-        ("multicast", options.multicast.then_some("true")),
-        ("encrypted", network.encrypted.then_some("true")),
-        ("icc", options.isolated.then_some("false")),
-    ];
-    let switches = switches.into_iter().filter_map(|(key, value)| Some((key, value?.to_owned())));
-    let parent = options.macvlan.and_then(|macvlan| macvlan.parent);
-    let parent = parent.map(|parent| ("parent", parent.to_string()));
-    let mode = options.macvlan.map(|macvlan| ("macvlan_mode", macvlan.mode.to_string()));
-    switches.chain(mtu).chain(parent).chain(mode).collect_tree()
+    let mut shown = BTreeMap::new();
+    if let Some(mtu) = options.mtu {
+        shown.insert("mtu", mtu.to_string());
+    }
+    if options.multicast {
+        shown.insert("multicast", "true".into());
+    }
+    if network.encrypted {
+        shown.insert("encrypted", "true".into());
+    }
+    if options.isolated {
+        shown.insert("icc", "false".into());
+    }
+
+    if let Some(macvlan) = options.macvlan {
+        shown.insert("macvlan_mode", macvlan.mode.to_string());
+        if let Some(parent) = macvlan.parent {
+            shown.insert("parent", parent.to_string());
+        }
+    }
+    shown
 }
 
 fn peers(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
@@ -150,6 +163,7 @@ fn services(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {
             "Info": {"Host": endpoint.node, "Host IP": node.map(|node| node.vtep)},
         }));
     }
+
     let services = services
         .into_iter()
         .map(|(service, tasks)| (service, json!({"Ports": [], "Tasks": tasks})));

@@ -28,14 +28,14 @@ pub(crate) async fn of_cluster(
     status: &Status,
 ) -> Result<ClusterFindings, ClientError> {
     let me = &status.node.name;
-    let all = match agent.findings().await {
+    let cluster = match agent.findings().await {
         Err(error) if error.is_missing() => of_older_agent(agent).await?,
-        all => all?,
+        cluster => cluster?,
     };
-    let others = all.by_node().filter(|(_, node)| *node != me);
+    let others = cluster.by_node().filter(|(_, node)| *node != me);
     let others = others.map(|(text, node)| (text.clone(), node.clone()));
-    let own = status.findings.iter().cloned().map(Finding::split);
-    Ok(ClusterFindings::merge(own.chain(others), all.unknown_nodes.clone()))
+    let local = status.findings.iter().cloned().map(Finding::split);
+    Ok(ClusterFindings::merge(local.chain(others), cluster.unknown_nodes.clone()))
 }
 
 /// Lists all other nodes as unknown, for an agent that has not been restarted since an upgrade.
@@ -48,14 +48,15 @@ async fn of_older_agent(agent: &Client) -> Result<ClusterFindings, ClientError> 
 }
 
 /// Returns the first line of `weft status`, such as "Found 1 error, 2 warnings."
-pub(crate) fn headline(all: &ClusterFindings) -> String {
+pub(crate) fn headline(cluster: &ClusterFindings) -> String {
     let count = |severity: Severity| {
-        let count = all.findings.iter().filter(|one| one.text.severity == severity).count();
+        let count =
+            cluster.findings.iter().filter(|finding| finding.text.severity == severity).count();
         (count > 0).then(|| plural(count, severity.as_str()))
     };
     let counts: Vec<_> =
         [Severity::Error, Severity::Warning].into_iter().filter_map(count).collect();
-    match (counts.is_empty(), all.unknown_nodes.len()) {
+    match (counts.is_empty(), cluster.unknown_nodes.len()) {
         (true, 0) => "No problems found.".to_owned(),
         (true, hosts) => format!("No findings, but {} did not report.", plural(hosts, "host")),
         (false, _) => format!("Found {}.", counts.join(", ")),
@@ -103,7 +104,8 @@ impl Changed {
 
     /// Adds the published ports of a service.
     pub(crate) fn ports(mut self, service: &ServiceStatus) -> Self {
-        self.ports.extend(service.published.iter().flat_map(|it| it.publication.ports().numbers()));
+        self.ports
+            .extend(service.published.iter().flat_map(|port| port.publication.ports().numbers()));
         self
     }
 
@@ -114,23 +116,35 @@ impl Changed {
         }
         tokio::time::sleep(SETTLE_TIME).await;
         // The change has been made, so a failed query must not fail the command.
-        let all = agent.findings().await.unwrap_or_default();
-        for finding in all.findings.iter().filter(|one| self.is_subject_of(&one.text)) {
+        let cluster = agent.findings().await.unwrap_or_default();
+        for finding in cluster.findings.iter().filter(|finding| self.is_subject_of(&finding.text)) {
             output::report(describe(finding));
         }
     }
 
     fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
-        let port = subject.strip_prefix("port ").and_then(|port| port.split('/').next());
-        let port = port.and_then(|port| port.rsplit([':', '-']).next()?.parse().ok());
-        let network = subject.rsplit_once("network ").map(|(_, name)| name);
-        // An allow policy opens a bypass for the policies of the container's other network.
-        let is_other_path = |name: &Label| problem.contains(&format!("(network {name})"));
-        port.is_some_and(|port| self.ports.contains(&port))
-            || id == FindingId::EgressBypass.as_str() && self.networks.iter().any(is_other_path)
-            || id != FindingId::ServiceDown.as_str()
-                && self.networks.iter().any(|name| Some(name.as_str()) == network)
+        if port_of(subject).is_some_and(|port| self.ports.contains(&port)) {
+            return true;
+        }
+
+        // A new allow policy can open a bypass. That finding's subject is the container's other
+        // network, so look for the changed network in its text.
+        if id == FindingId::EgressBypass.as_str()
+            && self.networks.iter().any(|name| problem.contains(&format!("(network {name})")))
+        {
+            return true;
+        }
+
+        let Some((_, network)) = subject.rsplit_once("network ") else { return false };
+        id != FindingId::ServiceDown.as_str()
+            && self.networks.iter().any(|name| name.as_str() == network)
     }
+}
+
+/// Returns the last port number in a subject such as `port 192.0.2.1:8080-8089/tcp`.
+fn port_of(subject: &str) -> Option<u16> {
+    let without_protocol = subject.strip_prefix("port ")?.split('/').next()?;
+    without_protocol.rsplit([':', '-']).next()?.parse().ok()
 }
 
 #[cfg(test)]

@@ -55,14 +55,14 @@ impl<'a> Output<'a> {
         self.show(value, |out| writeln!(out, "{line}"))
     }
 
-    /// Prints `all` as JSON, or as a table with one row per item.
+    /// Prints `items` as JSON, or as a table with one row per item.
     pub(crate) fn show_all<T: Serialize, const N: usize>(
         &mut self,
-        all: &[T],
+        items: &[T],
         headings: [&str; N],
         row: impl FnMut(&T) -> [String; N],
     ) -> io::Result<()> {
-        self.show(&all, |out| out.table(headings, all.iter().map(row)))
+        self.show(&items, |out| out.table(headings, items.iter().map(row)))
     }
 
     /// Writes `value` as indented JSON.
@@ -87,7 +87,8 @@ impl<'a> Output<'a> {
         names: &[T],
         mut remove: impl AsyncFnMut(&T) -> Result<(), E>,
     ) -> anyhow::Result<()> {
-        let (mut removed, mut result) = (Vec::new(), Ok(()));
+        let mut removed = Vec::new();
+        let mut result = Ok(());
         for name in names {
             result = remove(name).await;
             if result.is_err() {
@@ -95,6 +96,7 @@ impl<'a> Output<'a> {
             }
             removed.push(name.to_string());
         }
+
         if !removed.is_empty() {
             self.show(&json!({"removed": removed}), |out| {
                 removed.iter().try_for_each(|name| writeln!(out, "{}", escape::line(name)))

@@ -59,36 +59,32 @@ pub(crate) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
         None => (None, None),
         Some(before) => host_part(before)?,
     };
+
     let count = container.len();
     if count > MAX_PORTS {
         return Err(too_many_ports(count));
     }
-    let requests = container.enumerate().map(|(nth, container_port)| {
-        let request = PortRequest {
-            host_ip,
-            host_port: None,
-            host_port_last: None,
-            container_port,
-            protocol,
-        };
-        match &host {
-            None => request,
-            // As in Docker, a single container port gets any free host port in the range.
-            Some(host) if count == 1 => PortRequest {
-                host_port: Some(*host.start()),
-                host_port_last: (host.start() < host.end()).then_some(*host.end()),
-                ..request
-            },
-            Some(host) => PortRequest { host_port: host.clone().nth(nth), ..request },
-        }
-    });
-    match &host {
-        Some(host) if count > 1 && host.len() != count => Err(format!(
+    if let Some(host) = &host
+        && count > 1
+        && host.len() != count
+    {
+        return Err(format!(
             "port ranges differ in size: {} on the host, {count} in the container",
             host.len()
-        )),
-        _ => Ok(requests.collect()),
+        ));
     }
+
+    let mut requests = Vec::new();
+    for (offset, container_port) in container.enumerate() {
+        let host_port = host.clone().and_then(|mut ports| ports.nth(offset));
+        // As in Docker, a single container port gets any free host port in the range.
+        let host_port_last = match &host {
+            Some(host) if count == 1 && host.len() > 1 => Some(*host.end()),
+            _ => None,
+        };
+        requests.push(PortRequest { host_ip, host_port, host_port_last, container_port, protocol });
+    }
+    Ok(requests)
 }
 
 /// Parses the text before the container port: a host address, host ports, or both.
@@ -99,6 +95,7 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
         _ if text.contains('.') || text.starts_with('[') => (text, ""),
         _ => ("", text),
     };
+
     let ip = match ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')) {
         _ if ip.is_empty() => None,
         Some(v6) => Some(address(v6)?),

@@ -77,6 +77,7 @@ impl Ssh {
             !destination.is_empty() && !destination.starts_with('-'),
             "invalid SSH destination {destination:?}; pass SSH options with --ssh"
         );
+
         let mut words = self.ssh.text.split_whitespace().map(str::to_owned);
         let mut login = Login::new(words.next().context("--ssh is empty")?, words.collect());
         if login.is_openssh() {
@@ -118,8 +119,11 @@ impl Shell {
         arguments: &[&str],
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
-        let open = self.session.take().and_then(Session::if_open);
-        let session = open.map_or_else(|| self.start(&session::command()).map(Session::new), Ok)?;
+        let session = match self.session.take().and_then(Session::if_open) {
+            Some(open) => open,
+            None => Session::new(self.start(&session::command())?),
+        };
+
         let mut slot = self.session.borrow_mut();
         let (code, output) = slot.insert(session).run(&script.command(arguments), input)?;
         script.result(code, output)
@@ -178,10 +182,11 @@ impl Script {
             ),
             Some(code) => code,
         };
+
         if let Some((_, reason)) = self.failures.iter().find(|(known, _)| *known == code) {
             bail!("{reason}");
         }
-        // Cloud images print on standard output which user to log in as.
+        // Show the output, in which a cloud image names the user to log in as.
         io::stderr().write_all(&output)?;
         bail!("see the output above")
     }

@@ -4,7 +4,7 @@ use weft_api::{
     addresses::{is_public, spans_public},
     client::TunnelScope,
     progress,
-    types::{Status, TunnelTest},
+    types::TunnelTest,
 };
 
 use crate::Client;
@@ -12,11 +12,17 @@ use crate::Client;
 /// Returns whether hosts reach each other at public addresses, including those of a NAT.
 pub(crate) async fn has_public_paths(agent: &Client) -> bool {
     let nodes = agent.nodes().await.unwrap_or_default();
-    let crosses_nat = |status: Status| {
-        status.encryption.peers.iter().filter_map(|peer| peer.address).any(|at| is_public(at.ip()))
-    };
-    spans_public(&Vec::from_iter(nodes.iter().map(|node| node.vtep.ip())))
-        || nodes.len() > 1 && agent.status().await.is_ok_and(crosses_nat)
+    if nodes.len() < 2 {
+        return false;
+    }
+    if spans_public(&Vec::from_iter(nodes.iter().map(|node| node.vtep.ip()))) {
+        return true;
+    }
+
+    // Hosts behind NAT advertise private addresses, so check the addresses that the tunnel uses.
+    let Ok(status) = agent.status().await else { return false };
+    let mut addresses = status.encryption.peers.iter().filter_map(|peer| peer.address);
+    addresses.any(|address| is_public(address.ip()))
 }
 
 /// Tests the tunnels between the hosts that `scope` selects.

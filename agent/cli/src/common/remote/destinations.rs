@@ -39,43 +39,58 @@ impl Destinations {
     }
 
     pub(crate) fn remember(node: NodeId, destination: &str) {
-        let mut all = Self::load();
-        all.nodes.insert(node, destination.into());
-        // Without the file, `find` still has its other candidates.
-        let _ = Self::file().write(&all);
+        let mut destinations = Self::load();
+        destinations.nodes.insert(node, destination.into());
+        // Ignore a failure, because `find` has other candidates.
+        let _ = Self::file().write(&destinations);
     }
 
     /// Returns the first destination whose host key is known: the one that added the node, its
     /// address, its name, a name of its address, or its name in a domain. Under sudo, the caller's known
     /// hosts count after root's.
     pub(crate) fn find(&self, ssh: &Ssh, node: NodeId, name: &Label, address: IpAddr) -> String {
-        let (added, address) = (self.nodes.get(&node), address.to_string());
-        if Settings::of(ssh, &Account::Own, name.as_str()).is_none() {
+        let address = address.to_string();
+        let is_openssh = Settings::of(ssh, &Account::Own, name.as_str()).is_some();
+        if !is_openssh {
             return address;
         }
+
         let accounts: Vec<_> = iter::once(Account::Own).chain(ssh.fallback()).collect();
-        let knows = |account: &Account, destination: &str| {
-            Settings::of(ssh, account, destination).is_some_and(|it| it.has_host_key())
-        };
-        if let Some(added) = added.filter(|it| accounts.iter().any(|account| knows(account, it))) {
+        let added = self.nodes.get(&node);
+        if let Some(added) = added
+            && accounts.iter().any(|account| knows_host_key(ssh, account, added))
+        {
             return added.clone();
         }
-        let known = accounts.iter().find_map(|account| {
-            let reverse =
-                iter::once_with(|| account.output("getent", ["hosts", &address])).flatten();
-            let reverse =
-                reverse.flat_map(|it| Vec::from_iter(it.split_whitespace().map(String::from)));
-            let qualified =
-                iter::once_with(|| Settings::of(ssh, account, name.as_str())?.qualified(name));
-            let direct = [address.clone(), name.to_string()].into_iter();
-            direct.chain(reverse).chain(qualified.flatten()).find(|it| knows(account, it))
-        });
-        known.unwrap_or_else(|| added.unwrap_or(&address).clone())
+
+        let known =
+            accounts.iter().find_map(|account| known_destination(ssh, account, name, &address));
+        known.or_else(|| added.cloned()).unwrap_or(address)
     }
 
     fn file() -> StateFile<Self> {
         StateFile::new(AgentConfig::load(None).unwrap_or_default().state_dir.join("ssh-hosts.json"))
     }
+}
+
+/// Returns the first of a node's address and names whose host key `account` knows.
+fn known_destination(ssh: &Ssh, account: &Account, name: &Label, address: &str) -> Option<String> {
+    let is_known = |destination: &&str| knows_host_key(ssh, account, destination);
+    if let Some(direct) = [address, name.as_str()].into_iter().find(is_known) {
+        return Some(direct.to_owned());
+    }
+
+    let reverse_names = account.output("getent", ["hosts", address]).unwrap_or_default();
+    if let Some(reverse) = reverse_names.split_whitespace().find(is_known) {
+        return Some(reverse.to_owned());
+    }
+
+    let qualified = Settings::of(ssh, account, name.as_str())?.qualified(name)?;
+    knows_host_key(ssh, account, &qualified).then_some(qualified)
+}
+
+fn knows_host_key(ssh: &Ssh, account: &Account, destination: &str) -> bool {
+    Settings::of(ssh, account, destination).is_some_and(|settings| settings.has_host_key())
 }
 
 /// The output of `ssh -G`, which is the configuration for one destination.
@@ -87,8 +102,11 @@ struct Settings<'a> {
 impl<'a> Settings<'a> {
     /// Returns `None` for another client than OpenSSH.
     fn of(ssh: &Ssh, account: &'a Account, destination: &str) -> Option<Self> {
-        let login =
-            Some(ssh.to(destination).ok()?.login.into_inner()).filter(|it| it.is_openssh())?;
+        let login = ssh.to(destination).ok()?.login.into_inner();
+        if !login.is_openssh() {
+            return None;
+        }
+
         let arguments = iter::once("-G").chain(login.arguments.iter().map(String::as_str));
         Some(Self { text: account.output(&login.program, arguments)?, account })
     }
@@ -108,8 +126,10 @@ impl<'a> Settings<'a> {
         let text: String =
             self.key_files().filter_map(|file| self.account.output("cat", ["--", &file])).collect();
         let prefix = format!("{name}.");
-        let mut hosts = text.split(['\n', ' ', ',', '[', ']']).filter(|it| it.starts_with(&prefix));
-        hosts.next().filter(|first| hosts.all(|it| it == *first)).map(String::from)
+        let mut hosts =
+            text.split(['\n', ' ', ',', '[', ']']).filter(|word| word.starts_with(&prefix));
+        let first = hosts.next()?;
+        hosts.all(|host| host == first).then(|| first.to_owned())
     }
 
     fn key_files(&self) -> impl Iterator<Item = String> {

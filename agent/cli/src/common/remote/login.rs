@@ -53,16 +53,23 @@ impl Login {
         if !self.is_under_sudo {
             return self.spawn(command, Stdio::inherit());
         }
+
         let mut child = self.spawn(&format!("printf {READY}; {command}"), Stdio::piped())?;
         let fallback = self.fallback.take();
         self.log = child.stderr.take().map(forward);
         let Err(banner) = await_ready(&mut child) else { return Ok(child) };
-        let (code, log) = (child.wait()?.code(), self.finish_log());
-        // Cloud images print on standard output which user to log in as.
+
+        let code = child.wait()?.code();
+        let log = self.finish_log();
+        // Show the output, in which a cloud image names the user to log in as.
         io::stderr().write_all(&banner)?;
-        let log =
-            log.filter(|log| code.is_some() && !BAD_HOST_KEY.iter().any(|it| log.contains(it)));
+
+        // Do not try again after a signal, or if the host key may be bad.
         let log = log.ok_or(Disconnected)?;
+        if code.is_none() || BAD_HOST_KEY.iter().any(|message| log.contains(message)) {
+            bail!(Disconnected);
+        }
+
         if let Some(account) = fallback {
             output::report("SSH failed as root; trying again as the user who ran sudo");
             self.account = account;
@@ -83,10 +90,13 @@ impl Login {
     }
 
     fn spawn(&self, command: &str, stderr: Stdio) -> anyhow::Result<Child> {
-        self.account
-            .command(&self.program)
-            // A lower level in root's configuration could hide a changed host key.
-            .args(self.fallback.as_ref().filter(|_| self.is_openssh()).map(|_| "-oLogLevel=INFO"))
+        let mut process = self.account.command(&self.program);
+        if self.fallback.is_some() && self.is_openssh() {
+            // Set the level, because a lower one in root's configuration could hide a changed host key.
+            process.arg("-oLogLevel=INFO");
+        }
+
+        process
             .args(&self.arguments)
             .arg(for_any_shell(command))
             .stdin(Stdio::piped())
@@ -106,14 +116,17 @@ impl Drop for Login {
 /// Returns a command line that runs `command` in `sh`. Between single quotes, tcsh rejects a newline
 /// and expands `!`, and fish unescapes a backslash.
 fn for_any_shell(command: &str) -> String {
-    let escape = |text: String, byte: u8| text.replace(char::from(byte), &format!(r"\0{byte:03o}"));
-    let escaped = b"\\\n!'".iter().copied().fold(command.to_owned(), escape);
+    let mut escaped = command.to_owned();
+    for &byte in b"\\\n!'" {
+        escaped = escaped.replace(char::from(byte), &format!(r"\0{byte:03o}"));
+    }
     format!(r#"sh -c 'exec sh -c "$(printf %b "$1")"' weft '{escaped}'"#)
 }
 
 /// Reads the output up to [`READY`], and no further. Fails with an output that ends earlier.
 fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
-    let (stdout, mut banner) = (child.stdout.as_mut().expect("stdout is piped"), Vec::new());
+    let stdout = child.stdout.as_mut().expect("stdout is piped");
+    let mut banner = Vec::new();
     while !banner.ends_with(READY.as_bytes()) {
         let mut byte = [0];
         stdout.read_exact(&mut byte).map_err(|_| mem::take(&mut banner))?;
@@ -126,7 +139,8 @@ fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
 fn forward(stderr: ChildStderr) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        let (mut stderr, mut log) = (BufReader::new(stderr), Vec::new());
+        let mut stderr = BufReader::new(stderr);
+        let mut log = Vec::new();
         while let Ok(chunk @ [_, ..]) = stderr.fill_buf() {
             let _ = io::stderr().write_all(chunk);
             log.extend(chunk.iter().take(MAX_LOG_BYTES - log.len()));
@@ -143,7 +157,7 @@ const READY: &str = "weft-ready";
 /// Parts of OpenSSH's messages about a changed or revoked host key. They are never translated.
 const BAD_HOST_KEY: [&str; 4] = ["HAS CHANGED", "Offending", "REVOKED", "revoked"];
 const MAX_LOG_BYTES: usize = 1 << 16;
-/// A proxy command can keep the standard error open after ssh has exited.
+/// The time to wait for the standard error, which a proxy command can keep open after ssh exits.
 const LOG_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[cfg(test)]

@@ -54,7 +54,9 @@ impl Session {
         // Ignore write errors: if ssh exits early, it has already printed the reason.
         let _ = writeln!(requests, "{} {escaped}", input.len())
             .and_then(|()| requests.write_all(input));
-        let (mut output, mut line) = (Vec::new(), Vec::new());
+
+        let mut output = Vec::new();
+        let mut line = Vec::new();
         while self.output.read_until(b'\n', &mut line)? > 0 {
             if let Some(code) = line.strip_prefix(b"weft-exit ") {
                 output.pop();

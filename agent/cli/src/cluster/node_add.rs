@@ -76,18 +76,21 @@ const SCRIPT: Script = Script {
 
 impl Add {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let alone = self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
+        let fits_all_hosts =
+            self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
         ensure!(
-            alone || self.targets.len() == 1,
+            fits_all_hosts || self.targets.len() == 1,
             "--name and --advertise apply to a single host; repeat `weft node add` for each host"
         );
         let shells = self.targets.iter().map(|target| self.ssh.to(target));
         let shells = shells.collect::<anyhow::Result<Vec<_>>>()?;
-        let (mut added, mut failed) = (Vec::new(), Vec::new());
+
+        let mut added = Vec::new();
+        let mut failed = Vec::new();
         for (target, shell) in self.targets.iter().zip(shells) {
             match self.add(target, &shell, agent, out).await {
                 Ok(node) => added.push(node),
-                // A failure of the local agent would repeat for every host.
+                // Stop if the local agent has failed, because that would repeat for every host.
                 Err(error) if self.targets.len() == 1 || error.is::<ClientError>() => {
                     return Err(error);
                 }
@@ -99,7 +102,8 @@ impl Add {
         }
         out.show(&added, |_| Ok(()))?;
         ensure!(failed.is_empty(), "cannot add {}; see the errors above", output::list(&failed));
-        if agent.networks().await.is_ok_and(|all| all.is_empty()) {
+
+        if agent.networks().await.is_ok_and(|networks| networks.is_empty()) {
             writeln!(out, "{}", crate::setup::up::NEXT_NETWORK)?;
         }
         let config = AgentConfig::load(None).unwrap_or_default();
@@ -114,16 +118,18 @@ impl Add {
         out: &mut impl Write,
     ) -> anyhow::Result<NodeStatus> {
         let status = agent.status().await?;
-        let own = env::current_exe().context("cannot locate the weft binary")?;
-        let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
+        let binary = env::current_exe().context("cannot locate the weft binary")?;
+        let program =
+            fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?;
         let body = CreateToken { ttl_seconds: 600, uses: 1 };
         let token = agent.create_token(&body).await?;
+
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
         let input = [token.token.as_bytes(), b"\n", &program].concat();
         let arguments = self.arguments(status.cluster);
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
         let stdout = shell.run_once(&SCRIPT, &arguments, &input);
-        // The token is still valid if the host did not need it. Otherwise it no longer exists.
+        // Revoke the token in case the host did not use it. This fails if it did.
         let _ = agent.remove_token(&token.id).await;
         let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;
         let node = remote::own_node(&stdout).with_context(|| {
@@ -132,31 +138,10 @@ impl Add {
 
         Destinations::remember(node.id, target);
 
-        let deadline = Instant::now() + JOIN_TIMEOUT;
-        loop {
-            let known = agent.nodes().await?;
-            let peer = known.iter().find(|known| known.id == node.id);
-            if let Some(peer) = peer.filter(|peer| peer.state == NodeLiveness::Alive) {
-                let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
-                let rtt = rtt.unwrap_or_default();
-                writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
-                return Ok(peer.clone());
-            }
-            if deadline <= Instant::now() {
-                let members = agent.members().await?;
-                let (name, port) = (&node.name, node.address.port());
-                ensure!(
-                    members.iter().any(|member| member.id == node.id),
-                    "{target} runs node {name}, which is not a member of this cluster and may have \
-                     been removed; run `weft status` on that host"
-                );
-                anyhow::bail!(
-                    "node {name} joined but is unreachable from this host; allow UDP port {port} \
-                     between the hosts, or run `weft up --open-firewall` on both"
-                );
-            }
-            time::sleep(POLL_INTERVAL).await;
-        }
+        let peer = await_alive(agent, target, &node).await?;
+        let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms")).unwrap_or_default();
+        writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
+        Ok(peer)
     }
 
     /// Returns the arguments of the setup script.
@@ -168,7 +153,42 @@ impl Add {
         if let Some(advertise) = self.advertise {
             arguments.extend(["--advertise".to_owned(), advertise.to_string()]);
         }
-        arguments.extend(self.open_firewall.then(|| "--open-firewall".to_owned()));
+        if self.open_firewall {
+            arguments.push("--open-firewall".to_owned());
+        }
         arguments
     }
+}
+
+/// Waits until this host reaches `node`, which runs on `target`. Returns this host's view of it.
+async fn await_alive(
+    agent: &Client,
+    target: &str,
+    node: &NodeStatus,
+) -> anyhow::Result<NodeStatus> {
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    loop {
+        let peer = agent.nodes().await?.into_iter().find(|known| known.id == node.id);
+        if let Some(peer) = peer
+            && peer.state == NodeLiveness::Alive
+        {
+            return Ok(peer);
+        }
+        if deadline <= Instant::now() {
+            break;
+        }
+        time::sleep(POLL_INTERVAL).await;
+    }
+
+    let name = &node.name;
+    let port = node.address.port();
+    ensure!(
+        agent.members().await?.iter().any(|member| member.id == node.id),
+        "{target} runs node {name}, which is not a member of this cluster and may have been \
+         removed; run `weft status` on that host"
+    );
+    anyhow::bail!(
+        "node {name} joined but is unreachable from this host; allow UDP port {port} between the \
+         hosts, or run `weft up --open-firewall` on both"
+    )
 }

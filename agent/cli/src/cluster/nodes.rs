@@ -26,7 +26,7 @@ pub(crate) struct Nodes {}
 impl Nodes {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let nodes = agent.node_details().await?;
-        // An agent that has not been restarted since an upgrade lacks these routes.
+        // Ignore errors, because an agent of an earlier release lacks these routes.
         let findings = agent.local_findings().await.unwrap_or_default();
         let mut others = agent.members().await.unwrap_or_default();
         others.retain(|member| nodes.iter().all(|node| node.status.id != member.id));
@@ -36,7 +36,8 @@ impl Nodes {
             .iter()
             .map(|node| row(&node.status, loss_percent(node).filter(|_| is_terminal), &findings))
             .chain(others.iter().map(row_without_records));
-        // Scripts read the released columns, although one suggests that traffic is encrypted.
+        // "ENCRYPTION" wrongly suggests that traffic is encrypted. Rename it only on a terminal,
+        // because scripts read the released headings.
         let headings = HEADINGS.map(|heading| match heading {
             "ENCRYPTION" if is_terminal => "CAN ENCRYPT",
             released => released,
@@ -189,15 +190,19 @@ async fn remove(
     check_ca_key(nodes, &before, force, agent).await?;
     let remove = async |node: &String| agent.remove_node(node).await;
     let removed = out.remove_each(nodes, remove).await;
+
     let Some(after) = issuers(agent).await else { return removed };
-    for gone in before.iter().filter(|one| after.iter().all(|it| it.status.id != one.status.id)) {
-        if !gone.has_ca_key() {
-            issuer::warn_of_undone_removals(&gone.status.name);
-        } else if after.iter().all(|it| !it.has_ca_key()) {
+    for former in &before {
+        if after.iter().any(|issuer| issuer.status.id == former.status.id) {
+            continue;
+        }
+        if !former.has_ca_key() {
+            issuer::warn_of_undone_removals(&former.status.name);
+        } else if !after.iter().any(IssuerDetails::has_ca_key) {
             output::warn(format_args!(
                 "{} had the cluster CA key, which you need to add issuers and rotate the CA; keep \
                  its identity/ca.key or a backup, and run `weft status` for the next step",
-                gone.status.name
+                former.status.name
             ));
         }
     }
@@ -211,24 +216,30 @@ async fn check_ca_key(
     force: bool,
     agent: &Client,
 ) -> anyhow::Result<()> {
-    let holders: Vec<_> = issuers.iter().filter(|it| it.has_ca_key()).collect();
-    let is_named = |it: &&IssuerDetails| {
-        nodes.iter().any(|text| Reference::new(text).matches(&it.status.name, it.status.id))
+    let holders: Vec<_> = issuers.iter().filter(|issuer| issuer.has_ca_key()).collect();
+    let is_named = |issuer: &&IssuerDetails| {
+        nodes.iter().any(|text| Reference::new(text).matches(&issuer.status.name, issuer.status.id))
     };
     if holders.is_empty() || !holders.iter().all(is_named) {
         return Ok(());
     }
-    let all = agent.nodes().await?;
-    // The agent refuses to remove itself, or to remove anything unless it is an issuer.
-    let may_remove = all.iter().any(|node| {
-        node.this && issuers.iter().any(|it| it.status.id == node.id && !it.has_ca_key())
+
+    // Do not ask if the agent will refuse anyway: it must be an issuer, and cannot remove itself.
+    let cluster = agent.nodes().await?;
+    let may_remove = cluster.iter().any(|node| {
+        node.this
+            && issuers.iter().any(|issuer| issuer.status.id == node.id && !issuer.has_ca_key())
     });
-    let mut working = all.iter().filter(|node| may_remove && node.state == NodeLiveness::Alive);
-    let Some(NodeStatus { name, .. }) =
-        working.find(|node| holders.iter().any(|it| it.status.id == node.id))
-    else {
+    if !may_remove {
         return Ok(());
-    };
+    }
+
+    let live_holder = cluster
+        .iter()
+        .filter(|node| node.state == NodeLiveness::Alive)
+        .find(|node| holders.iter().any(|holder| holder.status.id == node.id));
+    let Some(NodeStatus { name, .. }) = live_holder else { return Ok(()) };
+
     let effect = format!(
         "remove {name}, the only host with the cluster CA key, which you need to add issuers \
          and rotate the CA"
@@ -288,7 +299,9 @@ fn member_row(member: &MemberStatus) -> [String; 4] {
 /// has the same rules.
 pub(crate) fn state(node: &NodeStatus, findings: &[Finding]) -> &'static str {
     match node.state {
-        _ if node.this && findings.iter().any(|it| it.id == FindingId::NodeRemoved) => "removed",
+        _ if node.this && findings.iter().any(|finding| finding.id == FindingId::NodeRemoved) => {
+            "removed"
+        }
         NodeLiveness::Alive if node.draining => "drained",
         NodeLiveness::Alive => "alive",
         NodeLiveness::Suspect => "suspect",

@@ -42,13 +42,15 @@ const OTHERS: &[(Release, Check)] = &[
 ];
 
 pub(super) fn of(rollback: &Rollback<'_>) -> Vec<Impact> {
-    let all =
-        CAPABILITIES.iter().map(|&(_, since, check)| (since, check)).chain(OTHERS.iter().copied());
-    let lost = all.filter(|(since, _)| rollback.undoes(*since));
-    selectors::changed(rollback)
-        .into_iter()
-        .chain(lost.flat_map(|(_, check)| check(rollback)))
-        .collect()
+    let capabilities = CAPABILITIES.iter().map(|&(_, release, check)| (release, check));
+
+    let mut impacts = selectors::changed(rollback);
+    for (release, check) in capabilities.chain(OTHERS.iter().copied()) {
+        if rollback.undoes(release) {
+            impacts.extend(check(rollback));
+        }
+    }
+    impacts
 }
 
 #[cfg(test)]

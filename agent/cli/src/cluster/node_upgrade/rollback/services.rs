@@ -3,115 +3,195 @@
 use std::collections::BTreeSet;
 
 use weft_api::types::{NodeLiveness, NodeStatus, ServiceDetails};
-use weft_control::{apply::of_service, services::labels::ServiceLabels};
+use weft_control::{
+    apply::{Keys, of_service},
+    services::labels::ServiceLabels,
+};
 use weft_model::{
     Capability, CollectTree as _, DeclaredServices as _, Endpoint, Label, PortRange, QualifiedName,
-    command, reserved::OverriddenPorts,
+    command, reserved::OverriddenPorts, shell::ShellCommand,
 };
 
-use super::{Impact, Rollback, V0_5, with_keys};
+use super::{Impact, NetworkUse, Rollback, V0_5, with_keys};
 use crate::{common::output, networks::manifest::definition};
 
+/// Finds the services that are declared as `SERVICE.PROJECT`, which release 0.3.0 cannot serve.
 pub(super) fn of_projects(rollback: &Rollback<'_>) -> Vec<Impact> {
-    let network = rollback.network;
-    let impact = |service: &ServiceDetails| {
-        let name = QualifiedName::of_record(&service.name)?;
-        let problem = "it would have no backends, so its VIP and published ports would not respond";
-        let is_stranger =
-            |it: &Endpoint| !backs(it, service) && joins(&rollback.restarted(it), &name.service);
-        let mut scopes = network.declared().filter_map(|it| QualifiedName::of_record(&it.name));
-        if network.endpoints.iter().any(is_stranger)
-            || network.is_declared(service.network_id, &name.service)
-            || scopes.any(|it| it.service == name.service && it != name)
-        {
+    const PROBLEM: &str =
+        "it would have no backends, so its VIP and published ports would not respond";
+
+    let mut impacts = Vec::new();
+    for service in rollback.network.declared() {
+        let Some(name) = QualifiedName::of_record(&service.name) else { continue };
+        if is_short_name_taken(rollback, service, &name) {
             let remedy =
                 "give its containers a unique name in the label weft.service, and declare that";
-            return Some(down(service, problem, remedy));
+            impacts.push(down(service, PROBLEM, remedy));
+        } else if let Some(entry) = definition(service) {
+            let remedy = "declare it without its project, which changes its VIP";
+            let commands = redeclare(&name, &rollback.network.name, of_service(&entry));
+            impacts.push(down(service, PROBLEM, remedy).with(commands));
         }
-        // The new service overrides the labels before the old one goes, and takes its ports afterwards.
-        let mut keys = of_service(&definition(service)?);
-        let ports =
-            keys.0.iter().filter(|it| it.0 == "publish").map(|it| ("publish-add", it.1.clone()));
-        let ports = weft_control::apply::Keys(ports.collect());
-        keys.0.retain(|(key, value)| *key != "publish" && (*key != "vip" || value == "none"));
-        let create = command!("weft service create {} --network {}", name.service, network.name);
-        let remove = command!("weft service rm {} --network {}", name, network.name);
-        let update = command!("weft service update {} --network {}", name.service, network.name);
-        let update = (!ports.0.is_empty()).then(|| with_keys(update, ports));
-        let remedy = "declare it without its project, which changes its VIP";
-        Some(down(service, problem, remedy).with([with_keys(create, keys), remove]).with(update))
-    };
-    network.declared().filter_map(impact).collect()
+    }
+    impacts
+}
+
+/// Returns whether `name` without its project would also mean other containers or another service.
+fn is_short_name_taken(
+    rollback: &Rollback<'_>,
+    service: &ServiceDetails,
+    name: &QualifiedName,
+) -> bool {
+    let network = rollback.network;
+    let gains_backends = network.endpoints.iter().any(|endpoint| {
+        !backs(endpoint, service) && joins(&rollback.restarted(endpoint), &name.service)
+    });
+    let is_in_other_project = network
+        .declared()
+        .filter_map(|other| QualifiedName::of_record(&other.name))
+        .any(|other| other.service == name.service && other != *name);
+
+    gains_backends || is_in_other_project || network.is_declared(service.network_id, &name.service)
+}
+
+/// Returns the commands that replace the service `name` with one that has no project.
+///
+/// They create the new service first, so that the containers' labels never apply. It can take the
+/// published ports only after the old one is removed.
+fn redeclare(name: &QualifiedName, network: &Label, Keys(keys): Keys) -> Vec<ShellCommand> {
+    let mut settings = Vec::new();
+    let mut ports = Vec::new();
+    for (key, value) in keys {
+        match key {
+            "publish" => ports.push(("publish-add", value)),
+            // Leave out the address, which the old service still holds.
+            "vip" if value != "none" => {}
+            _ => settings.push((key, value)),
+        }
+    }
+
+    let create = command!("weft service create {} --network {}", name.service, network);
+    let remove = command!("weft service rm {} --network {}", name, network);
+    let mut commands = vec![with_keys(create, Keys(settings)), remove];
+    if !ports.is_empty() {
+        let update = command!("weft service update {} --network {}", name.service, network);
+        commands.push(with_keys(update, Keys(ports)));
+    }
+    commands
 }
 
 /// Finds the label ports that open because a host with 0.4.0 does not encode [`OverriddenPorts`], or else
 /// those of other services that the encoding closes.
-pub(super) fn label_ports(
-    &Rollback { network, networks, nodes, .. }: &Rollback<'_>,
-) -> Vec<Impact> {
-    let mut overridden = OverriddenPorts::default();
-    for service in network.declared() {
-        let backends = network.endpoints.iter().filter(|it| backs(it, service));
-        let affected = backends.filter(|it| OverriddenPorts::applies(&service.name, it));
-        for port in affected.flat_map(labelled_ports) {
-            if port.is_within(&network.label_ports) {
-                overridden.0.entry(service.name.clone()).or_default().insert(port);
-            }
-        }
+pub(super) fn label_ports(rollback: &Rollback<'_>) -> Vec<Impact> {
+    let network = rollback.network;
+    let overridden = overridden_ports(network);
+    let remaining = overridden.remove_from(network.label_ports.clone());
+
+    if rollback.nodes.iter().any(runs_0_4_0) {
+        opened_ports(network, &overridden, &remaining)
+    } else {
+        let remaining = overridden.clone().bounded().remove_from(remaining);
+        closed_ports(rollback, &overridden, &remaining)
     }
-    let rest = overridden.remove_from(network.label_ports.clone());
-    let has =
-        |node: &NodeStatus, it: Capability| node.capabilities.iter().any(|own| own == it.as_str());
-    if nodes.iter().any(|it| has(it, Capability::Projects) && !has(it, Capability::OverriddenPorts))
-    {
-        let impact = |(service, ports): (&Label, _)| {
-            let problem =
-                format!("its containers' labels would publish port {}", output::list(ports));
-            Impact::opens(
-                format!("service {}", service.as_service()),
-                problem,
-                "forbid those ports",
-            )
-            .with([command!("weft network update {}", network.name)
-                .option("label-ports", &rest)
-                .flag("no-label-ports", rest.is_empty())])
-        };
-        return overridden.0.iter().map(impact).collect();
-    }
-    let rest = overridden.clone().bounded().remove_from(rest);
-    let impact = |service: &ServiceDetails| {
-        let ports = service.published.iter().map(|it| PortRange::of(&it.publication));
-        let lost: Vec<_> = ports.filter(|it| !it.is_within(&rest)).collect();
-        let names = output::list(overridden.0.keys().map(Label::as_service));
-        (rest.is_empty() || !lost.is_empty()).then(|| {
-            let problem =
-                format!("its labels would not apply, so that the ports of {names} stay closed");
-            let remedy = format!("remove the label weft.publish from the containers of {names}");
-            let others = networks.iter().filter(|it| !std::ptr::eq(*it, network));
-            let mut claims = others.flat_map(|other| {
-                other
-                    .endpoints
-                    .iter()
-                    .flat_map(labelled_ports)
-                    .filter(|it| it.is_within(&other.label_ports))
-            });
-            if claims.any(|claim| lost.iter().any(|it| it.intersection(&claim).is_some())) {
-                let problem =
-                    format!("{problem}, and another network's container would get its port");
-                return Impact::opens(object(service), problem, remedy);
-            }
-            Impact::stops(object(service), problem, remedy)
-        })
-    };
-    network.services.iter().filter(|it| it.from_labels).filter_map(impact).collect()
 }
 
-/// Only running containers show whether the agents have recorded the ports in their labels.
+/// Returns the ports in container labels that stay closed only because their service is declared.
+fn overridden_ports(network: &NetworkUse) -> OverriddenPorts {
+    let mut overridden = OverriddenPorts::default();
+    for service in network.declared() {
+        let ports = network
+            .endpoints
+            .iter()
+            .filter(|endpoint| backs(endpoint, service))
+            .filter(|backend| OverriddenPorts::applies(&service.name, backend))
+            .flat_map(labelled_ports);
+        for port in ports.filter(|port| port.is_within(&network.label_ports)) {
+            overridden.0.entry(service.name.clone()).or_default().insert(port);
+        }
+    }
+    overridden
+}
+
+fn runs_0_4_0(node: &NodeStatus) -> bool {
+    let has =
+        |capability: Capability| node.capabilities.iter().any(|name| name == capability.as_str());
+    has(Capability::Projects) && !has(Capability::OverriddenPorts)
+}
+
+/// Reports the `overridden` ports as open. The remedy limits labels to the `remaining` ones.
+fn opened_ports(
+    network: &NetworkUse,
+    overridden: &OverriddenPorts,
+    remaining: &[PortRange],
+) -> Vec<Impact> {
+    let mut impacts = Vec::new();
+    for (service, ports) in &overridden.0 {
+        let object = format!("service {}", service.as_service());
+        let problem = format!("its containers' labels would publish port {}", output::list(ports));
+        let forbid = command!("weft network update {}", network.name)
+            .option("label-ports", remaining.to_vec())
+            .flag("no-label-ports", remaining.is_empty());
+        impacts.push(Impact::opens(object, problem, "forbid those ports").with([forbid]));
+    }
+    impacts
+}
+
+/// Finds the services from labels that need more than the `remaining` ports.
+fn closed_ports(
+    rollback: &Rollback<'_>,
+    overridden: &OverriddenPorts,
+    remaining: &[PortRange],
+) -> Vec<Impact> {
+    let names = output::list(overridden.0.keys().map(Label::as_service));
+    let problem = format!("its labels would not apply, so that the ports of {names} stay closed");
+    let remedy = format!("remove the label weft.publish from the containers of {names}");
+
+    let mut impacts = Vec::new();
+    for service in rollback.network.services.iter().filter(|service| service.from_labels) {
+        let ports = service.published.iter().map(|port| PortRange::of(&port.publication));
+        let lost: Vec<_> = ports.filter(|port| !port.is_within(remaining)).collect();
+        if lost.is_empty() && !remaining.is_empty() {
+            continue;
+        }
+
+        if is_claimed_elsewhere(rollback, &lost) {
+            let problem = format!("{problem}, and another network's container would get its port");
+            impacts.push(Impact::opens(object(service), problem, &remedy));
+        } else {
+            impacts.push(Impact::stops(object(service), &problem, &remedy));
+        }
+    }
+    impacts
+}
+
+/// Returns whether the label of a container on another network asks for one of `ports`.
+fn is_claimed_elsewhere(rollback: &Rollback<'_>, ports: &[PortRange]) -> bool {
+    let mut others =
+        rollback.networks.iter().filter(|other| !std::ptr::eq(*other, rollback.network));
+    others.any(|other| {
+        other
+            .endpoints
+            .iter()
+            .flat_map(labelled_ports)
+            .filter(|claim| claim.is_within(&other.label_ports))
+            .any(|claim| ports.iter().any(|port| port.intersection(&claim).is_some()))
+    })
+}
+
+/// Finds the project services without a running container. The ports in their labels are unknown,
+/// so a rollback may open them.
 pub(super) fn stopped(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
-    let scoped = network.declared().filter(|it| QualifiedName::of_record(&it.name).is_some());
-    let unknown = scoped.filter(|it| it.backends.is_empty() && !network.label_ports.is_empty());
+    if network.label_ports.is_empty() {
+        return Vec::new();
+    }
+
     let problem = "the labels of its stopped containers may publish ports";
-    unknown.map(|it| Impact::opens(object(it), problem, "start one of them first")).collect()
+    network
+        .declared()
+        .filter(|service| QualifiedName::of_record(&service.name).is_some())
+        .filter(|service| service.backends.is_empty())
+        .map(|service| Impact::opens(object(service), problem, "start one of them first"))
+        .collect()
 }
 
 /// Under 0.3.0, a restarted Compose container backs every declared service that one of its aliases
@@ -120,74 +200,98 @@ pub(super) fn under_podman(rollback: &Rollback<'_>) -> Vec<Impact> {
     const REMEDY: &str =
         "add the label weft.service to those containers, with their service's name";
     let network = rollback.network;
-    let affected = || network.endpoints.iter().filter(|it| it.has_compose_service_from_plugin());
-    let gains = network.declared().filter_map(|service| {
-        let new = affected()
-            .filter(|it| !backs(it, service) && joins(&rollback.restarted(it), &service.name));
-        let names: Vec<_> = new.map(|it| &it.name).collect();
-        let problem = format!("it would also lead to {}", output::list(&names));
-        (!names.is_empty()).then(|| Impact::opens(object(service), problem, REMEDY))
-    });
-    let is_split = |it: &&ServiceDetails| {
-        it.from_labels && it.backends.len() > 1 && affected().any(|endpoint| backs(endpoint, it))
-    };
-    let splits = network.services.iter().filter(is_split).map(|service| {
-        Impact::stops(
-            object(service),
-            "its Podman containers would not be replicas of one service",
-            REMEDY,
-        )
-    });
-    gains.chain(splits).collect()
+    let affected: Vec<_> = network
+        .endpoints
+        .iter()
+        .filter(|endpoint| endpoint.has_compose_service_from_plugin())
+        .collect();
+
+    let mut impacts = Vec::new();
+    for service in network.declared() {
+        let gained: Vec<_> = affected
+            .iter()
+            .filter(|endpoint| !backs(endpoint, service))
+            .filter(|endpoint| joins(&rollback.restarted(endpoint), &service.name))
+            .map(|endpoint| &endpoint.name)
+            .collect();
+        if !gained.is_empty() {
+            let problem = format!("it would also lead to {}", output::list(gained));
+            impacts.push(Impact::opens(object(service), problem, REMEDY));
+        }
+    }
+
+    for service in network.services.iter().filter(|service| service.from_labels) {
+        if service.backends.len() > 1 && affected.iter().any(|endpoint| backs(endpoint, service)) {
+            let problem = "its Podman containers would not be replicas of one service";
+            impacts.push(Impact::stops(object(service), problem, REMEDY));
+        }
+    }
+    impacts
 }
 
-/// A drained service from labels has given its ports to another network if it has none.
+/// Finds the drained services from labels whose ports have moved to another network.
 pub(super) fn handed_over(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let has_moved = |service: &&ServiceDetails| {
-        let mut backends = network.endpoints.iter().filter(|it| backs(it, service));
+        let mut backends = network.endpoints.iter().filter(|endpoint| backs(endpoint, service));
         service.from_labels
             && service.published.is_empty()
-            && service.backends.iter().all(|it| it.state == "draining")
-            && backends.any(|it| it.labels.contains_key("weft.publish"))
+            && service.backends.iter().all(|backend| backend.state == "draining")
+            && backends.any(|backend| backend.labels.contains_key("weft.publish"))
     };
+
     let problem = "its drained containers would take their ports back from another network";
     let moved = network.services.iter().filter(has_moved);
-    moved.map(|it| down(it, problem, "remove those containers from this network")).collect()
+    moved
+        .map(|service| down(service, problem, "remove those containers from this network"))
+        .collect()
 }
 
 pub(super) fn on_drained_hosts(&Rollback { network, nodes, .. }: &Rollback<'_>) -> Vec<Impact> {
-    let impact = |service: &ServiceDetails| {
-        let is_serving = |node: &&NodeStatus| {
-            node.draining
-                && service.backends.iter().any(|it| it.node_id == node.id && it.state == "ready")
-        };
+    let mut impacts = Vec::new();
+    for service in &network.services {
+        let ready = service.backends.iter().filter(|backend| backend.state == "ready");
         let undo: Vec<_> = nodes
             .iter()
-            .filter(is_serving)
-            .map(|it| command!("weft drain {} --undo", it.name))
+            .filter(|node| node.draining && ready.clone().any(|backend| backend.node_id == node.id))
+            .map(|node| command!("weft drain {} --undo", node.name))
             .collect();
-        let problem = "it would lose the backends that a drained host keeps serving";
-        (!undo.is_empty()).then(|| down(service, problem, "end the drain").with(undo))
-    };
-    network.services.iter().filter_map(impact).collect()
+
+        if !undo.is_empty() {
+            let problem = "it would lose the backends that a drained host keeps serving";
+            impacts.push(down(service, problem, "end the drain").with(undo));
+        }
+    }
+    impacts
 }
 
-/// Only release 0.5.0 returns to a backend that a host's drain has withdrawn.
+/// Finds the backends that a host's drain has withdrawn. Only release 0.5.0 would return to them.
 pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> Vec<Impact> {
-    let is_drained = |id| to == V0_5 && nodes.iter().any(|node| node.id == id && node.draining);
-    let impact = |service: &ServiceDetails| {
-        let all =
-            service.backends.iter().filter(|it| it.state == "draining" && is_drained(it.node_id));
-        let all = all.filter(|it| it.reason.as_ref().is_some_and(|why| why.contains("took over")));
-        let names = Vec::from_iter(all.map(|it| format!("{} on {}", it.name, it.node)));
+    if to != V0_5 {
+        return Vec::new();
+    }
+    let is_drained = |id| nodes.iter().any(|node| node.id == id && node.draining);
+
+    let mut impacts = Vec::new();
+    for service in &network.services {
+        let names: Vec<_> = service
+            .backends
+            .iter()
+            .filter(|backend| backend.state == "draining" && is_drained(backend.node_id))
+            .filter(|backend| backend.reason.as_ref().is_some_and(|why| why.contains("took over")))
+            .map(|backend| format!("{} on {}", backend.name, backend.node))
+            .collect();
+        if names.is_empty() {
+            continue;
+        }
+
         let problem = format!(
             "its host's drain would not keep clients from {} while no other backend is ready",
             output::list(&names)
         );
         let remedy = "if clients must not return, stop those containers";
-        (!names.is_empty()).then(|| Impact::stops(object(service), problem, remedy))
-    };
-    network.services.iter().filter_map(impact).collect()
+        impacts.push(Impact::stops(object(service), problem, remedy));
+    }
+    impacts
 }
 
 /// Before 0.7.0, a stopped agent's backends stay ready on an encrypted network. Only those can be
@@ -221,17 +325,25 @@ pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
 /// Before 0.5.0, `db.shop` on the network `shop` means `db`, which a client's own project may have.
 pub(super) fn named_like_network(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let project = &network.name;
-    let (own, others): (Vec<_>, Vec<_>) =
-        network.endpoints.iter().partition(|it| it.project().as_deref() == Some(project.as_str()));
-    let names =
-        |it: &Endpoint| Vec::from_iter(it.names().chain(it.service.clone().map(Into::into)));
+    let (in_project, others): (Vec<_>, Vec<_>) = network
+        .endpoints
+        .iter()
+        .partition(|endpoint| endpoint.project().as_deref() == Some(project.as_str()));
+    let names = |endpoint: &Endpoint| {
+        Vec::from_iter(endpoint.names().chain(endpoint.service.clone().map(Into::into)))
+    };
     let taken: BTreeSet<_> = others.into_iter().flat_map(names).collect_tree();
+
     let mut shared = BTreeSet::new();
-    for endpoint in own {
+    for endpoint in in_project {
         let service = endpoint.service.as_ref().unwrap_or(&endpoint.name);
-        let short = names(endpoint).into_iter().filter(|it| !it.as_str().contains('.'));
-        shared.extend(short.filter(|it| taken.contains(it)).map(|name| (name, service)));
+        for name in names(endpoint) {
+            if !name.as_str().contains('.') && taken.contains(&name) {
+                shared.insert((name, service));
+            }
+        }
     }
+
     let impact = |(name, service)| {
         Impact::stops(
             format!("name {name}.{project}"),
@@ -242,15 +354,19 @@ pub(super) fn named_like_network(&Rollback { network, .. }: &Rollback<'_>) -> Ve
     shared.into_iter().map(impact).collect()
 }
 
-/// Applications need `NAME-on-NODE` where several hosts have a container of that name.
+/// Warns of the loss of `NAME-on-NODE`, which matters only if several containers share a name.
 pub(super) fn replica_names(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let mut seen = BTreeSet::new();
-    let names = network.endpoints.iter().map(|it| &it.name);
-    let shared: BTreeSet<_> = names.filter(|name| !seen.insert(*name)).collect_tree();
-    Vec::from_iter(shared.first().map(|name| {
-        let remedy = "if an application uses them, give its containers those names as aliases";
-        Impact::stops(format!("names such as {name}-on-NODE"), "they would not resolve", remedy)
-    }))
+    let mut shared = BTreeSet::new();
+    for endpoint in &network.endpoints {
+        if !seen.insert(&endpoint.name) {
+            shared.insert(&endpoint.name);
+        }
+    }
+
+    let Some(name) = shared.first() else { return Vec::new() };
+    let remedy = "if an application uses them, give its containers those names as aliases";
+    vec![Impact::stops(format!("names such as {name}-on-NODE"), "they would not resolve", remedy)]
 }
 
 fn labelled_ports(endpoint: &Endpoint) -> Vec<PortRange> {
@@ -259,13 +375,13 @@ fn labelled_ports(endpoint: &Endpoint) -> Vec<PortRange> {
 }
 
 fn backs(endpoint: &Endpoint, service: &ServiceDetails) -> bool {
-    service.backends.iter().any(|it| it.id == endpoint.id)
+    service.backends.iter().any(|backend| backend.id == endpoint.id)
 }
 
 /// Returns whether `endpoint` backs a service that is declared as `name`.
 fn joins(endpoint: &Endpoint, name: &Label) -> bool {
     endpoint.service.as_ref() == Some(name)
-        || endpoint.service_names().any(|it| it == name.as_str())
+        || endpoint.service_names().any(|service| service == name.as_str())
 }
 
 fn down(service: &ServiceDetails, problem: &str, remedy: &str) -> Impact {

@@ -115,6 +115,7 @@ impl EndpointOptions {
         if let Some(why) = weft_dns::why_never_asked(self.name.as_str()) {
             anyhow::bail!("invalid --name {}: {why}; choose another name", self.name);
         }
+
         let v4 = self.ip.map(IpAddr::V4);
         let v6 = self.ip6.map(IpAddr::V6);
         Ok(types::Attach {
@@ -145,6 +146,7 @@ impl Attach {
                 reference => reference,
             },
         };
+
         let force = self.endpoint.force;
         let body =
             self.endpoint.into_request(self.network, sandbox, self.ifname, self.gw_priority)?;

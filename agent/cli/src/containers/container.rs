@@ -36,12 +36,15 @@ pub(crate) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
     for endpoint in here.iter().filter(|endpoint| endpoint.reachable) {
         endpoints.push(agent.endpoint(endpoint.id).await?);
     }
+
     let wanted = Reference::new(name.as_str());
-    let named =
-        || endpoints.iter().filter(|its| wanted.matches(&its.endpoint.name, its.endpoint.id));
-    let sandboxes: BTreeSet<_> = named().map(|attached| attached.sandbox.clone()).collect_tree();
+    let named = endpoints
+        .iter()
+        .filter(|Attached { endpoint, .. }| wanted.matches(&endpoint.name, endpoint.id));
+    let sandboxes: BTreeSet<_> =
+        named.clone().map(|attached| attached.sandbox.clone()).collect_tree();
     if sandboxes.len() > 1 {
-        let networks: Vec<_> = named().map(|other| other.endpoint.network.to_string()).collect();
+        let networks: Vec<_> = named.map(|other| other.endpoint.network.to_string()).collect();
         bail!(
             "container name {name} is ambiguous: it refers to different containers on \
              networks {}; pass a process ID to `weft attach` instead",
@@ -50,6 +53,7 @@ pub(crate) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
     }
     let sandbox = sandboxes.into_iter().next().with_context(|| not_found(name))?;
     endpoints.retain(|attached| attached.sandbox == sandbox);
+
     let reference = endpoints.iter().find_map(|attached| attached.reference.clone());
     let reference =
         reference.context("the agent does not report container namespaces; upgrade the agent")?;

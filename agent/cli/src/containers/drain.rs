@@ -8,7 +8,7 @@ use std::{
 };
 
 use clap::Args;
-use weft_api::types::{self, DrainDetails, DrainStatus, DrainStopping, EndpointStatus, NodeStatus};
+use weft_api::types::{self, DrainDetails, DrainStatus, DrainStopping, NodeStatus};
 use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, EndpointId, command};
 
@@ -79,42 +79,42 @@ pub(crate) struct DrainIncomplete(String);
 impl Drain {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Self { target, node, network, timeout, ignore, undo, stop } = self;
-        let (mut body, mut node) =
-            (types::Drain { target: target.clone(), network, to_stop: stop }, node);
+        let body = types::Drain { target: target.clone(), network, to_stop: stop };
+        let mut request = Request { body, node };
         if !ignore.is_empty() {
             agent_support::require_0_4_0(agent, "--ignore").await?;
         }
+
         if undo {
-            let endpoints = send(agent, &mut body, &mut node, Client::undo_drain).await?;
-            warn_if_still_draining(agent, &body.target, node.as_deref(), &endpoints).await;
+            let endpoints = request.send(agent, Client::undo_drain).await?;
+            warn_if_still_draining(agent, &request, &endpoints).await;
             return Ok(out.show_line(&endpoints, &target)?);
         }
-        let begun: Vec<DrainDetails> = send(agent, &mut body, &mut node, Client::drain).await?;
-        let ids: BTreeSet<EndpointId> = begun.iter().map(|it| it.status.id).collect_tree();
+
+        let begun: Vec<DrainDetails> = request.send(agent, Client::drain).await?;
+        let ids: BTreeSet<EndpointId> = begun.iter().map(|drain| drain.status.id).collect_tree();
         let replaced = advice::warn(agent, &begun, &ignore).await;
+
         let mut printed = BTreeMap::new();
-        let wait = Wait { node: node.as_deref(), ignore: &ignore, survives_restart: true };
-        let left =
+        let wait = Wait { node: request.node.as_deref(), ignore: &ignore, survives_restart: true };
+        let unfinished =
             wait.run(agent, &ids, timeout, |progress| progress.print(&mut printed, out)).await?;
+
         if stop {
-            // The agent stops one container at a time.
-            let extra = STOP_TIMEOUT.saturating_mul(ids.len().try_into().unwrap_or(u32::MAX));
-            match agent.with_extra_time(extra).stop_drained(&body).await {
-                // The container has already exited.
-                Err(error) if error.is_missing() => {}
-                stopped => stopped?,
-            }
+            request.stop_containers(agent, ids.len()).await?;
             if out.format == Format::Table {
                 writeln!(out, "{target}: stop requested")?;
             }
         }
-        if left.is_empty() {
+        if unfinished.is_empty() {
             return Ok(());
         }
-        let pending: Vec<_> = left.iter().map(progress::describe).collect();
-        let has_peers =
-            left.iter().any(|it| !it.peers.is_empty() || !it.status.waits_for.is_empty());
-        let hint = match advice::ignore_option(&left, &replaced, &ignore) {
+
+        let pending: Vec<_> = unfinished.iter().map(progress::describe).collect();
+        let has_peers = unfinished
+            .iter()
+            .any(|drain| !drain.peers.is_empty() || !drain.status.waits_for.is_empty());
+        let hint = match advice::ignore_option(&unfinished, &replaced, &ignore) {
             _ if stop || !has_peers => String::new(),
             Some(option) => format!("; to skip clients, repeat the command with {option}"),
             None => "; to skip a peer, repeat the command with --ignore PEER".to_owned(),
@@ -125,67 +125,92 @@ impl Drain {
     }
 }
 
-/// Posts `body` for `node`. Without a node, a target that is not on this host may be the name of
-/// another node, and both arguments are then changed to select it.
-async fn send<T>(
-    agent: &Client,
-
-    body: &mut types::Drain,
-    node: &mut Option<String>,
-    call: impl AsyncFn(&Client, Option<&str>, &types::Drain) -> Result<T, ClientError>,
-) -> anyhow::Result<T> {
-    if node.is_none() {
-        let error = match call(agent, None, body).await {
-            Err(error) if error.is_missing() && body.network.is_none() => error,
-            outcome => return Ok(outcome?),
-        };
-        let nodes = agent.nodes().await?;
-        let wanted = Reference::new(&body.target);
-        let named = nodes.iter().find(|it| wanted.is_name(&it.name)).ok_or(error)?;
-        // The endpoint of `weft expose` has the name of its own node, and nothing else.
-        let is_exposure = |it: &EndpointStatus| {
-            it.node_id == named.id && it.labels.is_empty() && it.aliases.is_empty()
-        };
-        let endpoints = agent.endpoints().await?;
-        if let Some(EndpointStatus { name, node, .. }) =
-            endpoints.iter().find(|it| it.name == named.name && !is_exposure(it))
-        {
-            anyhow::bail!(
-                "{name} is the name of both a node and a container; run `{}` for the node, or \
-                 `{}` for the container",
-                command!("weft drain {} --node {}", named.id, name),
-                command!("weft drain {} --node {}", name, node)
-            );
-        }
-        // A container on that node may have the same name.
-        body.target = named.id.to_string();
-        *node = Some(named.id.to_string());
-    }
-    agent_support::require_0_4_0(agent, "draining another host").await?;
-    Ok(call(agent, node.as_deref(), body).await?)
+/// The target of a drain, and its node unless that is this one.
+struct Request {
+    body: types::Drain,
+    node: Option<String>,
 }
 
-/// Warns about those of `endpoints` that another drain keeps out of service, after the drain of
-/// `target` on `node` was undone.
+impl Request {
+    /// Sends the request with `call`. If this host lacks the target, and another node has that name,
+    /// changes the request to select that node.
+    async fn send<T>(
+        &mut self,
+        agent: &Client,
+        call: impl AsyncFn(&Client, Option<&str>, &types::Drain) -> Result<T, ClientError>,
+    ) -> anyhow::Result<T> {
+        if self.node.is_none() {
+            let not_found = match call(agent, None, &self.body).await {
+                Err(error) if error.is_missing() && self.body.network.is_none() => error,
+                outcome => return Ok(outcome?),
+            };
+
+            let nodes = agent.nodes().await?;
+            let wanted = Reference::new(&self.body.target);
+            let node = nodes.iter().find(|node| wanted.is_name(&node.name)).ok_or(not_found)?;
+            ensure_unambiguous(agent, node).await?;
+
+            // Use the ID, because an endpoint on that node may have the node's name.
+            self.body.target = node.id.to_string();
+            self.node = Some(node.id.to_string());
+        }
+
+        agent_support::require_0_4_0(agent, "draining another host").await?;
+        Ok(call(agent, self.node.as_deref(), &self.body).await?)
+    }
+
+    async fn stop_containers(&self, agent: &Client, count: usize) -> Result<(), ClientError> {
+        // Allow time for each container, because the agent stops one at a time.
+        let extra = STOP_TIMEOUT.saturating_mul(count.try_into().unwrap_or(u32::MAX));
+        match agent.with_extra_time(extra).stop_drained(&self.body).await {
+            // The container has already exited.
+            Err(error) if error.is_missing() => Ok(()),
+            stopped => stopped,
+        }
+    }
+}
+
+/// Fails if a container has the same name as `node`.
+async fn ensure_unambiguous(agent: &Client, node: &NodeStatus) -> anyhow::Result<()> {
+    let name = &node.name;
+    for endpoint in agent.endpoints().await?.iter().filter(|endpoint| endpoint.name == *name) {
+        // Accept the endpoint of `weft expose`, which is always named after its node.
+        let is_exposure = endpoint.node_id == node.id
+            && endpoint.labels.is_empty()
+            && endpoint.aliases.is_empty();
+        anyhow::ensure!(
+            is_exposure,
+            "{name} is the name of both a node and a container; run `{}` for the node, or `{}` \
+             for the container",
+            command!("weft drain {} --node {}", node.id, name),
+            command!("weft drain {} --node {}", name, endpoint.node)
+        );
+    }
+    Ok(())
+}
+
+/// Warns about those of the `undone` drain's `endpoints` that another drain keeps out of service.
 async fn warn_if_still_draining(
     agent: &Client,
-    target: &str,
-    node: Option<&str>,
+    undone: &Request,
     endpoints: &BTreeSet<EndpointId>,
 ) {
     // The undo has succeeded, so a failed query must not fail the command.
-    let all = agent.drains(node).await.unwrap_or_default();
+    let drains = agent.drains(undone.node.as_deref()).await.unwrap_or_default();
     let nodes = agent.nodes().await.unwrap_or_default();
-    let is_called = |it: &NodeStatus, text| Reference::new(text).matches(&it.name, it.id);
-    let Some(host) = nodes.iter().find(|it| node.map_or(it.this, |text| is_called(it, text)))
-    else {
-        return;
-    };
-    for DrainStatus { name, network, .. } in
-        all.iter().map(|drain| &drain.status).filter(|it| endpoints.contains(&it.id))
-    {
-        // The record of another node may not show the undo yet.
-        let (why, undo) = if host.draining && !is_called(host, target) {
+    let host = nodes.iter().find(|node| match &undone.node {
+        Some(text) => Reference::new(text).matches(&node.name, node.id),
+        None => node.this,
+    });
+    let Some(host) = host else { return };
+
+    // If the host's own drain was undone, ignore its record, which may not show that yet.
+    let is_host_drained =
+        host.draining && !Reference::new(&undone.body.target).matches(&host.name, host.id);
+
+    for drain in drains.iter().filter(|drain| endpoints.contains(&drain.status.id)) {
+        let DrainStatus { name, network, .. } = &drain.status;
+        let (why, undo) = if is_host_drained {
             ("its host is drained", command!("weft drain {} --undo", host.name))
         } else {
             let undo = command!("weft drain {} --undo", name)

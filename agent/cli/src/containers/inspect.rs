@@ -49,33 +49,37 @@ impl Inspect {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let objects = Objects::fetch(agent, self.network.as_deref()).await?;
         let kinds = self.kind.as_ref().map_or_else(Kind::value_variants, std::slice::from_ref);
-        let mut all = Vec::new();
+
+        let mut shown = Vec::new();
         for name in &self.names {
             let mut matches = kinds.iter().map(|kind| objects.named(*kind, name));
-            let mut found = matches.find(|found| !found.is_empty());
-            // The list has no entry for one project's part of a service.
-            if found.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
-                found = match agent.service(name, self.network.as_deref()).await {
+            let mut entries = matches.find(|entries| !entries.is_empty());
+
+            // Request `SERVICE.PROJECT` by name, because the list has no entry for it.
+            if entries.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
+                entries = match agent.service(name, self.network.as_deref()).await {
                     Err(error) if error.is_conflict() => return Err(error.into()),
                     service => service.ok().map(|service| vec![json!(service)]),
                 };
             }
-            let Some(found) = found else {
+
+            let Some(entries) = entries else {
                 anyhow::bail!(
                     "{name} not found; run `weft ps`, `weft network ls`, `weft service ls` or \
                      `weft node ls` to list the names"
                 );
             };
-            all.extend(found);
+            shown.extend(entries);
         }
+
         // As in Docker, `inspect` prints JSON regardless of `--format`.
-        Ok(out.json(&all)?)
+        Ok(out.json(&shown)?)
     }
 }
 
 impl Objects {
     async fn fetch(agent: &Client, network: Option<&str>) -> anyhow::Result<Self> {
-        let mut all = Self {
+        let mut objects = Self {
             endpoints: agent.endpoints().await?,
             networks: agent.networks().await?,
             services: agent.services(None).await?,
@@ -83,37 +87,42 @@ impl Objects {
         };
         if let Some(network) = network {
             let only = agent.network(network).await?;
-            all.endpoints.retain(|endpoint| endpoint.network_id == only.network.id);
-            all.services.retain(|service| service.network_id == only.network.id);
+            objects.endpoints.retain(|endpoint| endpoint.network_id == only.network.id);
+            objects.services.retain(|service| service.network_id == only.network.id);
         }
-        Ok(all)
+        Ok(objects)
     }
 
     fn named(&self, kind: Kind, name: &str) -> Vec<Value> {
         let wanted = Reference::new(name);
         match kind {
             Kind::Container => {
-                let found = self.endpoints.iter().filter(|it| wanted.matches(&it.name, it.id));
-                found.map(|endpoint| json!(endpoint)).collect()
+                let matching = self
+                    .endpoints
+                    .iter()
+                    .filter(|endpoint| wanted.matches(&endpoint.name, endpoint.id));
+                matching.map(|endpoint| json!(endpoint)).collect()
             }
             Kind::Network => {
-                let all = self.networks.iter();
-                let found = all.filter(|it| wanted.matches(&it.network.name, it.network.id));
-                let found = found.map(|it| docker_format::describe(it, &self.nodes, false));
-                let found: Vec<_> = found.collect();
-                if found.is_empty() {
+                let matching: Vec<_> = self
+                    .networks
+                    .iter()
+                    .filter(|status| wanted.matches(&status.network.name, status.network.id))
+                    .map(|status| docker_format::describe(status, &self.nodes, false))
+                    .collect();
+                if matching.is_empty() {
                     Vec::from_iter(docker_format::predefined(name))
                 } else {
-                    found
+                    matching
                 }
             }
             Kind::Service => {
-                let found = self.services.iter().filter(|it| wanted.is_name(&it.name));
-                found.map(|service| json!(service)).collect()
+                let matching = self.services.iter().filter(|service| wanted.is_name(&service.name));
+                matching.map(|service| json!(service)).collect()
             }
             Kind::Node => {
-                let found = self.nodes.iter().filter(|it| wanted.matches(&it.name, it.id));
-                found.map(|node| json!(node)).collect()
+                let matching = self.nodes.iter().filter(|node| wanted.matches(&node.name, node.id));
+                matching.map(|node| json!(node)).collect()
             }
         }
     }

@@ -52,12 +52,13 @@ impl NetworkMode {
     /// Fails if `host`, `none` or `container:NAME` is combined with another network, or with an
     /// endpoint option.
     pub(crate) fn read(values: &[String], options: &EndpointOptions) -> anyhow::Result<Self> {
-        let other = values.iter().find_map(|value| Some((value, special(value)?)));
-        let Some((value, other)) = other else {
+        let mode = values.iter().find_map(|value| Some((value, special(value)?)));
+        let Some((value, mode)) = mode else {
             let networks = values.iter().map(|value| NetworkAttachment::read(value));
             return Ok(Self::Networks(networks.collect::<Result<_, _>>()?));
         };
-        let other = other.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
+
+        let mode = mode.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
         anyhow::ensure!(
             values.len() == 1,
             "--network {value} cannot be combined with other networks"
@@ -65,7 +66,7 @@ impl NetworkMode {
         if let Some(option) = options.first_network_flag() {
             anyhow::bail!("{option} cannot be used with --network {value}");
         }
-        Ok(other)
+        Ok(mode)
     }
 }
 

@@ -28,16 +28,16 @@ impl Port {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let mut ports = agent.endpoint_ports(&self.container).await?;
         if let Some((port, protocol)) = self.port {
-            let wanted = (port.get(), protocol);
-            ports.retain(|port| (port.container_port, port.protocol) == wanted);
+            ports.retain(|mapping| {
+                mapping.container_port == port.get() && mapping.protocol == protocol
+            });
             anyhow::ensure!(
                 !ports.is_empty(),
-                "port {}/{} of container {} is not published on this host",
-                wanted.0,
-                wanted.1,
+                "port {port}/{protocol} of container {} is not published on this host",
                 self.container
             );
         }
+
         if out.format == Format::Json {
             return Ok(out.json(&ports)?);
         }

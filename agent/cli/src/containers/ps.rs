@@ -47,7 +47,8 @@ impl Ps {
         };
         let mut nodes = agent.nodes().await?;
         let mut endpoints = agent.endpoints().await?;
-        let mut others = Unattached::all(&agent.directory().join(UNATTACHED));
+        let mut unattached = Unattached::all(&agent.directory().join(UNATTACHED));
+
         if let Some(text) = &self.node {
             let wanted = Reference::new(text);
             nodes.retain(|node| wanted.matches(&node.name, node.id));
@@ -56,26 +57,32 @@ impl Ps {
         }
         if let Some(network) = network {
             endpoints.retain(|endpoint| network == NetworkFilter::Id(endpoint.network_id));
-            others.retain(|other| network == NetworkFilter::Mode(other.network.clone()));
+            unattached.retain(|command| network == NetworkFilter::Mode(command.network.clone()));
         }
+
         if self.quiet {
             let ids: Vec<_> = endpoints.iter().map(|endpoint| endpoint.id.short()).collect();
             return Ok(out.show(&ids, |out| ids.iter().try_for_each(|id| writeln!(out, "{id}")))?);
         }
-        let this = nodes.iter().find(|node| node.this);
-        let others: Vec<(Unattached, NodeStatus)> =
-            others.into_iter().filter_map(|other| Some((other, this?.clone()))).collect();
+
+        // Commands without an endpoint are local, so omit them if --node selects another host.
+        let mut entries: Vec<_> = endpoints.iter().map(|endpoint| json!(endpoint)).collect();
+        let mut unattached_rows = Vec::new();
+        if let Some(local) = nodes.iter().find(|node| node.this) {
+            for command in &unattached {
+                entries.push(describe_unattached(command, local));
+                unattached_rows.push(unattached_row(command, local));
+            }
+        }
+
         if out.format == Format::Table && io::stdout().is_terminal() {
             let ports = Ports::read(agent, &nodes, &endpoints).await?;
-            let rows = endpoints.iter().map(|it| append(row(it), ports.of(it)));
-            let others = others.iter().map(|it| append(row_of_other(it), "-".into()));
-            return Ok(out.table(append(HEADINGS, "PORTS"), rows.chain(others))?);
+            let rows = endpoints.iter().map(|endpoint| append(row(endpoint), ports.of(endpoint)));
+            let unattached_rows = unattached_rows.into_iter().map(|row| append(row, "-".into()));
+            return Ok(out.table(append(HEADINGS, "PORTS"), rows.chain(unattached_rows))?);
         }
-        let all = endpoints.iter().map(|endpoint| json!(endpoint));
-        let all: Vec<_> = all.chain(others.iter().map(described)).collect();
-        Ok(out.show(&all, |out| {
-            out.table(HEADINGS, endpoints.iter().map(row).chain(others.iter().map(row_of_other)))
-        })?)
+        let rows = endpoints.iter().map(row).chain(unattached_rows);
+        Ok(out.show(&entries, |out| out.table(HEADINGS, rows))?)
     }
 }
 
@@ -97,6 +104,7 @@ impl NetworkFilter {
             anyhow::ensure!(is_known, container::not_found(&name));
             return Ok(Self::Mode(wanted.as_str().into()));
         }
+
         match agent.network(text).await {
             Ok(status) => Ok(Self::Id(status.network.id)),
             Err(error) if error.is_missing() && docker_format::predefined(text).is_some() => {
@@ -130,19 +138,20 @@ fn row(endpoint: &EndpointStatus) -> [String; 7] {
     ]
 }
 
-fn row_of_other((other, node): &(Unattached, NodeStatus)) -> [String; 7] {
-    let (name, network) = (other.name.to_string(), other.network.clone());
+fn unattached_row(command: &Unattached, node: &NodeStatus) -> [String; 7] {
+    let name = command.name.to_string();
+    let network = command.network.clone();
     ["-".into(), name, network, "-".into(), "-".into(), node.name.to_string(), "up".into()]
 }
 
 /// Formats an unattached command with the endpoint fields that apply to it.
-fn described((other, node): &(Unattached, NodeStatus)) -> Value {
+fn describe_unattached(command: &Unattached, node: &NodeStatus) -> Value {
     json!({
-        "name": other.name,
-        "network": other.network,
+        "name": command.name,
+        "network": command.network,
         "node": node.name,
         "node_id": node.id,
-        "pid": other.pid,
+        "pid": command.pid,
         "addresses": [],
         "aliases": [],
         "labels": {},

@@ -68,6 +68,7 @@ impl ResolverOptions {
         sandbox::hide_name_services()?;
         let text = self.resolv_conf(&host.search, attached);
         let resolv_conf = PrivateFile::create(resolv_conf::PATH, &text)?;
+
         let gateway = if self.add_host.iter().any(|known| known.address.is_none()) {
             Some(host_address(attached)?)
         } else {
@@ -89,12 +90,14 @@ impl ResolverOptions {
                 resolvers.push(*resolver);
             }
         }
-        let own = attached.first().map(|attached| attached.domain.to_string());
+
+        let cluster_domain = attached.first().map(|attached| attached.domain.to_string());
         let search: Vec<&String> = if self.dns_search.is_empty() {
-            own.iter().chain(host_search).collect()
+            cluster_domain.iter().chain(host_search).collect()
         } else {
             self.dns_search.iter().filter(|domain| *domain != ".").collect()
         };
+
         // libc reads at most three name servers (resolv.conf(5)).
         let servers = resolvers.iter().take(3).map(|resolver| format!("nameserver {resolver}\n"));
         let rest = if search.is_empty() {
@@ -118,6 +121,7 @@ impl ResolverOptions {
                 text.push_str(&format!("{}\t{}\n", address.addr(), names.join(" ")));
             }
         }
+
         for HostEntry { name, address } in &self.add_host {
             if let Some(ip) = address.or(gateway) {
                 text.push_str(&format!("{ip}\t{name}\n"));
@@ -155,7 +159,8 @@ impl FromStr for HostEntry {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (name, address) = text.split_once([':', '=']).ok_or("expected NAME:IP")?;
-        let (name, address) = (dns_name(name)?, parse::trim(address));
+        let name = dns_name(name)?;
+        let address = parse::trim(address);
         let ip = address.trim_start_matches('[').trim_end_matches(']');
         let address = match address {
             "host-gateway" => None,

@@ -87,22 +87,15 @@ impl Run {
     /// failure.
     fn exec_command(mut self, agent: &Client) -> anyhow::Result<()> {
         let name = self.endpoint.name.clone();
-        let hostname = self.resolver.hostname(&name);
-        let usual = if self.endpoint.is_backend() { DRAIN_TIMEOUT } else { Duration::ZERO };
-        let drain_timeout = self.drain_timeout.unwrap_or(usual);
+
+        let default_timeout =
+            if self.endpoint.is_backend() { DRAIN_TIMEOUT } else { Duration::ZERO };
+        let drain_timeout = self.drain_timeout.unwrap_or(default_timeout);
+
         let mode = NetworkMode::read(&self.network, &self.endpoint)?;
-        if let (NetworkMode::Isolated | NetworkMode::Host, Some(option)) =
-            (&mode, self.resolver.first_network_flag())
-        {
-            anyhow::bail!("{option} cannot be used with --network host or --network none");
-        }
-        let servers = self.resolver.label();
-        anyhow::ensure!(
-            servers.is_none() || !matches!(mode, NetworkMode::Container(_)),
-            "--dns cannot be used with --network container:NAME, which shares that container's DNS \
-             servers"
-        );
-        self.endpoint.label.extend(servers);
+        check_resolver_options(&mode, &self.resolver)?;
+        self.endpoint.label.extend(self.resolver.label());
+
         let host = HostFiles::read()?;
         if self.background {
             nix::unistd::setsid().context("cannot detach from the terminal session")?;
@@ -116,36 +109,12 @@ impl Run {
                 Some(Unattached::record(&records, name, network)?)
             }
         };
-        let attached = match mode {
-            NetworkMode::Networks(networks) => {
-                sandbox::enter_new(&hostname)?;
-                let attached = crate::wait(attach_all(agent, networks, self.endpoint))?;
-                if let Err(error) = self.resolver.apply(&host, &attached) {
-                    crate::wait(detach_all(agent, &attached))?;
-                    return Err(error);
-                }
-                attached
-            }
-            NetworkMode::Isolated => {
-                sandbox::enter_new(&hostname)?;
-                Vec::new()
-            }
-            NetworkMode::Host => {
-                sandbox::leave_host(&hostname)?;
-                Vec::new()
-            }
-            NetworkMode::Container(name) => {
-                let container = crate::wait(container::find(agent, &name))?;
-                sandbox::enter_shared(&container.namespace, &hostname)?;
-                self.resolver.apply(&host, &container.endpoints)?;
-                // The endpoints belong to the other container, so they must not be detached on
-                // exit.
-                Vec::new()
-            }
-        };
+
+        let attached = enter_namespace(agent, mode, self.endpoint, &self.resolver, &host)?;
         if self.background {
             background::notify_monitor(&attached)?;
         }
+
         if !attached.is_empty() && !drain_timeout.is_zero() {
             let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect_tree();
             let command = Supervised { name: &name, command: &self.command };
@@ -155,6 +124,7 @@ impl Run {
             let _ = crate::wait(detach_all(agent, &attached));
             std::process::exit(ended?);
         }
+
         let (program, arguments) = self.command.split_first().expect("clap requires a command");
         let error = Command::new(program).args(arguments).exec();
         crate::wait(detach_all(agent, &attached))?;
@@ -163,6 +133,62 @@ impl Run {
         }
         Err(error).with_context(|| format!("cannot run {}", program.display()))
     }
+}
+
+/// Rejects the DNS options that would have no effect in `mode`.
+fn check_resolver_options(mode: &NetworkMode, resolver: &ResolverOptions) -> anyhow::Result<()> {
+    if matches!(mode, NetworkMode::Isolated | NetworkMode::Host)
+        && let Some(option) = resolver.first_network_flag()
+    {
+        anyhow::bail!("{option} cannot be used with --network host or --network none");
+    }
+    let servers = resolver.label();
+    anyhow::ensure!(
+        servers.is_none() || !matches!(mode, NetworkMode::Container(_)),
+        "--dns cannot be used with --network container:NAME, which shares that container's DNS \
+         servers"
+    );
+    Ok(())
+}
+
+/// Moves this process into the command's namespaces. Returns the endpoints to detach when it exits.
+fn enter_namespace(
+    agent: &Client,
+    mode: NetworkMode,
+    endpoint: EndpointOptions,
+    resolver: &ResolverOptions,
+    host: &HostFiles,
+) -> anyhow::Result<Vec<Attached>> {
+    let hostname = resolver.hostname(&endpoint.name);
+
+    let attached = match mode {
+        NetworkMode::Networks(networks) => {
+            sandbox::enter_new(&hostname)?;
+            let attached = crate::wait(attach_all(agent, networks, endpoint))?;
+            if let Err(error) = resolver.apply(host, &attached) {
+                crate::wait(detach_all(agent, &attached))?;
+                return Err(error);
+            }
+            attached
+        }
+        NetworkMode::Isolated => {
+            sandbox::enter_new(&hostname)?;
+            Vec::new()
+        }
+        NetworkMode::Host => {
+            sandbox::leave_host(&hostname)?;
+            Vec::new()
+        }
+        NetworkMode::Container(name) => {
+            let container = crate::wait(container::find(agent, &name))?;
+            sandbox::enter_shared(&container.namespace, &hostname)?;
+            resolver.apply(host, &container.endpoints)?;
+            // The endpoints belong to the other container, so they must not be detached on
+            // exit.
+            Vec::new()
+        }
+    };
+    Ok(attached)
 }
 
 /// Checks that the executable exists before creating any endpoint. With `--detach`, a later `exec`
@@ -203,6 +229,7 @@ async fn attach_all(
     let force = endpoint.force;
     let mut request = endpoint.into_request(network, sandbox, None, gateway_priority)?;
     consent::for_attaching(agent, force, &request).await?;
+
     let mut attached = Vec::new();
     loop {
         match agent.attach(&request).await {
@@ -212,9 +239,11 @@ async fn attach_all(
                 return Err(error.into());
             }
         }
+
         let Some(next) = networks.next() else { return Ok(attached) };
         request.network = next.network;
         request.gateway_priority = next.gateway_priority;
+        // Static addresses and published ports apply only to the first network.
         request.addresses.clear();
         request.ports.clear();
         request.mac = None;

@@ -46,22 +46,25 @@ pub(crate) fn supervise(
         let mut terminate = signal(SignalKind::terminate())?;
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut others = ForwardedSignals::new()?;
+
         let mut child = tokio::process::Command::from(command.start()?)
             .spawn()
             .context("cannot start the command")?;
         let pid = child.id().context("the command exited immediately after starting")?;
         let pid = Pid::from_raw(pid.cast_signed());
+
+        // Wait until the command exits, or a signal asks it to.
         let mut forwarded = BTreeSet::new();
-        loop {
-            let ending = tokio::select! {
-                // A terminal and systemd signal the command too, and its exit is then no crash.
+        let ending = loop {
+            tokio::select! {
+                // Check for signals first. A terminal and systemd signal the command too, and its
+                // exit is then no crash.
                 biased;
-                _ = terminate.recv() => Signal::SIGTERM,
-                _ = interrupt.recv() => Signal::SIGINT,
+                _ = terminate.recv() => break Signal::SIGTERM,
+                _ = interrupt.recv() => break Signal::SIGINT,
                 other = others.next() => {
                     forwarded.insert(other as i32);
                     forward(pid, other);
-                    continue;
                 }
                 status = child.wait() => {
                     let status = status?;
@@ -70,28 +73,32 @@ pub(crate) fn supervise(
                     }
                     return Ok(code(status));
                 }
-            };
-            let (exit_timeout, begun) = (limit.max(EXIT_TIMEOUT), Cell::default());
+            }
+        };
+
+        // Drain the endpoints, unless a second signal arrives, and then pass the signal on.
+        let exit_timeout = limit.max(EXIT_TIMEOUT);
+        let begun = Cell::default();
+        tokio::select! {
+            status = child.wait() => return Ok(code(status?)),
+            () = drained(agent, endpoints, limit, exit_timeout, &begun) => forward(pid, ending),
+            _ = terminate.recv() => forward(pid, Signal::SIGTERM),
+            _ = interrupt.recv() => forward(pid, Signal::SIGINT),
+        }
+
+        // Forward further signals immediately, because the command may have its own shutdown
+        // sequence. The exit timeout counts from now, and the agent then ends the drain.
+        let limit_drain = end_drain_after(agent, endpoints, exit_timeout, begun.take());
+        tokio::pin!(limit_drain);
+        let mut is_limited = false;
+        loop {
             tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
-                () = drained(agent, endpoints, limit, exit_timeout, &begun) => forward(pid, ending),
+                // If this fails, the drain still ends after its original period.
+                _ = &mut limit_drain, if !is_limited => is_limited = true,
+                other = others.next() => forward(pid, other),
                 _ = terminate.recv() => forward(pid, Signal::SIGTERM),
                 _ = interrupt.recv() => forward(pid, Signal::SIGINT),
-            }
-            // Forward further signals immediately, because the command may have its own shutdown
-            // sequence. The exit timeout counts from now, and the agent then ends the drain.
-            let restarted = end_drain_after(agent, endpoints, exit_timeout, begun.take());
-            tokio::pin!(restarted);
-            let mut is_restarted = false;
-            loop {
-                tokio::select! {
-                    status = child.wait() => return Ok(code(status?)),
-                    // If this fails, the drain still ends after its original period.
-                    _ = &mut restarted, if !is_restarted => is_restarted = true,
-                    other = others.next() => forward(pid, other),
-                    _ = terminate.recv() => forward(pid, Signal::SIGTERM),
-                    _ = interrupt.recv() => forward(pid, Signal::SIGINT),
-                }
             }
         }
     })
@@ -101,7 +108,7 @@ pub(crate) fn supervise(
 pub(crate) async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
     let Ok(status @ 1..) = u8::try_from(code) else { return };
     for id in endpoints {
-        // The agent may be down, or of a release that lacks the route.
+        // Ignore a failure: the agent may be down, or of a release that lacks the route.
         let _ = agent.report_exit(*id, &Exited { status }).await;
     }
 }
@@ -153,13 +160,10 @@ async fn drained(
         if endpoints.iter().any(is_new) {
             drain::Wait::default().run(agent, endpoints, limit, |_| Ok(())).await?;
         }
-        Ok(())
+        anyhow::Ok(())
     };
-    let outcome: anyhow::Result<()> = match tokio::time::timeout(limit, waited).await {
-        Ok(outcome) => outcome,
-        Err(_) => return,
-    };
-    if let Err(error) = outcome {
+
+    if let Ok(Err(error)) = tokio::time::timeout(limit, waited).await {
         #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
         {
             eprintln!("weft: cannot drain connections, stopping the command anyway: {error:#}");

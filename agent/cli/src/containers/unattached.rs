@@ -49,15 +49,17 @@ impl Unattached {
         let pid = std::process::id();
         let unwritable = |source| RecordError::Unwritable { path: dir.into(), source };
         let started = started(pid).ok_or_else(|| unwritable(io::ErrorKind::NotFound.into()))?;
-        let own = Self { name, network, pid, started };
-        let path = own.path(dir);
-        let written = serde_json::to_vec(&own).expect("the record is serialisable");
+        let record = Self { name, network, pid, started };
+
+        let path = record.path(dir);
+        let json = serde_json::to_vec(&record).expect("the record is serialisable");
         let draft = dir.join(format!(".{pid}"));
         fs::create_dir_all(dir).map_err(unwritable)?;
-        // `weft run` keeps the caller's umask.
+        // Set the modes explicitly, because `weft run` keeps the caller's umask.
         fs::set_permissions(dir, Permissions::from_mode(0o755)).map_err(unwritable)?;
-        fs::write(&draft, written).map_err(unwritable)?;
+        fs::write(&draft, json).map_err(unwritable)?;
         fs::set_permissions(&draft, Permissions::from_mode(0o644)).map_err(unwritable)?;
+
         let recorded = loop {
             // Linking fails if the record exists, which makes claiming the name atomic.
             match fs::hard_link(&draft, &path) {
@@ -70,7 +72,7 @@ impl Unattached {
             }
         };
         remove(&draft).map_err(unwritable)?;
-        recorded.map(|()| own)
+        recorded.map(|()| record)
     }
 
     /// Deletes the record file.
@@ -85,15 +87,16 @@ impl Unattached {
         let paths = entries.map(|entry| entry.path()).filter(|path| {
             path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
         });
-        let mut running: Vec<Self> = paths
-            .filter_map(|path| {
-                let found = read(&path).filter(Self::is_running);
-                if found.is_none() {
+
+        let mut running = Vec::new();
+        for path in paths {
+            match read(&path).filter(Self::is_running) {
+                Some(record) => running.push(record),
+                None => {
                     let _ = remove(&path);
                 }
-                found
-            })
-            .collect();
+            }
+        }
         running.sort_by(|one, other| one.name.cmp(&other.name));
         running
     }
@@ -121,7 +124,7 @@ fn remove(path: &Path) -> io::Result<()> {
 /// Returns the start time of a process (proc_pid_stat(5), field 22), or `None` if it has exited.
 fn started(pid: u32) -> Option<u64> {
     let stat = text_file::read_lossy(format!("/proc/{pid}/stat")).ok()?;
-    // The command name may contain spaces and parentheses.
+    // Split at the last parenthesis, because the command name may contain any character.
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?;
     // A zombie process counts as exited.

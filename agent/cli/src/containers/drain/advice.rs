@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::types::{DrainDetails, EndpointStatus, ServiceDetails, ServiceMode, ServiceStatus};
 use weft_host::container::labels::VOLUME;
-use weft_model::{CollectTree as _, EndpointId, project_labels};
+use weft_model::{CollectTree as _, EndpointId, Labels, project_labels};
 
 use super::progress::skip;
 use crate::{Client, common::output};
@@ -18,16 +18,17 @@ pub(super) async fn warn(
     // The drain has begun, so a failed query must not fail the command.
     let endpoints = agent.endpoints().await.unwrap_or_default();
     let services = agent.services(None).await.unwrap_or_default();
-    let (warnings, replaced) = of_services(begun, &endpoints, &services);
-    warnings.iter().for_each(|text| output::warn(format_args!("{text}")));
+    let Advice { warnings, replaced } = of_services(begun, &endpoints, &services);
+    warnings.iter().for_each(output::warn);
 
     let mut left = begun.to_vec();
     for details in &mut left {
         ignore.iter().for_each(|peer| skip(details, peer));
     }
-    if left.iter().any(|it| it.status.connections > 0 && !replaced.contains(&it.status.id))
-        && let Some(option) = ignore_option(&left, &replaced, ignore)
-    {
+    let has_stuck_clients = left
+        .iter()
+        .any(|drain| drain.status.connections > 0 && !replaced.contains(&drain.status.id));
+    if has_stuck_clients && let Some(option) = ignore_option(&left, &replaced, ignore) {
         output::warn(format_args!(
             "some clients have no other backend to move to; if they stay connected, as the members \
              of a cluster do, repeat the command with {option}"
@@ -40,73 +41,109 @@ pub(super) async fn warn(
 /// and the containers that are connected to an endpoint that is not `replaced`.
 /// Returns `None` if it would add nothing.
 pub(super) fn ignore_option(
-    all: &[DrainDetails],
+    drains: &[DrainDetails],
     replaced: &BTreeSet<EndpointId>,
     given: &[String],
 ) -> Option<String> {
     let mut names: BTreeSet<&str> = given.iter().map(String::as_str).collect_tree();
     let before = names.len();
-    for DrainDetails { serves, peers, .. } in
-        all.iter().filter(|it| !replaced.contains(&it.status.id))
-    {
-        // External clients can have the gateway's address.
-        let containers = peers.iter().filter_map(|it| Some(it.name.as_ref()?.as_str()));
-        names.extend(containers.filter(|name| serves.is_empty() && *name != "gateway"));
-        names.extend(serves.first().map(String::as_str));
+
+    for drain in drains.iter().filter(|drain| !replaced.contains(&drain.status.id)) {
+        if let Some(service) = drain.serves.first() {
+            names.insert(service);
+        } else {
+            // Do not suggest the gateway, because external clients can have its address.
+            let clients = drain.peers.iter().filter_map(|peer| Some(peer.name.as_ref()?.as_str()));
+            names.extend(clients.filter(|name| *name != "gateway"));
+        }
     }
     (names.len() > before).then(|| format!("--ignore {}", Vec::from_iter(names).join(",")))
 }
 
-/// Returns a warning for each service that keeps serving or is left without a backend, and the
-/// endpoints whose clients can move.
+#[derive(Default)]
+struct Advice {
+    /// One for each service that keeps serving or is left without a backend.
+    warnings: BTreeSet<String>,
+    /// The endpoints whose clients can move to another backend.
+    replaced: BTreeSet<EndpointId>,
+}
+
+type EndpointLabels<'a> = BTreeMap<EndpointId, &'a Labels>;
+
 fn of_services(
     begun: &[DrainDetails],
     endpoints: &[EndpointStatus],
     services: &[ServiceDetails],
-) -> (BTreeSet<String>, BTreeSet<EndpointId>) {
-    let labels: BTreeMap<_, _> = endpoints.iter().map(|it| (it.id, &it.labels)).collect_tree();
-    // A new replica would start with an empty volume. Only Docker reports volumes.
-    let replica = |id| match labels.get(&id) {
-        Some(labels) if labels.contains_key(VOLUME) => "",
-        Some(_) | None => "; if it stores no data, start a replica on another host",
-    };
-    let (mut warnings, mut replaced) = (BTreeSet::new(), BTreeSet::new());
+) -> Advice {
+    let labels: EndpointLabels<'_> =
+        endpoints.iter().map(|endpoint| (endpoint.id, &endpoint.labels)).collect_tree();
+    let mut advice = Advice::default();
+
     let mut withdrawn = BTreeSet::new();
     for DrainDetails { status, serves, .. } in begun {
-        withdrawn.extend(serves.is_empty().then_some(status.id));
-        warnings.extend(serves.iter().map(|service| {
-            format!(
+        if serves.is_empty() {
+            withdrawn.insert(status.id);
+        }
+        for service in serves {
+            advice.warnings.insert(format!(
                 "service {service} of network {} has no other ready backend, so it keeps serving, \
                  and the drain waits only for the connections that are open now{}",
                 status.network,
-                replica(status.id)
-            )
-        }));
-    }
-    for service in services {
-        let ServiceStatus { name, network, mode, backends, .. } = &**service;
-        let project = |id| {
-            labels.get(&id).filter(|_| *mode == ServiceMode::Implied).map(|it| project_labels(it))
-        };
-        let ready =
-            backends.iter().filter(|it| ["ready", "starting", "standby"].contains(&&*it.state));
-        // The drain of another node may not have reached this host yet.
-        let ready = ready.filter(|it| !withdrawn.contains(&it.id));
-        let served: BTreeSet<_> = ready.map(|it| project(it.id)).collect_tree();
-        for id in backends.iter().map(|it| it.id).filter(|id| withdrawn.contains(id)) {
-            if served.contains(&project(id)) {
-                replaced.insert(id);
-                continue;
-            }
-            warnings.insert(format!(
-                "service {} of network {network} is left without a ready backend until you repeat \
-                 this command with --undo{}",
-                name.as_service(),
-                replica(id)
+                replica_hint(status.id, &labels)
             ));
         }
     }
-    (warnings, replaced)
+
+    for service in services {
+        advice.add_withdrawals(service, &withdrawn, &labels);
+    }
+    advice
+}
+
+impl Advice {
+    /// Records, for each `withdrawn` backend of `service`, whether another can take its clients.
+    fn add_withdrawals(
+        &mut self,
+        service: &ServiceStatus,
+        withdrawn: &BTreeSet<EndpointId>,
+        labels: &EndpointLabels<'_>,
+    ) {
+        // In an undeclared service, only a backend of the same project is a replacement.
+        let project = |id| match service.mode {
+            ServiceMode::Implied => labels.get(&id).map(|labels| project_labels(labels)),
+            ServiceMode::Vip | ServiceMode::Dnsrr => None,
+        };
+
+        // Check `withdrawn` too, because another node's drain may not show in the state yet.
+        let served_projects: BTreeSet<_> = service
+            .backends
+            .iter()
+            .filter(|backend| matches!(&*backend.state, "ready" | "starting" | "standby"))
+            .filter(|backend| !withdrawn.contains(&backend.id))
+            .map(|backend| project(backend.id))
+            .collect_tree();
+
+        for backend in service.backends.iter().filter(|backend| withdrawn.contains(&backend.id)) {
+            if served_projects.contains(&project(backend.id)) {
+                self.replaced.insert(backend.id);
+            } else {
+                self.warnings.insert(format!(
+                    "service {} of network {} is left without a ready backend until you repeat \
+                     this command with --undo{}",
+                    service.name.as_service(),
+                    service.network,
+                    replica_hint(backend.id, labels)
+                ));
+            }
+        }
+    }
+}
+
+/// Suggests another replica, unless the container has a volume, which would be empty there. Only
+/// Docker reports volumes.
+fn replica_hint(id: EndpointId, labels: &EndpointLabels<'_>) -> &'static str {
+    let has_volume = labels.get(&id).is_some_and(|labels| labels.contains_key(VOLUME));
+    if has_volume { "" } else { "; if it stores no data, start a replica on another host" }
 }
 
 #[cfg(test)]

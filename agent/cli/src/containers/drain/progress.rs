@@ -54,27 +54,33 @@ impl Wait<'_> {
         let started = Instant::now();
         let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
         loop {
-            let all = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;
+            let drains = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;
             let now = Instant::now();
-            let mut left = Vec::new();
-            for mut details in all.into_iter().filter(|it| endpoints.contains(&it.status.id)) {
+
+            let mut unfinished = Vec::new();
+            for mut details in
+                drains.into_iter().filter(|drain| endpoints.contains(&drain.status.id))
+            {
                 self.ignore.iter().for_each(|peer| skip(&mut details, peer));
+
                 let status = &details.status;
-                let quiet = status.waits_for.is_empty() && status.connections == 0;
-                if !quiet {
+                let is_quiet = status.waits_for.is_empty() && status.connections == 0;
+                if !is_quiet {
                     quiet_since.remove(&status.id);
                 }
-                // A SYN may still be in flight when the last node acknowledges the drain.
+                // Require a quiet period, because a SYN may be in flight at the last ack.
                 let since = *quiet_since.entry(status.id).or_insert(now);
-                let drained = quiet && now.duration_since(since) >= QUIET_PERIOD;
+                let drained = is_quiet && now.duration_since(since) >= QUIET_PERIOD;
+
                 let elapsed_ms = started.elapsed().as_millis();
                 report(Progress { details: &details, drained, elapsed_ms })?;
                 if !drained {
-                    left.push(details);
+                    unfinished.push(details);
                 }
             }
-            if left.is_empty() || started.elapsed() >= limit {
-                return Ok(left);
+
+            if unfinished.is_empty() || started.elapsed() >= limit {
+                return Ok(unfinished);
             }
             time::sleep(POLL_INTERVAL).await;
         }
@@ -83,27 +89,31 @@ impl Wait<'_> {
     /// Reads the progress. The drain outlasts a restart of either agent, so that delays the result
     /// for up to `limit`.
     async fn poll(&self, agent: &Client, limit: Duration) -> anyhow::Result<Vec<DrainDetails>> {
-        let (started, mut has_warned) = (Instant::now(), false);
+        let started = Instant::now();
+        let mut has_warned = false;
         loop {
             let error = match agent.drains(self.node).await {
-                Ok(all) => return Ok(all),
+                Ok(drains) => return Ok(drains),
                 Err(error) => error,
             };
-            // A restarted agent may not know the other node yet.
-            let is_remote = self.node.is_some()
+
+            // Count "not found" too, because a restarted agent may not know the other node yet.
+            let is_peer_down = self.node.is_some()
                 && error.refusal().is_some_and(|(status, _)| {
                     [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&status)
                 });
-            let is_local = error.is_unreachable() || matches!(error, ClientError::Broken(_));
+            let is_agent_down = error.is_unreachable() || matches!(error, ClientError::Broken(_));
             let may_retry = self.survives_restart && started.elapsed() < limit;
-            if is_remote && !may_retry {
+            if is_peer_down && !may_retry {
                 let message = format!("the drain has begun, but its progress is unknown: {error}");
                 return Err(DrainIncomplete(message).into());
             }
-            if !(may_retry && (is_remote || is_local)) {
+            if !(may_retry && (is_peer_down || is_agent_down)) {
                 return Err(error.into());
             }
-            if !std::mem::replace(&mut has_warned, true) {
+
+            if !has_warned {
+                has_warned = true;
                 output::warn(format_args!("cannot read the drain's progress, retrying: {error}"));
             }
             time::sleep(RETRY_INTERVAL).await;
@@ -123,6 +133,7 @@ impl Progress<'_> {
         if printed.insert(*id, now.clone()) == Some(now) {
             return Ok(());
         }
+
         match out.format {
             Format::Json => out.json_line(self),
             Format::Table if self.drained => {
@@ -137,16 +148,22 @@ impl Progress<'_> {
 
 /// Removes the clients and nodes that `peer` names, or all clients of a service that keeps serving.
 pub(super) fn skip(DrainDetails { status, peers, serves, .. }: &mut DrainDetails, peer: &str) {
-    let (wanted, address) = (Reference::new(peer), parse::address(peer).ok());
-    if serves
-        .iter()
-        .any(|it| it == wanted.as_str() || it.split('.').next() == Some(wanted.as_str()))
-    {
-        (status.connections, *peers) = (0, Vec::new());
+    let wanted = Reference::new(peer);
+    let address = parse::address(peer).ok();
+
+    let names_service = serves.iter().any(|service| {
+        service == wanted.as_str() || service.split('.').next() == Some(wanted.as_str())
+    });
+    if names_service {
+        status.connections = 0;
+        peers.clear();
     }
-    status.waits_for.retain(|it| it.node != wanted.as_str() && !wanted.is_id(it.node_id));
-    let is_named = |it: &mut DrainPeer| {
-        Some(it.address) == address || it.name.as_ref().is_some_and(|name| wanted.is_name(name))
+
+    status.waits_for.retain(|host| host.node != wanted.as_str() && !wanted.is_id(host.node_id));
+
+    let is_named = |client: &mut DrainPeer| {
+        Some(client.address) == address
+            || client.name.as_ref().is_some_and(|name| wanted.is_name(name))
     };
     for skipped in peers.extract_if(.., is_named) {
         status.connections = status.connections.saturating_sub(skipped.connections);
@@ -171,10 +188,14 @@ pub(super) fn describe(DrainDetails { status, peers, serves, replicas }: &DrainD
 
 /// Describes the traffic that continues after the drain.
 fn remarks(serves: &[String], replicas: &[DrainPeer]) -> String {
-    let kept = (!serves.is_empty()).then(|| format!("; it keeps serving {}", output::list(serves)));
-    let skipped = (!replicas.is_empty())
-        .then(|| format!("; not waiting for its replicas{}", clients(replicas)));
-    kept.into_iter().chain(skipped).collect()
+    let mut text = String::new();
+    if !serves.is_empty() {
+        text += &format!("; it keeps serving {}", output::list(serves));
+    }
+    if !replicas.is_empty() {
+        text += &format!("; not waiting for its replicas{}", clients(replicas));
+    }
+    text
 }
 
 fn clients(peers: &[DrainPeer]) -> String {

@@ -41,19 +41,23 @@ pub(super) fn start(out: &mut Output<'_>) -> anyhow::Result<()> {
 /// Runs weft again without `--detach`, and waits for that process if it has endpoints.
 pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     let (mut arguments, end) = own_arguments();
-    let at = arguments[..end].iter().position(|it| it == "-d" || it == "--detach");
+    let detach_flag = arguments[..end].iter().position(|word| word == "-d" || word == "--detach");
     arguments.remove(
-        at.context("-d cannot be combined with other short flags; pass it as a separate argument")?,
+        detach_flag.context(
+            "-d cannot be combined with other short flags; pass it as a separate argument",
+        )?,
     );
+
     nix::unistd::setsid().context("cannot detach from the terminal session")?;
-    let (channel, theirs) = UnixStream::pair()?;
-    let mut child = spawn(&arguments, OwnedFd::from(theirs).into())?;
+    let (channel, child_end) = UnixStream::pair()?;
+    let mut child = spawn(&arguments, OwnedFd::from(child_end).into())?;
     let Ok(endpoints) =
         serde_json::from_str::<BTreeSet<EndpointId>>(&io::read_to_string(&channel)?)
     else {
         return exit_like(child);
     };
-    // The endpoints end with the namespace, and must outlast the report.
+
+    // Hold the namespace open, or the agent could remove the endpoints before the report.
     let _namespace = File::open(format!("/proc/{}/ns/net", child.id()));
     drop(channel);
     writeln!(io::stdout(), "{}", child.id())?;
@@ -61,8 +65,11 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     if endpoints.is_empty() {
         return Ok(());
     }
+
     let code = supervisor::code(child.wait()?);
-    if [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|requested| 128 + *requested as i32 == code) {
+    let was_requested =
+        [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|signal| 128 + *signal as i32 == code);
+    if was_requested {
         return Ok(());
     }
     let report = supervisor::report_exit(agent, &endpoints, code);
@@ -71,7 +78,8 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
 
 /// Sends the endpoints to the monitor, and waits until it has opened the namespace.
 pub(super) fn notify_monitor(attached: &[Attached]) -> anyhow::Result<()> {
-    let endpoints = serde_json::to_vec(&Vec::from_iter(attached.iter().map(|it| it.endpoint.id)))?;
+    let endpoints =
+        serde_json::to_vec(&Vec::from_iter(attached.iter().map(|entry| entry.endpoint.id)))?;
     let mut channel = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
     channel.write_all(&endpoints).context("cannot notify the parent `weft run` process")?;
     channel.shutdown(Shutdown::Write)?;
@@ -82,7 +90,7 @@ pub(super) fn notify_monitor(attached: &[Attached]) -> anyhow::Result<()> {
 /// Returns this process's arguments, and the position at which its options end.
 fn own_arguments() -> (Vec<OsString>, usize) {
     let arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let end = arguments.iter().position(|it| it == "--").unwrap_or(arguments.len());
+    let end = arguments.iter().position(|word| word == "--").unwrap_or(arguments.len());
     (arguments, end)
 }
 

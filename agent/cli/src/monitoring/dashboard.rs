@@ -38,13 +38,16 @@ impl Dashboard {
     pub(crate) async fn run(self, agent: Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // Fail early, with the client's error, if the agent is unreachable.
         agent.status_json().await?;
+
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, self.port));
         let listener = TcpListener::bind(address).await;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-        let (address, key) = (listener.local_addr()?, secret());
+        let address = listener.local_addr()?;
+        let key = secret();
         let url = format!("http://{address}/?key={key}");
         out.show_line(&serde_json::json!({"url": url}), &url)?;
         out.flush()?;
+
         let served = axum::serve(listener, router(agent, address.port(), key));
         let end = async {
             let _ = signal::ctrl_c().await;
@@ -70,6 +73,7 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         get(async move || ([(header::CONTENT_TYPE, kind)], text))
     };
     let script = "text/javascript; charset=utf-8";
+
     Router::new()
         .route("/", file("text/html; charset=utf-8", include_str!("dashboard/index.html")))
         .route("/style.css", file("text/css; charset=utf-8", include_str!("dashboard/style.css")))
@@ -142,6 +146,7 @@ async fn authenticate(
         )
             .into_response(),
     };
+
     for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
@@ -156,8 +161,8 @@ impl Auth {
     }
 
     fn redeem_key(&self, key: &str) -> bool {
-        let mut own = self.key.lock().unwrap_or_else(PoisonError::into_inner);
-        own.take_if(|own| own == key).is_some()
+        let mut unused = self.key.lock().unwrap_or_else(PoisonError::into_inner);
+        unused.take_if(|unused| unused == key).is_some()
     }
 }
 

@@ -36,7 +36,9 @@ impl Events {
         if !self.watch {
             return Ok(out.show_all(&events, ["TIME", "KIND", "SUBJECT", "STATE"], row)?);
         }
-        let (agent, mut last) = (agent.without_progress(), 0);
+
+        let agent = agent.without_progress();
+        let mut last = 0;
         loop {
             for event in &events {
                 match out.format {
@@ -59,8 +61,13 @@ fn row(LoggedEvent { event, by, detail }: &LoggedEvent) -> [String; 4] {
         "over" => "resolved",
         state => state,
     };
+
     let mut state = state.to_owned();
-    state.extend(by.iter().map(|node| format!(" (by {node})")));
-    state.extend(detail.iter().map(|detail| format!(": {detail}")));
+    if let Some(node) = by {
+        state += &format!(" (by {node})");
+    }
+    if let Some(detail) = detail {
+        state += &format!(": {detail}");
+    }
     [event.time.clone(), event.kind.clone(), event.subject.clone(), state]
 }

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, io::Write as _, time::Duration};
 
 use clap::Args;
 use weft_api::types::{Flow, FlowGapReason, FlowVerdict, Observations, ObservedFlow};
-use weft_model::{CollectTree as _, command};
+use weft_model::command;
 
 use crate::{
     Client,
@@ -52,19 +52,34 @@ impl Flows {
         if self.since.is_some() {
             require_field(agent, ("FlowReport", "observed_seconds"), "--since").await?;
         }
-        let mut report = self.read(agent, out.format).await?;
+        let report = self.read(agent, out.format).await?;
         if !self.watch {
             out.show(&report, |out| out.table(HEADINGS, self.rows(&report).into_values()))?;
             self.warnings(&report).into_values().for_each(output::warn);
             return Ok(());
         }
+        self.follow(report, agent, out).await
+    }
+
+    /// Prints `report`, and then whatever changes between polls.
+    async fn follow(
+        &self,
+        mut report: Observations,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
         let agent = agent.without_progress();
-        let (mut counts, mut warned) = (Counts::default(), BTreeMap::new());
-        let (mut widths, mut printed) = (None, BTreeMap::new());
+        let mut counts = Counts::default();
+        let mut warned = BTreeMap::new();
+        let mut widths = None;
+        let mut printed = BTreeMap::new();
+
         loop {
             match out.format {
                 Format::Json => {
-                    counts.update(&report).iter().try_for_each(|it| out.json_line(it))?
+                    for flow in counts.update(&report) {
+                        out.json_line(flow)?;
+                    }
                 }
                 Format::Table => {
                     let changed = changed_rows(&mut printed, self.rows(&report));
@@ -72,10 +87,15 @@ impl Flows {
                 }
             }
             out.flush()?;
+
             let warnings = self.warnings(&report);
-            let new = warnings.iter().filter(|(cause, _)| !warned.contains_key(*cause));
-            new.for_each(|(_, text)| output::warn(text));
+            for (cause, text) in &warnings {
+                if !warned.contains_key(cause) {
+                    output::warn(text);
+                }
+            }
             warned = warnings;
+
             tokio::time::sleep(WATCH_INTERVAL).await;
             report = self.read(&agent, out.format).await?;
         }
@@ -96,7 +116,13 @@ impl Flows {
 
     /// Returns the warnings about `report`. The keys leave out numbers, which change between polls.
     fn warnings(&self, report: &Observations) -> BTreeMap<(String, String), String> {
-        let unrecorded = report.recorded.is_empty().then(|| {
+        let mut warnings = BTreeMap::new();
+        for gap in &report.gaps {
+            let wording = gap.message.replace(|c: char| c.is_ascii_digit(), "");
+            warnings.insert((gap.node.to_string(), wording), gap.message.clone());
+        }
+
+        if report.recorded.is_empty() {
             let (subject, network) = match &self.network {
                 Some(network) => (format!("network {network} has no policy"), network.as_str()),
                 None => ("no network has a policy".to_owned(), "NETWORK"),
@@ -106,13 +132,9 @@ impl Flows {
                  `{}`",
                 command!("weft policy deny {} --audit", network)
             );
-            (String::new(), text)
-        });
-        let gaps = report.gaps.iter().map(|gap| (gap.node.to_string(), gap.message.clone()));
-        let keyed = |(node, text): (String, String)| {
-            ((node, text.replace(|c: char| c.is_ascii_digit(), "")), text)
-        };
-        gaps.chain(unrecorded).map(keyed).collect_tree()
+            warnings.insert((String::new(), subject), text);
+        }
+        warnings
     }
 }
 
@@ -123,27 +145,34 @@ struct Counts(BTreeMap<(Flow, Option<String>), u64>);
 impl Counts {
     /// Stores the counts of `report`, and returns the flows that are new or have changed.
     fn update<'a>(&mut self, report: &'a Observations) -> Vec<&'a ObservedFlow> {
-        let key = |it: &ObservedFlow| {
-            (Flow { count: 0, idle_seconds: 0, ..it.flow.clone() }, it.domain.clone())
+        let key = |observed: &ObservedFlow| {
+            (Flow { count: 0, idle_seconds: 0, ..observed.flow.clone() }, observed.domain.clone())
         };
-        let changed = report.flows.iter().filter(|it| self.0.get(&key(it)) != Some(&it.flow.count));
+        let changed = report
+            .flows
+            .iter()
+            .filter(|observed| self.0.get(&key(observed)) != Some(&observed.flow.count));
         let changed = changed.collect();
+
         // Keep the counts of a node that did not respond, so that its flows are not repeated.
         let missing = report.gaps.iter().filter(|gap| gap.reason != FlowGapReason::Full);
         self.0.retain(|(flow, _), _| missing.clone().any(|gap| gap.node == flow.node));
-        self.0.extend(report.flows.iter().map(|it| (key(it), it.flow.count)));
+        self.0.extend(report.flows.iter().map(|observed| (key(observed), observed.flow.count)));
         changed
     }
 }
 
 /// Returns the rows whose count differs from the one that was `printed` last, and updates that.
 fn changed_rows(printed: &mut BTreeMap<Subject, String>, rows: BTreeMap<Subject, Row>) -> Vec<Row> {
-    let changed = rows.into_iter().filter_map(|(subject, row)| {
+    let mut changed = Vec::new();
+    for (subject, row) in rows {
         let [.., count, _, _] = &row;
-        let is_same = printed.insert(subject, count.clone()).as_ref() == Some(count);
-        (!is_same).then_some(row)
-    });
-    changed.collect()
+        let previous = printed.insert(subject, count.clone());
+        if previous.as_ref() != Some(count) {
+            changed.push(row);
+        }
+    }
+    changed
 }
 
 /// Formats further rows of a table whose columns only grow. The first rows get the headings.
@@ -155,6 +184,7 @@ fn append_rows(widths: &mut Option<[usize; 9]>, mut rows: Vec<Row>) -> String {
     for row in &rows {
         *widths = std::array::from_fn(|column| widths[column].max(row[column].len()));
     }
+
     let line = |row: &Row| {
         let cells = row.iter().zip(*widths).map(|(cell, width)| format!("{cell:width$}   "));
         format!("{}\n", cells.collect::<String>().trim_end())

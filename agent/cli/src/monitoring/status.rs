@@ -57,6 +57,16 @@ struct Reading {
     nodes: Vec<NodeStatus>,
 }
 
+impl Reading {
+    /// Adds the state of the other hosts to this host's `status`.
+    async fn complete(agent: &Client, status: types::Status) -> anyhow::Result<Self> {
+        let (cluster, notes) = tokio::join!(findings::of_cluster(agent, &status), agent.notes());
+        // Ignore an error, because an agent of an earlier release has no notes.
+        let notes = notes.unwrap_or_default();
+        Ok(Self { status, cluster: cluster?, notes, nodes: agent.nodes().await? })
+    }
+}
+
 impl Status {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let reading =
@@ -74,20 +84,18 @@ impl Status {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
             let is_last = || deadline.is_none_or(|deadline| deadline <= Instant::now());
+
+            // Poll only this host until it is healthy, because that is cheaper than querying all.
             let status = agent.status().await;
             if !is_last() && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
                 time::sleep(POLL_INTERVAL).await;
                 continue;
             }
-            let complete = async {
-                let status = status?;
-                let (cluster, notes) =
-                    tokio::join!(findings::of_cluster(agent, &status), agent.notes());
-                // An agent that has not been restarted since an upgrade has no notes.
-                let (cluster, notes) = (cluster?, notes.unwrap_or_default());
-                anyhow::Ok(Reading { status, cluster, notes, nodes: agent.nodes().await? })
+
+            let reading = match status {
+                Ok(status) => Reading::complete(agent, status).await,
+                Err(error) => Err(error.into()),
             };
-            let reading = complete.await;
             if is_last() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
                 return reading;
             }
@@ -101,23 +109,25 @@ impl Status {
     }
 
     fn json(&self, Reading { status, cluster, notes, .. }: &Reading) -> Value {
-        let with_nodes = |is_wanted: &dyn Fn(&Label) -> bool| -> Value {
-            let wanted = cluster.by_node().filter(|(_, node)| is_wanted(node));
-            let each = wanted.map(|(text, node)| {
-                let mut finding = json!(text);
-                finding["node"] = json!(node);
-                finding
-            });
-            each.collect()
-        };
-        let mut all = json!(status);
-        all["other_findings"] = with_nodes(&|node| *node != status.node.name);
-        all["unknown_nodes"] = json!(cluster.unknown_nodes);
-        all["notes"] = json!(notes);
-        if self.all {
-            all["findings"] = with_nodes(&|_| true);
+        let mut of_all_hosts = Vec::new();
+        let mut of_other_hosts = Vec::new();
+        for (text, node) in cluster.by_node() {
+            let mut finding = json!(text);
+            finding["node"] = json!(node);
+            if *node != status.node.name {
+                of_other_hosts.push(finding.clone());
+            }
+            of_all_hosts.push(finding);
         }
-        all
+
+        let mut shown = json!(status);
+        shown["other_findings"] = of_other_hosts.into();
+        shown["unknown_nodes"] = json!(cluster.unknown_nodes);
+        shown["notes"] = json!(notes);
+        if self.all {
+            shown["findings"] = of_all_hosts.into();
+        }
+        shown
     }
 }
 
@@ -125,33 +135,61 @@ fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()
     let Reading { status, cluster, notes, nodes } = reading;
     writeln!(out, "{}", findings::headline(cluster))?;
     show_findings(cluster, out)?;
+    show_unknown_nodes(cluster, out)?;
+    show_notes(notes, out)?;
+
+    writeln!(out)?;
+    show_summary(status, nodes, out)?;
+    if details {
+        show_details(status, out)?;
+    }
+    Ok(())
+}
+
+/// Lists the hosts that did not report, with one line for each reason.
+fn show_unknown_nodes(cluster: &ClusterFindings, out: &mut Output<'_>) -> io::Result<()> {
     let mut unknown: BTreeMap<&str, BTreeSet<Label>> = BTreeMap::new();
-    for one in &cluster.unknown_nodes {
-        unknown.entry(&one.reason).or_default().insert(one.node.clone());
+    for host in &cluster.unknown_nodes {
+        unknown.entry(&host.reason).or_default().insert(host.node.clone());
     }
     for (reason, nodes) in unknown {
-        let (nodes, reason) = (findings::names(&nodes), escape::line(reason));
+        let nodes = findings::names(&nodes);
+        let reason = escape::line(reason);
         writeln!(out, "\n? the findings of {nodes} are unknown: {reason}")?;
     }
+    Ok(())
+}
+
+fn show_notes(notes: &[Note], out: &mut Output<'_>) -> io::Result<()> {
     for Note { text, remedy, nodes } in notes {
         let on = if nodes.is_empty() { "" } else { " on " };
         let hosts = if nodes.is_empty() { String::new() } else { findings::names(nodes) };
         writeln!(out, "\nnote{on}{hosts}: {}; {}", escape::line(text), escape::line(remedy))?;
     }
-    writeln!(out)?;
-    let (node, mut counts) = (&status.node, BTreeMap::new());
+    Ok(())
+}
+
+fn show_summary(
+    status: &types::Status,
+    nodes: &[NodeStatus],
+    out: &mut Output<'_>,
+) -> io::Result<()> {
+    let node = &status.node;
+    let mut counts = BTreeMap::new();
     for state in nodes.iter().map(|node| nodes::state(node, &status.findings)) {
         *counts.entry(state).or_insert(0) += 1;
     }
     let counts = counts.iter().map(|(state, n)| format!("{n} {state}"));
+
     writeln!(out, "node         {} ({})", node.name, node.id)?;
     writeln!(out, "cluster      {}", status.cluster)?;
     writeln!(out, "nodes        {}", output::list(counts))?;
     writeln!(out, "networks     {}", status.networks)?;
-    writeln!(out, "endpoints    {} ({} local)", status.endpoints, status.local_endpoints)?;
-    if !details {
-        return Ok(());
-    }
+    writeln!(out, "endpoints    {} ({} local)", status.endpoints, status.local_endpoints)
+}
+
+fn show_details(status: &types::Status, out: &mut Output<'_>) -> io::Result<()> {
+    let node = &status.node;
     writeln!(out, "version      {}", status.version)?;
     writeln!(out, "underlay     {} mtu {}", node.address, node.underlay_mtu)?;
     writeln!(out, "certificate  expires {}", status.certificate_expires)?;
@@ -159,6 +197,7 @@ fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()
     for (network, reason) in &status.flow_cache_off {
         writeln!(out, "fast path    disabled on {network}: {reason}")?;
     }
+
     writeln!(out)?;
     out.table(
         ["TABLE", "NETWORK", "OPERATIONS", "DRIFT REPAIRED", "LAG", "ERROR"],
@@ -205,6 +244,7 @@ fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result
             }),
         )?;
     }
+
     if !encryption.peers.is_empty() {
         writeln!(out)?;
         if io::stdout().is_terminal() {
@@ -215,6 +255,7 @@ fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result
             encryption.peers.iter().map(peer),
         )?;
     }
+
     if !encryption.networks.is_empty() {
         writeln!(out)?;
         out.table(
@@ -231,13 +272,15 @@ fn offer(encryption: &EncryptionStatus) -> String {
         let reason = encryption.reason.as_deref().unwrap_or("the agent reported no reason");
         return format!("not available: {reason}");
     };
+
     let relay = if offer.relay { "relay enabled" } else { "relay disabled" };
     let suites = offer.suites.iter().map(|suite| suite.as_str());
     let users = match encryption.networks.as_slice() {
         [] => "no network on this host".into(),
-        all => output::list(all.iter().map(|it| &it.network)),
+        networks => output::list(networks.iter().map(|sealed| &sealed.network)),
     };
-    let (suites, sockets) = (output::list(suites), output::list(&encryption.sockets));
+    let suites = output::list(suites);
+    let sockets = output::list(&encryption.sockets);
     format!("{suites} at {sockets}, {relay}, used by {users}")
 }
 

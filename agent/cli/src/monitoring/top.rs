@@ -61,12 +61,14 @@ impl Top {
         if interval != self.interval {
             output::warn(format_args!("--interval is raised to its minimum of {interval:?}"));
         }
+
         let before = read(agent).await?;
         if self.once || out.format == Format::Json || !io::stdout().is_terminal() {
             tokio::time::sleep(interval).await;
             let rates = rates::between(&before, &read(agent).await?, Order::Traffic);
             return Ok(out.show_all(&rates, HEADINGS, row)?);
         }
+
         let mut terminal = ratatui::try_init()?;
         // Use a client without progress messages, which would overwrite the screen.
         let shown = live(&agent.without_progress(), interval, before, &mut terminal).await;
@@ -87,8 +89,9 @@ async fn live(
         let latest = now.as_ref().unwrap_or(&before);
         let rates = rates::between(&before, latest, screen.order);
         terminal.draw(|frame| {
-            screen.draw(frame, (&latest.status, &latest.findings), &latest.nodes, &rates)
+            screen.draw(frame, &latest.status, &latest.findings, &latest.nodes, &rates)
         })?;
+
         let due = latest.at + interval;
         let pressed = spawn_blocking(move || key_until(due)).await??;
         match pressed {
@@ -130,6 +133,7 @@ fn is_quit(key: &KeyEvent) -> bool {
 async fn read(agent: &Client) -> anyhow::Result<Reading> {
     let status = agent.status().await?;
     let nodes = agent.node_details().await?;
+
     let mut requests = JoinSet::new();
     for node in
         nodes.iter().map(|node| &node.status).filter(|node| node.state == NodeLiveness::Alive)
@@ -141,6 +145,7 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
             Some((node.name, traffic))
         });
     }
+
     let at = Instant::now();
     let findings = crate::common::findings::of_cluster(agent, &status).await?;
     let traffic = requests.join_all().await.into_iter().flatten().collect_tree();
@@ -149,14 +154,14 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
 
 const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RX", "TX", "PACKETS/S"];
 
-fn row(of: &Rate) -> [String; 6] {
+fn row(container: &Rate) -> [String; 6] {
     [
-        of.name.to_string(),
-        of.network.to_string(),
-        of.host.to_string(),
-        rate(of.received),
-        rate(of.sent),
-        format!("{:.0}", of.packets),
+        container.name.to_string(),
+        container.network.to_string(),
+        container.host.to_string(),
+        rate(container.received),
+        rate(container.sent),
+        format!("{:.0}", container.packets),
     ]
 }
 

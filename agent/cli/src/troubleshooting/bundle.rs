@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use clap::Args;
 use serde_json::json;
-use weft_api::types::NodeLiveness;
+use weft_api::types::{NodeLiveness, NodeStatus};
 
 use self::redact::redact;
 use crate::{Client, common::output::Output};
@@ -38,22 +38,10 @@ impl Bundle {
         let nodes = agent.nodes().await?;
         let mut archive = tar::Builder::new(Vec::new());
         for node in nodes.iter().filter(|node| node.state != NodeLiveness::Left) {
-            for part in RESOURCES {
-                let (kind, text) = match agent.resource_json(node, part).await {
-                    Ok(mut value) => {
-                        redact(&mut value);
-                        ("json", serde_json::to_string_pretty(&value)?)
-                    }
-                    Err(error) => ("error", error.to_string()),
-                };
-                append(&mut archive, &format!("weft/{}/{part}.{kind}", node.name), &text)?;
-                // Skip this node's remaining requests, which would fail too.
-                if kind == "error" {
-                    break;
-                }
-            }
+            append_node(&mut archive, agent, node).await?;
         }
         let archive = archive.into_inner()?;
+
         if self.file.as_os_str() == "-" {
             return Ok(out.verbatim().write_all(&archive)?);
         }
@@ -62,6 +50,25 @@ impl Bundle {
             .with_context(|| format!("cannot write support bundle {file}"))?;
         Ok(out.show_line(&json!({"file": file}), &file)?)
     }
+}
+
+/// Adds the resources of `node`. Stops at the first error, because the others would fail too.
+async fn append_node(
+    archive: &mut tar::Builder<Vec<u8>>,
+    agent: &Client,
+    node: &NodeStatus,
+) -> io::Result<()> {
+    for resource in RESOURCES {
+        let stem = format!("weft/{}/{resource}", node.name);
+        let mut value = match agent.resource_json(node, resource).await {
+            Ok(value) => value,
+            Err(error) => return append(archive, &format!("{stem}.error"), &error.to_string()),
+        };
+
+        redact(&mut value);
+        append(archive, &format!("{stem}.json"), &serde_json::to_string_pretty(&value)?)?;
+    }
+    Ok(())
 }
 
 /// Writes a file with mode 0600, even if it exists with another mode.

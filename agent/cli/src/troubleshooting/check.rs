@@ -26,22 +26,25 @@ pub(crate) struct Check {
 
 impl Check {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let found = match agent.check().await {
-            Ok(found) => found,
+        let results = match agent.check().await {
+            Ok(results) => results,
             Err(error) if error.is_unreachable() => self.without_agent(&error)?,
             Err(error) => return Err(error.into()),
         };
-        steps::show(&found, out)
+        steps::show(&results, out)
     }
 
     /// Runs the host checks that do not need a running agent.
     fn without_agent(&self, error: &ClientError) -> anyhow::Result<Vec<Step>> {
-        let (node, config) = (host_label()?, AgentConfig::load(self.config.as_deref())?);
+        let node = host_label()?;
+        let config = AgentConfig::load(self.config.as_deref())?;
         let mut steps = Steps::new(node.clone());
         host::check(&mut steps, &config, false);
-        let mut found = steps.into_inner();
-        let (part, evidence) = ("agent".to_owned(), error.to_string());
-        found.push(Step { part, node, outcome: Outcome::Unknown, evidence, remedy: None });
-        Ok(found)
+
+        let mut results = steps.into_inner();
+        let part = "agent".to_owned();
+        let evidence = error.to_string();
+        results.push(Step { part, node, outcome: Outcome::Unknown, evidence, remedy: None });
+        Ok(results)
     }
 }

@@ -22,7 +22,7 @@ pub(crate) fn show(steps: &[Step], out: &mut Output<'_>) -> anyhow::Result<()> {
 
 /// Returns a table row for the step, and a second row for its remedy if it has one.
 fn rows(step: &Step) -> impl Iterator<Item = [String; 4]> {
-    let found = [
+    let result = [
         step.outcome.as_str().to_owned(),
         step.part.clone(),
         step.node.to_string(),
@@ -32,7 +32,7 @@ fn rows(step: &Step) -> impl Iterator<Item = [String; 4]> {
         .remedy
         .as_ref()
         .map(|remedy| [String::new(), String::new(), String::new(), format!("→ {remedy}")]);
-    [found].into_iter().chain(remedy)
+    [result].into_iter().chain(remedy)
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ impl FromStr for Target {
         if text.contains("://") {
             return Err("expected NAME:PORT, such as web:80, instead of a URL".into());
         }
+
         let (rest, protocol) = match text.rsplit_once('/') {
             Some((rest, name)) => (rest, parse::protocol(name)?),
             None => (text, Protocol::Tcp),
@@ -63,6 +64,7 @@ impl FromStr for Target {
             }
             return Ok(bare(rest.trim_matches(['[', ']'])));
         };
+
         let port = Some((parse::number(port)?.get(), protocol));
         Ok(Self { host: host.trim_matches(['[', ']']).to_owned(), port })
     }

@@ -33,6 +33,7 @@ impl Why {
             why.records.retain(|record| record.network == only.network.name);
             why.answers.retain(|answer| answer.network == only.network.name);
         }
+
         Ok(out.show(&why, |out| {
             if why.records.is_empty() {
                 writeln!(out, "No container, alias or service is named {}.", why.name)?

@@ -40,23 +40,30 @@ pub(super) fn between(before: &Reading, after: &Reading, order: Order) -> Vec<Ra
     let old: BTreeMap<EndpointId, &ContainerTraffic> =
         before.traffic.values().flatten().map(|traffic| (traffic.id, traffic)).collect_tree();
     let seconds = after.at.saturating_duration_since(before.at).as_secs_f64().max(0.001);
-    let rate = |host: &Label, now: &ContainerTraffic| {
-        let old = old.get(&now.id);
-        let more = |count: fn(&ContainerTraffic) -> u64| {
-            count(now).saturating_sub(old.map_or(0, |old| count(old))) as f64 / seconds
-        };
-        Rate {
-            name: now.name.clone(),
-            network: now.network.clone(),
-            host: host.clone(),
-            received: more(|traffic| traffic.received_bytes),
-            sent: more(|traffic| traffic.sent_bytes),
-            packets: more(|traffic| traffic.received_packets + traffic.sent_packets),
+
+    let mut rates = Vec::new();
+    for (host, containers) in &after.traffic {
+        for now in containers {
+            let per_second = |counter: fn(&ContainerTraffic) -> u64| {
+                let start = old.get(&now.id).copied().map_or(0, counter);
+                counter(now).saturating_sub(start) as f64 / seconds
+            };
+            rates.push(Rate {
+                name: now.name.clone(),
+                network: now.network.clone(),
+                host: host.clone(),
+                received: per_second(|traffic| traffic.received_bytes),
+                sent: per_second(|traffic| traffic.sent_bytes),
+                packets: per_second(|traffic| traffic.received_packets + traffic.sent_packets),
+            });
         }
-    };
-    let hosts = after.traffic.iter();
-    let mut rates: Vec<Rate> =
-        hosts.flat_map(|(host, all)| all.iter().map(move |now| rate(host, now))).collect();
+    }
+
+    sort(&mut rates, order);
+    rates
+}
+
+fn sort(rates: &mut [Rate], order: Order) {
     let name = |rate: &Rate| (rate.name.clone(), rate.network.clone(), rate.host.clone());
     match order {
         Order::Traffic => rates.sort_by(|a, b| {
@@ -66,5 +73,4 @@ pub(super) fn between(before: &Reading, after: &Reading, order: Order) -> Vec<Ra
         Order::Name => rates.sort_by_key(name),
         Order::Host => rates.sort_by_key(|rate| (rate.host.clone(), name(rate))),
     }
-    rates
 }

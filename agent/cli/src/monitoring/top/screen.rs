@@ -46,25 +46,12 @@ impl Screen {
     pub(super) fn draw(
         &mut self,
         frame: &mut Frame<'_>,
-        (status, cluster): (&Status, &ClusterFindings),
+        status: &Status,
+        cluster: &ClusterFindings,
         hosts: &[NodeDetails],
         rates: &[Rate],
     ) {
-        let groups = causes::group(cluster);
-        let lines = groups.iter().flat_map(Group::findings).map(|finding| {
-            let colour = match finding.text.severity {
-                Severity::Error => Color::Red,
-                Severity::Warning => Color::Yellow,
-            };
-            let problem = escape::line(&finding.text.problem);
-            Line::styled(format!("! {}: {problem}", findings::names(&finding.nodes)), colour)
-        });
-        let mut top: Vec<Line<'_>> = lines.take(MAX_FINDINGS).collect();
-        if top.is_empty() {
-            let colour =
-                if cluster.unknown_nodes.is_empty() { Color::Green } else { Color::Yellow };
-            top.push(Line::styled(findings::headline(cluster), colour));
-        }
+        let top = finding_lines(cluster);
         let shown = hosts.len().min(MAX_HOSTS);
         let areas = [
             Constraint::Length(top.len() as u16 + 1),
@@ -72,26 +59,47 @@ impl Screen {
             Constraint::Fill(1),
             Constraint::Length(1),
         ];
-        let [first, second, third, last] = Layout::vertical(areas).areas(frame.area());
-        frame.render_widget(ratatui::text::Text::from(top), first);
+        let [findings_area, hosts_area, traffic_area, keys_area] =
+            Layout::vertical(areas).areas(frame.area());
+        frame.render_widget(ratatui::text::Text::from(top), findings_area);
 
         let widths = [20, 8, 10, 6, 10, 10].map(Constraint::Length);
         let table = Table::new(hosts.iter().take(shown).map(|node| host(node, status)), widths);
         let headings = ["HOST", "STATE", "RTT", "LOSS", "PATH MTU", "CONTAINERS"];
-        frame.render_widget(table.header(Row::new(headings).style(HEADING)), second);
+        frame.render_widget(table.header(Row::new(headings).style(HEADING)), hosts_area);
 
         let widths = [24, 16, 16, 12, 12, 10].map(Constraint::Length);
         let table = Table::new(rates.iter().map(|rate| Row::new(row(rate))), widths)
             .header(Row::new(HEADINGS).style(HEADING))
             .row_highlight_style(Modifier::REVERSED);
-        frame.render_stateful_widget(table, third, &mut self.table);
+        frame.render_stateful_widget(table, traffic_area, &mut self.table);
 
         let keys = [("q", "quit"), ("t", "traffic"), ("n", "name"), ("h", "host")];
         let keys = keys.into_iter().flat_map(|(key, what)| {
             [Span::styled(key, Modifier::BOLD), Span::raw(format!(" {what}   "))]
         });
-        frame.render_widget(Line::from_iter(keys), last);
+        frame.render_widget(Line::from_iter(keys), keys_area);
     }
+}
+
+/// Returns the first few findings, or else the headline.
+fn finding_lines(cluster: &ClusterFindings) -> Vec<Line<'static>> {
+    let groups = causes::group(cluster);
+    let lines = groups.iter().flat_map(Group::findings).map(|finding| {
+        let colour = match finding.text.severity {
+            Severity::Error => Color::Red,
+            Severity::Warning => Color::Yellow,
+        };
+        let problem = escape::line(&finding.text.problem);
+        Line::styled(format!("! {}: {problem}", findings::names(&finding.nodes)), colour)
+    });
+
+    let mut top: Vec<Line<'_>> = lines.take(MAX_FINDINGS).collect();
+    if top.is_empty() {
+        let colour = if cluster.unknown_nodes.is_empty() { Color::Green } else { Color::Yellow };
+        top.push(Line::styled(findings::headline(cluster), colour));
+    }
+    top
 }
 
 fn host(details: &NodeDetails, status: &Status) -> Row<'static> {
@@ -168,9 +176,7 @@ mod tests {
         let mut terminal = Terminal::new(TestBackend::new(92, 12)).unwrap();
         let mut screen = Screen::default();
         terminal
-            .draw(|frame| {
-                screen.draw(frame, (&status, &ClusterFindings::default()), &hosts, &rates)
-            })
+            .draw(|frame| screen.draw(frame, &status, &ClusterFindings::default(), &hosts, &rates))
             .unwrap();
         insta::assert_snapshot!(terminal.backend());
     }

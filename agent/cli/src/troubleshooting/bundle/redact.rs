@@ -36,14 +36,15 @@ pub(super) fn redact(response: &mut Value) {
     visit(response, "", true);
 }
 
+/// Redacts the `value` of `field`. It `is_safe` if that field and all of its parents are listed.
 fn visit(value: &mut Value, field: &str, is_safe: bool) {
     match value {
         Value::String(text) if !is_safe => *text = "…".into(),
         Value::Array(items) => items.iter_mut().for_each(|item| visit(item, field, is_safe)),
         Value::Object(fields) => {
-            let finding = finding(fields, field);
+            let is_safe_finding = is_safe_finding(fields, field);
             for (name, value) in fields.iter_mut() {
-                let is_listed = match (finding, name.as_str()) {
+                let is_listed = match (is_safe_finding, name.as_str()) {
                     (Some(is_listed), "problem" | "remedy" | "state") => is_listed,
                     _ => [name.clone(), format!("{field}.{name}"), format!("{field}.*")]
                         .iter()
@@ -57,7 +58,7 @@ fn visit(value: &mut Value, field: &str, is_safe: bool) {
 }
 
 /// If the object is a finding or the event of a finding, returns whether its message is safe.
-fn finding(fields: &Map<String, Value>, parent: &str) -> Option<bool> {
+fn is_safe_finding(fields: &Map<String, Value>, parent: &str) -> Option<bool> {
     let text = |name: &str| fields.get(name).and_then(Value::as_str);
     let id = match (parent, text("kind")) {
         ("findings", _) => text("id"),

@@ -73,6 +73,7 @@ impl Apply {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
         })?;
         manifest.ends = running_audits(agent, manifest.ends).await?;
+
         let run = Run::new(manifest, Options { prune, adopt });
         let mut applier = Applier {
             run,
@@ -88,12 +89,15 @@ impl Apply {
             Ok(plan) => plan,
             Err(error) => return Err(applier.explain(error)),
         };
-        let mut ended = applier.run.manifest().ends.clone();
-        ended.retain(|audit| steps.iter().any(|step| matches!(&step.change, Change::RemovePolicy { name, .. } if *name == audit.name)));
-        for Audit { network, name, .. } in ended.iter().filter(|_| !dry_run) {
-            // The file is applied, and this affects only a later `weft policy rm`.
-            let _ = agent.end_audit(network, name).await;
+
+        let ended = ended_audits(&applier.run.manifest().ends, &steps);
+        if !dry_run {
+            for Audit { network, name, .. } in &ended {
+                // Ignore a failure: the file is applied, and this affects only a later `weft policy rm`.
+                let _ = agent.end_audit(network, name).await;
+            }
         }
+
         let mut result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
         if let Some(broken) = &applier.broken {
             result["broken"] = json!(broken);
@@ -105,13 +109,16 @@ impl Apply {
                     if weft_model::Policy::expiry(name).is_some() { "learning" } else { "audit" };
                 writeln!(out, "this ends the {kind} {name} on {network}")?;
             }
-            applier.broken.iter().try_for_each(|broken| broken_flows::show(broken, out))?;
+            if let Some(broken) = &applier.broken {
+                broken_flows::show(broken, out)?;
+            }
             match (steps.len(), dry_run) {
                 (0, _) => writeln!(out, "no changes"),
                 (_, true) => writeln!(out, "dry run: nothing was changed"),
                 (_, false) => Ok(()),
             }
         })?;
+
         if !dry_run && !steps.is_empty() {
             changed(agent, &steps).await.warn_of_findings(agent).await;
         }
@@ -119,16 +126,27 @@ impl Apply {
     }
 }
 
+/// Returns those of `audits` whose policies `steps` remove.
+fn ended_audits<'a>(audits: &'a [Audit], steps: &[Step]) -> Vec<&'a Audit> {
+    let removed = steps.iter().filter_map(|step| match &step.change {
+        Change::RemovePolicy { name, .. } => Some(name),
+        _ => None,
+    });
+    audits.iter().filter(|audit| removed.clone().any(|name| *name == audit.name)).collect()
+}
+
 /// Returns those of `audits` that have been neither removed nor started again.
 async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
     let mut running = Vec::new();
     for audit in audits {
-        let all = match agent.audits(&audit.network).await {
+        let revisions = match agent.audits(&audit.network).await {
             // The file creates the network, or the agent is older than 0.5.0.
             Err(error) if error.is_missing() => continue,
-            all => all?,
+            revisions => revisions?,
         };
-        running.extend((all.get(&audit.name) == Some(&audit.revision)).then_some(audit));
+        if revisions.get(&audit.name) == Some(&audit.revision) {
+            running.push(audit);
+        }
     }
     Ok(running)
 }
@@ -183,6 +201,7 @@ impl Applier<'_> {
                 Next::Send(steps) => self.send(steps).await,
                 Next::Done(plan) => return Ok(plan),
             };
+
             self.error = error;
             if self.error.is_some() {
                 tokio::time::sleep(RETRY_DELAY).await;
@@ -210,18 +229,19 @@ impl Applier<'_> {
             self.run.failed(step.clone(), true);
             return Ok(Some(anyhow!(error)));
         }
+
         for refusal in &mut outcome.name_refusals {
-            // The operator may have deleted names from the file's list.
+            // Add nothing to the file's own list, from which the operator may have deleted names.
             if !self.keeps_names || name_refusals::is_declared(refusal, self.run.manifest()) {
                 refusal.policies.clear();
             }
         }
         name_refusals::check_with_kept(self.agent, &request, &mut outcome).await?;
-        let services = self.agent.services(None).await?;
-        let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
-        warnings.extend(self.selector_warnings().await);
-        list(self.file, warnings).lines().for_each(output::warn);
-        outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
+
+        self.warn_of_file(plan, &outcome).await?;
+        if let Some(broken) = &outcome.broken {
+            broken_flows::warn(broken, &request.changes);
+        }
         if dry_run {
             if let Some(effect) = consent::closing(&outcome.closed_ports) {
                 output::warn(format_args!("applying the file would {effect}"));
@@ -234,48 +254,73 @@ impl Applier<'_> {
         }
         name_refusals::warn(&outcome.name_refusals);
         host_access::warn(&outcome.closed_to_hosts);
+
         self.broken = outcome.broken;
         self.run.checked();
         Ok(None)
     }
 
+    /// Prints the warnings that refer to lines of the file.
+    async fn warn_of_file(&self, plan: &Plan, outcome: &DryRunOutcome) -> anyhow::Result<()> {
+        let services = self.agent.services(None).await?;
+        let mut warnings = manifest::warnings(self.run.manifest(), plan, outcome, &services);
+        warnings.extend(self.selector_warnings().await);
+        list(self.file, warnings).lines().for_each(output::warn);
+        Ok(())
+    }
+
     async fn selector_warnings(&self) -> Vec<Problem> {
-        let (networks, mut found) = (&self.run.manifest().networks, Vec::new());
+        let networks = &self.run.manifest().networks;
+        let mut problems = Vec::new();
         if networks.iter().all(|entry| entry.policies.is_empty()) {
-            return found;
+            return problems;
         }
+
         let endpoints = selectors::endpoints(self.agent).await;
         for entry in networks {
             for (place, policy) in &entry.policies {
                 let warnings = selectors::warnings(policy, &entry.request.name, &endpoints);
-                found.extend(warnings.into_iter().map(|(key, text)| place.problem(key, text)));
+                problems.extend(warnings.into_iter().map(|(key, text)| place.problem(key, text)));
             }
         }
-        found
+        problems
     }
 
     /// Sends `steps` in order, and returns the error of the first that fails.
     async fn send(&mut self, steps: Vec<Step>) -> Option<anyhow::Error> {
         let changes = Vec::from_iter(steps.iter().map(|step| step.change.clone()));
-        let mut steps = steps.into_iter();
-        while steps.len() > 0 {
-            let request = manifest::next_request(&changes[changes.len() - steps.len()..]);
-            let error = match manifest::send(request, self.agent).await {
+        let mut next = 0;
+        while next < steps.len() {
+            let request = manifest::next_request(&changes[next..]);
+            let batch = &steps[next..next + request.len()];
+            match manifest::send(request, self.agent).await {
                 Ok(count) => {
-                    steps.by_ref().take(count).for_each(|step| self.run.sent(step));
-                    continue;
+                    for step in &batch[..count] {
+                        self.run.sent(step.clone());
+                    }
+                    next += count;
                 }
-                Err(error) => error,
-            };
-            let cause = error.downcast_ref::<ClientError>();
-            if cause.is_some_and(|it| !it.is_unreachable() && it.refusal().is_none()) {
-                self.unanswered = steps.as_slice()[..request.len()].to_vec();
+                Err(error) => {
+                    self.record_failure(batch, &error);
+                    return Some(error);
+                }
             }
-            let may_pass = cause.is_some_and(|it| it.is_conflict() || it.is_missing());
-            self.run.failed(steps.next()?, may_pass);
-            return Some(error);
         }
         None
+    }
+
+    /// Records that the request for the steps in `batch` has failed.
+    fn record_failure(&mut self, batch: &[Step], error: &anyhow::Error) {
+        let cause = error.downcast_ref::<ClientError>();
+        let is_response_lost =
+            cause.is_some_and(|cause| !cause.is_unreachable() && cause.refusal().is_none());
+        if is_response_lost {
+            self.unanswered = batch.to_vec();
+        }
+
+        // Another client may have changed the object meanwhile, so a new plan can succeed.
+        let may_pass = cause.is_some_and(|cause| cause.is_conflict() || cause.is_missing());
+        self.run.failed(batch[0].clone(), may_pass);
     }
 
     /// Returns the error of a run that ended early, and reports the changes that it has made.
@@ -286,23 +331,25 @@ impl Applier<'_> {
         for step in &self.unanswered {
             output::report(format_args!("possibly applied: {step}"));
         }
+
         let outcome = if self.run.done().is_empty() && self.unanswered.is_empty() {
             "cannot apply the file; nothing was changed"
         } else {
             "cannot apply the file; it was partly applied, so fix the error and apply it again"
         };
-        let with = |problems| format!("{outcome}\n{}", list(self.file, problems));
-        let cannot = |step: &Step| {
-            with(vec![Problem { line: step.line, message: format!("cannot {step}") }])
+        let describe_problems = |problems| format!("{outcome}\n{}", list(self.file, problems));
+        let describe_step = |step: &Step| {
+            describe_problems(vec![Problem { line: step.line, message: format!("cannot {step}") }])
         };
+
         match stop {
             Stop::Agent(error) => error.context(outcome),
-            Stop::Failure(Failure::Problems(problems)) => anyhow!(with(problems)),
+            Stop::Failure(Failure::Problems(problems)) => anyhow!(describe_problems(problems)),
             Stop::Failure(Failure::Refused(step)) => {
-                self.error.expect("a failed step has an error").context(cannot(&step))
+                self.error.expect("a failed step has an error").context(describe_step(&step))
             }
             Stop::Failure(Failure::Contested(step)) => {
-                anyhow!("another client keeps changing it").context(cannot(&step))
+                anyhow!("another client keeps changing it").context(describe_step(&step))
             }
         }
     }

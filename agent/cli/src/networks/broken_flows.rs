@@ -33,6 +33,7 @@ pub(crate) async fn of_policy(
         anyhow::bail!(refused.error);
     }
     name_refusals::check_with_kept(agent, &request, &mut outcome).await?;
+
     let broken = outcome.broken.unwrap_or_default();
     out.show(&json!({"dry_run": true, "broken": broken}), |out| {
         show(&broken, out)?;
@@ -59,6 +60,7 @@ pub(crate) fn show(broken: &Observations, out: &mut Output<'_>) -> io::Result<()
 /// Warns of the flows that the dry run of `changes` could not check.
 pub(crate) fn warn(broken: &Observations, changes: &[Change]) {
     broken.gaps.iter().for_each(|gap| output::warn(&gap.message));
+
     let is_unknown = |flow: &&ObservedFlow| flow.current_verdict.is_none();
     if let Some(ObservedFlow { flow, .. }) = broken.flows.iter().find(is_unknown) {
         output::warn(format_args!(
@@ -66,23 +68,34 @@ pub(crate) fn warn(broken: &Observations, changes: &[Change]) {
             flow.source.address, flow.destination.address, flow.network
         ));
     }
-    let mut unrecorded = Vec::from_iter(changes.iter().filter_map(|change| match change {
-        Change::AddPolicy { network, policy, .. } if !broken.recorded.contains(network) => {
-            (policy.action == PolicyAction::Deny && !policy.audit).then_some(network)
-        }
-        _ => None,
-    }));
-    unrecorded.dedup();
-    let is_new = |name: &Label| {
-        changes
-            .iter()
-            .any(|change| matches!(change, Change::CreateNetwork(new) if new.name == *name))
-    };
-    for network in unrecorded.into_iter().filter(|network| !is_new(network)) {
+
+    for network in unrecorded_networks(broken, changes) {
         output::warn(format_args!(
             "cannot list the flows that would break, because network {network} records none; run \
              `{}` first",
             command!("weft policy deny {} --audit", network)
         ));
     }
+}
+
+/// Returns the existing networks to which `changes` add a deny policy, and that record no flows.
+fn unrecorded_networks<'a>(broken: &Observations, changes: &'a [Change]) -> Vec<&'a Label> {
+    let mut created = Vec::new();
+    let mut denying = Vec::new();
+    for change in changes {
+        match change {
+            Change::CreateNetwork(request) => created.push(&request.name),
+            Change::AddPolicy { network, policy, .. }
+                if policy.action == PolicyAction::Deny && !policy.audit =>
+            {
+                denying.push(network)
+            }
+            _ => {}
+        }
+    }
+
+    denying.retain(|network| !broken.recorded.contains(network));
+    denying.dedup();
+    denying.retain(|network| !created.contains(network));
+    denying
 }

@@ -63,11 +63,13 @@ impl Setup {
                  `docker = false` from its configuration)"
             )
         })?;
+
         let is_in_swarm = docker(&["info", "--format", "{{.Swarm.LocalNodeState}}"])? == "active";
         let needs_plugin = self.swarm || is_in_swarm;
         if needs_plugin {
             install_swarm_plugin()?;
         }
+
         let swarm_plugin = needs_plugin.then_some(SWARM_PLUGIN);
         let done = SetupResult { docker: version, driver: "weft", swarm_plugin };
         out.show(&done, |out| {
@@ -99,6 +101,7 @@ fn install_swarm_plugin() -> anyhow::Result<()> {
         let _ = fs::remove_dir_all(&files);
         created?;
     }
+
     if enabled.is_ok_and(|enabled| enabled == "true") {
         return Ok(());
     }
@@ -114,6 +117,7 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(root.join(mount))?;
     }
     copy(&program, &root.join("weft"))?;
+
     // Ignore the exit status: ldd fails on a static binary, which needs no libraries.
     let listed = Command::new("ldd").arg(&program).output();
     let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
@@ -122,6 +126,7 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
     {
         copy(Path::new(library), &root.join(library.trim_start_matches('/')))?;
     }
+
     fs::write(dir.join("config.json"), SWARM_PLUGIN_CONFIG)?;
     Ok(())
 }

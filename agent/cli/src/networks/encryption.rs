@@ -30,10 +30,11 @@ pub(super) struct Switch {
 }
 
 impl Switch {
-    /// Changes nothing.
+    /// Tests the tunnels and asks for consent, without changing anything.
     pub(super) async fn prepare(agent: &Client, name: &str, force: bool) -> anyhow::Result<Self> {
         agent_support::require_route(agent, ROUTE, "encrypting an existing network").await?;
         let network = agent.network(name).await?.network;
+
         let mut test = TunnelTest::default();
         if force || !network.encrypted {
             test = test_tunnels(agent, TunnelScope::Network(network.id)).await?;
@@ -44,7 +45,7 @@ impl Switch {
         Ok(Self {
             network,
             force,
-            cut_off: test.unreachable.into_iter().map(|it| it.node).collect(),
+            cut_off: test.unreachable.into_iter().map(|host| host.node).collect(),
         })
     }
 
@@ -56,13 +57,14 @@ impl Switch {
         let pending: Vec<HostFault> =
             progress::show("waiting for the hosts to switch", agent.encrypt_network(id, &body))
                 .await?;
+
         for HostFault { node, reason } in &pending {
             output::warn(format_args!("{node} has not switched: {reason}"));
         }
         ensure!(
-            pending.iter().all(|it| cut_off.contains(&it.node)),
+            pending.iter().all(|host| cut_off.contains(&host.node)),
             "network {name} is encrypted, but not yet on {}; repeat the command to wait again",
-            output::list(pending.iter().map(|it| &it.node))
+            output::list(pending.iter().map(|host| &host.node))
         );
         Ok(())
     }
@@ -80,12 +82,14 @@ fn confirm(Network { name, .. }: &Network, test: &TunnelTest, force: bool) -> an
         };
         bail!("cannot encrypt network {name}: {why}; {remedy}");
     }
+
     test.detours.iter().for_each(output::warn);
     for HostFault { node, .. } in &test.unreachable {
         output::warn(format_args!(
             "{node} will be cut off from network {name}, and sends clear text until it has contact"
         ));
     }
+
     if force || !consent::is_interactive() {
         output::warn(EFFECTS);
     } else {
@@ -105,6 +109,7 @@ pub(super) async fn offer(
     if is_decided || request.driver.is_local() || !has_public_paths(agent).await {
         return Ok(None);
     }
+
     let name = &request.name;
     let risk = format!(
         "hosts reach each other at public addresses, where the traffic of network {name} is readable"

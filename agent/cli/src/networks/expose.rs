@@ -29,7 +29,8 @@ pub(crate) struct Expose {
 
 impl Expose {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let (v4, v6) = (self.ip.map(IpAddr::V4), self.ip6.map(IpAddr::V6));
+        let v4 = self.ip.map(IpAddr::V4);
+        let v6 = self.ip6.map(IpAddr::V6);
         let addresses: Vec<IpAddr> = v4.into_iter().chain(v6).collect();
         anyhow::ensure!(
             addresses.is_empty() || self.networks.len() == 1,

@@ -14,14 +14,17 @@ use crate::{Client, common::output};
 /// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
 /// refusals. No failure prevents the removal.
 pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
-    if !removed.iter().any(|it| it.policy.rule().may_prevent_refusal()) {
+    if !removed.iter().any(|status| status.policy.rule().may_prevent_refusal()) {
         return Vec::new();
     }
-    let changes = removed
-        .iter()
-        .map(|it| Change::RemovePolicy { network: it.network.clone(), name: it.name.clone() });
+
+    let changes = removed.iter().map(|status| Change::RemovePolicy {
+        network: status.network.clone(),
+        name: status.name.clone(),
+    });
     let request = DryRun { changes: changes.collect(), flows: false };
     let outcome = agent.dry_run(&request).await.unwrap_or_default();
+
     let mut refusals = outcome.name_refusals;
     for refusal in &mut refusals {
         if keep_names(agent, slice::from_ref(&*refusal)).await.is_err() {
@@ -33,12 +36,17 @@ pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) ->
 
 /// Returns whether `manifest` has its own list of names for the source of `refusal`.
 pub(crate) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
-    manifest.networks.iter().any(|entry| {
-        entry.policies.iter().filter(|(_, policy)| policy.rule().is_lookup()).any(|(_, policy)| {
-            policy.from.to_string() == refusal.source
-                || policy.from.is_any() && entry.request.name == refusal.network
-        })
-    })
+    for entry in &manifest.networks {
+        for (_, policy) in &entry.policies {
+            let covers_network = policy.from.is_any() && entry.request.name == refusal.network;
+            if policy.rule().is_lookup()
+                && (covers_network || policy.from.to_string() == refusal.source)
+            {
+                return true;
+            }
+        }
+    }
+    false
 }
 
 /// Repeats the dry run of `request` after the policies that keep the used names resolving, and
@@ -52,8 +60,10 @@ pub(crate) async fn check_with_kept(
     if kept.is_empty() {
         return Ok(());
     }
-    let all = DryRun { changes: [kept, request.changes.clone()].concat(), flows: request.flows };
-    let combined = agent.dry_run(&all).await?;
+
+    let with_kept =
+        DryRun { changes: [kept, request.changes.clone()].concat(), flows: request.flows };
+    let combined = agent.dry_run(&with_kept).await?;
     if let Some(refused) = combined.refused {
         anyhow::bail!("cannot keep the used names resolving: {}", refused.error);
     }
@@ -72,7 +82,6 @@ pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyh
 }
 
 pub(crate) fn warn(refusals: &[NameRefusal]) {
-    let mut others = Vec::new();
     for NameRefusal { network, source, used, policies, .. } in refusals {
         let names = first_names(used);
         match (used.is_empty(), policies.is_empty()) {
@@ -86,20 +95,22 @@ pub(crate) fn warn(refusals: &[NameRefusal]) {
                 command!("weft policy ls {}", network)
             )),
         }
-        others.push(source.clone());
     }
-    for gap in BTreeSet::from_iter(refusals.iter().flat_map(|it| &it.gaps)) {
+
+    for gap in BTreeSet::from_iter(refusals.iter().flat_map(|refusal| &refusal.gaps)) {
         output::warn(format_args!(
             "DNS may refuse names that are in use, because {gap}; find them with `weft flows --denied`"
         ));
     }
-    others.sort();
-    others.dedup();
+
+    let mut sources = Vec::from_iter(refusals.iter().map(|refusal| refusal.source.clone()));
+    sources.sort();
+    sources.dedup();
     if let Some(NameRefusal { network, source, .. }) = refusals.first() {
         output::warn(format_args!(
             "DNS will refuse new external names to {}, to block DNS tunnels; to opt out, run \
              `{}`",
-            first_names(&others),
+            first_names(&sources),
             command!("weft policy allow {} --from {} --resolve '*'", network, source)
         ));
     }

@@ -13,14 +13,16 @@ use crate::{
 pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow::Result<()> {
     let status = match agent.network(network).await {
         Ok(status) => status,
-        // The removal has its own errors for unknown and predefined networks.
+        // Send the removal anyway, which has better errors for unknown and predefined networks.
         Err(error) if error.is_missing() => {
             return Ok(agent.remove_network(network, force).await?);
         }
         Err(error) => return Err(error.into()),
     };
-    let (id, name) = (status.network.id.to_string(), &status.network.name);
+    let id = status.network.id.to_string();
+    let name = &status.network.name;
     let declarations = declarations(agent, &id).await?;
+
     // The agent refuses to remove a network with endpoints, so there is nothing to confirm.
     let asks = !force
         && !declarations.is_empty()
@@ -30,6 +32,7 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
         let question = format!("Removing network {name} also deletes:\n{declarations}\nContinue?");
         ensure!(consent::ask(&question)?, "network {name} was not removed");
     }
+
     agent.remove_network(&id, force).await?;
     if !asks && !declarations.is_empty() {
         output::report(format_args!("deleted with network {name}:\n{declarations}"));
@@ -41,21 +44,19 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
 async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
     let services = agent.services(Some(network)).await?;
     let policies = agent.policies(Some(network)).await?;
-    let services = services.iter().filter(|service| service.mode != ServiceMode::Implied);
-    let services = services.map(|service| {
-        let ports = service.published.iter().map(|published| {
-            format!("{}/{}", published.publication.ports(), published.publication.protocol)
-        });
-        if service.published.is_empty() {
-            format!("  service {}", service.name.as_service())
-        } else {
-            format!(
-                "  service {} (published on {})",
-                service.name.as_service(),
-                output::list(ports)
-            )
+
+    let mut lines = Vec::new();
+    for service in services.iter().filter(|service| service.mode != ServiceMode::Implied) {
+        let mut line = format!("  service {}", service.name.as_service());
+        if !service.published.is_empty() {
+            let ports = service
+                .published
+                .iter()
+                .map(|port| format!("{}/{}", port.publication.ports(), port.publication.protocol));
+            line += &format!(" (published on {})", output::list(ports));
         }
-    });
-    let policies = policies.iter().map(|policy| format!("  policy {}", policy.name));
-    Ok(services.chain(policies).collect::<Vec<_>>().join("\n"))
+        lines.push(line);
+    }
+    lines.extend(policies.iter().map(|policy| format!("  policy {}", policy.name)));
+    Ok(lines.join("\n"))
 }

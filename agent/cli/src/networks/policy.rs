@@ -153,20 +153,7 @@ impl Policy {
                 warn_of_selectors(agent, &policies).await;
                 Ok(())
             }
-            Command::Rm { network, policies } => {
-                let remove = async |name: &Label| agent.remove_policy(&network, name).await;
-                let before = agent.policies(Some(&network)).await.unwrap_or_default();
-                let removed =
-                    Vec::from_iter(before.iter().filter(|it| policies.contains(&it.name)));
-                let refusals = name_refusals::before_removal(agent, &removed).await;
-                let outcome = out.remove_each(&policies, remove).await;
-                name_refusals::warn(&refusals);
-                outcome?;
-                if let Some(egress) = removed.iter().find(|status| status.policy.is_egress()) {
-                    Changed::default().network(&egress.network).warn_of_findings(agent).await;
-                }
-                Ok(())
-            }
+            Command::Rm { network, policies } => remove(&network, &policies, agent, out).await,
         }
     }
 }
@@ -176,8 +163,11 @@ impl Learn {
         for text in &mut self.from {
             selectors::resolve(agent, &self.network, text).await?;
         }
-        self.from.extend(self.project.map(|name| format!("com.docker.compose.project={name}")));
+        if let Some(project) = self.project {
+            self.from.push(format!("com.docker.compose.project={project}"));
+        }
         let from = selector("--from", &self.from)?;
+
         let until = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + self.seconds;
         let policy =
             PolicyRule::new(PolicyAction::Allow, from, PolicyTarget::Learning { until }).into();
@@ -192,8 +182,10 @@ impl Rule {
         action: PolicyAction,
         audit: bool,
     ) -> anyhow::Result<weft_model::Policy> {
-        let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
-        // The order of single ports is part of the policy's name.
+        let from = selector("--from", &self.from)?;
+        let to = selector("--to", &self.to)?;
+
+        // Keep the given order of the ports, because the policy's name derives from it.
         let ports = self.port.iter().map(|range| range.ends().0).collect();
         let ranges = self.port.iter().copied().filter(|range| range.span().count() > 1);
         let to_cidr = self.to_cidr.clone();
@@ -230,6 +222,28 @@ impl Rule {
     }
 }
 
+async fn remove(
+    network: &str,
+    names: &[Label],
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let before = agent.policies(Some(network)).await.unwrap_or_default();
+    let removed = Vec::from_iter(before.iter().filter(|status| names.contains(&status.name)));
+    let refusals = name_refusals::before_removal(agent, &removed).await;
+
+    // Warn even after a failure, because some of the policies may be gone.
+    let outcome =
+        out.remove_each(names, async |name| agent.remove_policy(network, name).await).await;
+    name_refusals::warn(&refusals);
+    outcome?;
+
+    if let Some(egress) = removed.iter().find(|status| status.policy.is_egress()) {
+        Changed::default().network(&egress.network).warn_of_findings(agent).await;
+    }
+    Ok(())
+}
+
 /// Adds `policy`, and warns if it may not have the intended effect.
 async fn add(
     network: &str,
@@ -250,10 +264,19 @@ async fn add(
     host_access::warn(&effects.closed_to_hosts);
 
     // The policy exists now, so a failure to look for warnings must not fail the command.
-    let all = agent.policies(Some(network)).await.unwrap_or_default();
-    let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
+    let policies = agent.policies(Some(network)).await.unwrap_or_default();
+    if let Some(added) = policies.iter().find(|status| status.name == name) {
+        warn_of_added(agent, added, &policies).await;
+    }
+    Ok(())
+}
+
+/// Warns if `added`, which is one of its network's `policies`, may not have the intended effect.
+async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyStatus]) {
+    let name = &added.name;
     warn_of_selectors(agent, std::slice::from_ref(added)).await;
-    if let Some((family, range)) = open_family(&added.policy, &all)
+
+    if let Some((family, range)) = open_family(&added.policy, policies)
         && let Ok(status) = agent.network(added.network_id).await
         && status.network.pool(family).is_some()
     {
@@ -263,9 +286,11 @@ async fn add(
             added.network
         ));
     }
+
     let rule = added.policy.rule();
-    let mut defaults = all.iter().map(|it| it.policy.rule()).filter(PolicyRule::is_default_deny);
-    if rule.audit && defaults.any(|it| it.is_egress() == rule.is_egress()) {
+    let mut defaults =
+        policies.iter().map(|status| status.policy.rule()).filter(PolicyRule::is_default_deny);
+    if rule.audit && defaults.any(|deny| deny.is_egress() == rule.is_egress()) {
         output::warn(format_args!(
             "network {} denies by default, and an audit lifts no deny; to observe an \
              application, run `{}`",
@@ -273,31 +298,32 @@ async fn add(
             command!("weft policy learn {} --project NAME", added.network)
         ));
     }
+
     if rule.is_dismissal() {
         output::warn(format_args!(
             "policy {name} only dismisses name-refused, and blocks no lookup"
         ));
     }
     if rule.is_learning() {
-        warn_of_closed_egress(agent, added, &all).await;
+        warn_of_closed_egress(agent, added, policies).await;
     }
     if rule.is_egress() {
         Changed::default().network(&added.network).warn_of_findings(agent).await;
     }
-    Ok(())
 }
 
 /// Warns of the policies that keep all egress of a learning container denied. `weft policy suggest`
 /// writes such a policy for a service with several networks.
-async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[PolicyStatus]) {
+async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies: &[PolicyStatus]) {
     let mut learners = selectors::endpoints(agent).await;
-    learners.retain(|it| {
-        it.network == learning.network && selectors::selects(&learning.policy.from, it)
+    learners.retain(|endpoint| {
+        endpoint.network == learning.network && selectors::selects(&learning.policy.from, endpoint)
     });
-    for PolicyStatus { name, network, policy, .. } in all {
+
+    for PolicyStatus { name, network, policy, .. } in policies {
         if outlasts_learning(&policy.rule())
             && (policy.from == learning.policy.from
-                || learners.iter().any(|it| selectors::selects(&policy.from, it)))
+                || learners.iter().any(|endpoint| selectors::selects(&policy.from, endpoint)))
         {
             output::warn(format_args!(
                 "policy {name} still denies the egress of {}, because learning lifts only \
@@ -358,24 +384,31 @@ fn warn_of_unmatched(status: &PolicyStatus) {
     }
 }
 
-/// If `policy` denies all egress of one IP family, and no policy in `all` does the same for the
+/// If `policy` denies all egress of one IP family, and no policy in `policies` does the same for the
 /// other family, returns that family and its whole range.
 pub(crate) fn open_family(
     policy: &weft_model::Policy,
-    all: &[PolicyStatus],
+    policies: &[PolicyStatus],
 ) -> Option<(Family, &'static str)> {
-    let closes = |policy: &weft_model::Policy, family| {
-        let is_whole = |range: &Cidr| range.family() == family && range.net().prefix_len() == 0;
-        policy.action == PolicyAction::Deny && policy.to_cidr.iter().any(is_whole)
-    };
-    let alike = || {
-        let all = all.iter().map(|status| &status.policy);
-        all.filter(|other| other.from == policy.from || other.from.is_any())
-    };
-    [(Family::V4, Family::V6, "::/0"), (Family::V6, Family::V4, "0.0.0.0/0")]
-        .into_iter()
-        .find(|(own, other, _)| closes(policy, *own) && !alike().any(|it| closes(it, *other)))
-        .map(|(_, other, range)| (other, range))
+    let for_same_sources = policies
+        .iter()
+        .map(|status| &status.policy)
+        .filter(|other| other.from == policy.from || other.from.is_any());
+    let is_open = |family| !for_same_sources.clone().any(|other| denies_family(other, family));
+
+    if denies_family(policy, Family::V4) && is_open(Family::V6) {
+        Some((Family::V6, "::/0"))
+    } else if denies_family(policy, Family::V6) && is_open(Family::V4) {
+        Some((Family::V4, "0.0.0.0/0"))
+    } else {
+        None
+    }
+}
+
+/// Returns whether `policy` denies egress to every address of `family`.
+fn denies_family(policy: &weft_model::Policy, family: Family) -> bool {
+    let is_whole = |range: &Cidr| range.family() == family && range.net().prefix_len() == 0;
+    policy.action == PolicyAction::Deny && policy.to_cidr.iter().any(is_whole)
 }
 
 const HEADINGS: [&str; 10] = [
@@ -394,17 +427,7 @@ const HEADINGS: [&str; 10] = [
 /// Formats selectors, ranges, domains and ports as the options accept them.
 fn row(status: &PolicyStatus) -> [String; 10] {
     let policy @ PolicyRule { action, from, audit, .. } = &status.policy.rule();
-    let outside = policy.egress().iter().flat_map(|egress| match egress {
-        Egress::Ranges(ranges) => ranges.iter().map(ToString::to_string).collect(),
-        Egress::Domains(domains) => domains.iter().map(ToString::to_string).collect(),
-        Egress::Lookups(names) => names.iter().map(ToString::to_string).collect(),
-        Egress::Host => vec!["(host)".to_owned()],
-    });
-    let outside: Vec<String> = outside.collect();
-    let listed = policy.ports.listed();
-    let ports = if listed.len() > 8 { policy.ports.merged() } else { listed }.into_iter();
-    let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
-    ports.extend((policy.is_lookup() || policy.is_dismissal()).then(|| "dns".to_owned()));
+
     let mode = match (policy.is_learning(), audit) {
         (true, _) => "learn",
         (false, true) => "audit",
@@ -416,17 +439,46 @@ fn row(status: &PolicyStatus) -> [String; 10] {
         status.network.to_string(),
         action.as_str().into(),
         from.to_string(),
-        if outside.is_empty() {
-            policy.destination().unwrap_or(&status.policy.to).to_string()
-        } else {
-            outside.join(",")
-        },
-        if ports.is_empty() { "-".into() } else { ports.join(",") },
+        destination_cell(policy, &status.policy.to),
+        ports_cell(policy),
         output::list((*action == PolicyAction::Deny).then_some(status.refused)),
         mode.into(),
         output::list(status.sources),
         output::list(status.destinations),
     ]
+}
+
+/// Lists the destinations outside the network, or else the selector, which defaults to `stored`.
+fn destination_cell(policy: &PolicyRule, stored: &Selector) -> String {
+    let mut outside = Vec::new();
+    for egress in policy.egress() {
+        match egress {
+            Egress::Ranges(ranges) => outside.extend(ranges.iter().map(ToString::to_string)),
+            Egress::Domains(domains) => outside.extend(domains.iter().map(ToString::to_string)),
+            Egress::Lookups(names) => outside.extend(names.iter().map(ToString::to_string)),
+            Egress::Host => outside.push("(host)".to_owned()),
+        }
+    }
+
+    if outside.is_empty() {
+        policy.destination().unwrap_or(stored).to_string()
+    } else {
+        outside.join(",")
+    }
+}
+
+/// Lists the ports as they were given, or as ranges if there are many.
+fn ports_cell(policy: &PolicyRule) -> String {
+    const MAX_LISTED: usize = 8;
+    let listed = policy.ports.listed();
+    let ranges = if listed.len() > MAX_LISTED { policy.ports.merged() } else { listed };
+
+    let mut ports: Vec<_> =
+        ranges.into_iter().map(|range| format!("{}/{}", range.span(), range.protocol())).collect();
+    if policy.is_lookup() || policy.is_dismissal() {
+        ports.push("dns".to_owned());
+    }
+    if ports.is_empty() { "-".into() } else { ports.join(",") }
 }
 
 #[cfg(test)]

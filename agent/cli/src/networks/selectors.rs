@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use weft_api::types::EndpointStatus;
+use weft_api::types::{EndpointStatus, ResolvedAddress};
 use weft_host::container::labels::{readable, stable_selector};
 use weft_model::{
     CollectTree as _, DnsName, Label, NO_PROJECT, Policy, PolicyAction, QualifiedName, Selector,
@@ -23,17 +23,15 @@ pub(crate) async fn resolve(
         return Ok(());
     }
     let status = agent.network(network).await?;
-    let is_used = |own: Selector| status.endpoints.iter().any(|it| selects(&own, it));
-    // The selector of one replica's service would also match the others.
-    let first = text.split('.').next().unwrap_or_default();
-    let is_one_replica = |it| replica_name(it).as_str().eq_ignore_ascii_case(first);
-    if text.parse().is_ok_and(is_used) || status.endpoints.iter().any(is_one_replica) {
+    if needs_no_resolving(text, &status.endpoints) {
         return Ok(());
     }
-    if let Some(own) = status.endpoints.iter().filter_map(selector).find(|it| readable(it) == *text)
-    {
-        output::report(format_args!("{text} stands for the selector {own}"));
-        *text = own;
+
+    // `weft flows` prints some selectors in a short form.
+    let mut selectors = status.endpoints.iter().filter_map(selector);
+    if let Some(full) = selectors.find(|full| readable(full) == *text) {
+        output::report(format_args!("{text} stands for the selector {full}"));
+        *text = full;
         return Ok(());
     }
 
@@ -41,24 +39,8 @@ pub(crate) async fn resolve(
         Err(error) if error.is_missing() => return Ok(()),
         resolved => resolved?.answers,
     };
-    let selectors = answers.iter().flat_map(|answer| {
-        let mut endpoints = status.endpoints.iter();
-        let has_address =
-            |it: &&EndpointStatus| it.addresses.iter().any(|own| own.addr() == answer.address);
-        // A VIP carries the name of its service.
-        match (endpoints.find(has_address), QualifiedName::of_record(&answer.endpoint)) {
-            (Some(endpoint), _) => Vec::from_iter(selector(endpoint)),
-            // The address of the host, which no selector matches.
-            (None, _) if answer.node.is_some() => Vec::new(),
-            (None, Some(name)) => status
-                .endpoints
-                .iter()
-                .filter(|it| is_replica(it, &name))
-                .filter_map(selector)
-                .collect(),
-            (None, None) => vec![answer.endpoint.to_string()],
-        }
-    });
+    let selectors = answers.iter().flat_map(|answer| selectors_of(answer, &status.endpoints));
+
     match Vec::from_iter(selectors.collect_tree::<BTreeSet<_>>()).as_slice() {
         [] => {}
         [one] if names_other_project(text, one) => bail!(
@@ -74,19 +56,61 @@ pub(crate) async fn resolve(
     Ok(())
 }
 
+/// Returns whether `text` selects a container already, or names one replica. Resolving the latter
+/// would give its service's selector, which also matches the other replicas.
+fn needs_no_resolving(text: &str, endpoints: &[EndpointStatus]) -> bool {
+    let parsed = text.parse::<Selector>();
+    let first_label = text.split('.').next().unwrap_or_default();
+    endpoints.iter().any(|endpoint| {
+        parsed.as_ref().is_ok_and(|selector| selects(selector, endpoint))
+            || replica_name(endpoint).as_str().eq_ignore_ascii_case(first_label)
+    })
+}
+
+/// Returns the selectors of the containers behind a DNS answer.
+fn selectors_of(answer: &ResolvedAddress, endpoints: &[EndpointStatus]) -> Vec<String> {
+    let holder = endpoints
+        .iter()
+        .find(|endpoint| endpoint.addresses.iter().any(|net| net.addr() == answer.address));
+    if let Some(holder) = holder {
+        return Vec::from_iter(selector(holder));
+    }
+    if answer.node.is_some() {
+        // This is the address of the host, which no selector matches.
+        return Vec::new();
+    }
+
+    // The address is a VIP, so the answer has the name of its service.
+    match QualifiedName::of_record(&answer.endpoint) {
+        Some(name) => endpoints
+            .iter()
+            .filter(|endpoint| is_replica(endpoint, &name))
+            .filter_map(selector)
+            .collect(),
+        None => vec![answer.endpoint.to_string()],
+    }
+}
+
 /// Fails if a deny `policy` has a name such as `db-on-h2`, with which it would deny nothing.
 pub(crate) async fn refuse_replica_names(
     agent: &Client,
     network: &str,
     policy: &Policy,
 ) -> anyhow::Result<()> {
-    let names =
-        [&policy.from, &policy.to].into_iter().filter_map(|it| Some((it, it.name.as_ref()?)));
-    let denies = policy.action == PolicyAction::Deny && !policy.audit;
-    for (own, name) in names.filter(|(_, name)| denies && name.as_str().contains("-on-")) {
+    if policy.action != PolicyAction::Deny || policy.audit {
+        return Ok(());
+    }
+
+    for given in [&policy.from, &policy.to] {
+        let Some(name) = &given.name else { continue };
+        if !name.as_str().contains("-on-") {
+            continue;
+        }
+
         let status = agent.network(network).await?;
-        if let Some(replica) = status.endpoints.iter().find(|it| replica_name(it) == *name)
-            && !status.endpoints.iter().any(|it| selects(own, it))
+        if let Some(replica) =
+            status.endpoints.iter().find(|endpoint| replica_name(endpoint) == *name)
+            && !status.endpoints.iter().any(|endpoint| selects(given, endpoint))
         {
             bail!(
                 "{name} is a DNS name but not a selector, so the policy would deny nothing; use {} \
@@ -105,31 +129,43 @@ pub(crate) fn warnings(
     network: &Label,
     endpoints: &[EndpointStatus],
 ) -> Vec<(&'static str, String)> {
-    let endpoints = || endpoints.iter().filter(|endpoint| endpoint.network == *network);
-    let warning = |(key, own): (&'static str, &Selector)| {
-        own.name.as_ref()?;
-        let (text, selected) = (own.to_string(), || endpoints().filter(|it| selects(own, it)));
-        let projects: BTreeSet<_> = selected().map(|it| project_labels(&it.labels)).collect_tree();
-        let has_alias = |it: &&EndpointStatus| {
-            it.aliases.iter().any(|name| name.as_str() == text) || replica_name(it).as_str() == text
-        };
-        let (problem, meant): (_, BTreeSet<_>) = match projects.len() {
-            0 => (
-                "is a DNS name but not a selector",
-                endpoints().filter(has_alias).filter_map(selector).collect_tree(),
-            ),
-            1 => return None,
-            _ => (
-                "matches containers of several projects",
-                selected().filter_map(selector).collect_tree(),
-            ),
-        };
-        let meant: Vec<_> = meant.into_iter().filter(|other| *other != text).collect();
-        let hint = meant.join(" or ");
-        (!meant.is_empty())
-            .then(|| (key, format!("{text} {problem} on network {network}; use {hint}")))
+    [("from", &policy.from), ("to", &policy.to)]
+        .into_iter()
+        .filter(|(_, given)| given.name.is_some())
+        .filter_map(|(key, given)| Some((key, warning(given, network, endpoints)?)))
+        .collect()
+}
+
+/// Returns the warning for one selector, if there is a better one to suggest.
+fn warning(given: &Selector, network: &Label, endpoints: &[EndpointStatus]) -> Option<String> {
+    let text = given.to_string();
+    let endpoints = endpoints.iter().filter(|endpoint| endpoint.network == *network);
+    let selected: Vec<_> = endpoints.clone().filter(|endpoint| selects(given, endpoint)).collect();
+    let projects: BTreeSet<_> =
+        selected.iter().map(|endpoint| project_labels(&endpoint.labels)).collect_tree();
+
+    let (problem, meant) = match projects.len() {
+        0 => {
+            let named = endpoints.filter(|endpoint| has_dns_name(endpoint, &text));
+            ("is a DNS name but not a selector", named.collect())
+        }
+        1 => return None,
+        _ => ("matches containers of several projects", selected),
     };
-    [("from", &policy.from), ("to", &policy.to)].into_iter().filter_map(warning).collect()
+
+    let mut better: BTreeSet<_> = meant.into_iter().filter_map(selector).collect_tree();
+    better.remove(&text);
+    if better.is_empty() {
+        return None;
+    }
+    let hint = Vec::from_iter(better).join(" or ");
+    Some(format!("{text} {problem} on network {network}; use {hint}"))
+}
+
+/// Returns whether `name` is an alias of `endpoint`, or its `NAME-on-NODE`.
+fn has_dns_name(endpoint: &EndpointStatus, name: &str) -> bool {
+    endpoint.aliases.iter().any(|alias| alias.as_str() == name)
+        || replica_name(endpoint).as_str() == name
 }
 
 /// Returns the endpoints for [`warnings`], or none if the agent fails to list them.
@@ -139,10 +175,9 @@ pub(crate) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
 
 /// Returns whether `text` could be `SERVICE.PROJECT`, and the `resolved` selector has another project.
 fn names_other_project(text: &str, resolved: &str) -> bool {
-    let (Ok(given), Ok(resolved)) = (text.parse::<Selector>(), resolved.parse::<Selector>()) else {
-        return false;
-    };
-    let is_given = |project| given.labels.values().any(|own| own == project);
+    let Ok(given) = text.parse::<Selector>() else { return false };
+    let Ok(resolved) = resolved.parse::<Selector>() else { return false };
+    let is_given = |project| given.labels.values().any(|value| value == project);
     !resolved.labels.is_empty() && !resolved.labels.values().any(is_given)
 }
 
@@ -151,8 +186,9 @@ fn replica_name(endpoint: &EndpointStatus) -> Label {
 }
 
 fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
-    let own = endpoint.service.as_ref().zip(project_of(&endpoint.labels));
-    own.and_then(|(service, project)| QualifiedName::new(service, &project)).as_ref() == Some(name)
+    let Some(service) = &endpoint.service else { return false };
+    let Some(project) = project_of(&endpoint.labels) else { return false };
+    QualifiedName::new(service, &project).as_ref() == Some(name)
 }
 
 pub(crate) fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {

@@ -106,9 +106,9 @@ impl Reader {
         error: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Vec<T> {
-        let items = value.get_ref().as_array().filter(|all| !all.is_empty());
-        let parsed =
-            items.and_then(|all| all.iter().map(|it| parse(it.get_ref().as_str()?)).collect());
+        let items = value.get_ref().as_array().filter(|items| !items.is_empty());
+        let parsed = items
+            .and_then(|items| items.iter().map(|item| parse(item.get_ref().as_str()?)).collect());
         parsed.unwrap_or_else(|| {
             self.report(value.span(), error);
             Vec::new()
@@ -117,18 +117,21 @@ impl Reader {
 
     fn network(&mut self, name: &Label, value: &Value<'_>) -> Option<NetworkEntry> {
         let options = self.options::<network::Create>(value, &[name.as_str()], &NESTED);
-        let (mut services, mut policies) = (Vec::new(), Vec::new());
-        if let Some(all) = value.get_ref().get("service") {
-            for (service, table) in self.named_tables("service", all) {
+
+        let mut services = Vec::new();
+        let mut policies = Vec::new();
+        if let Some(tables) = value.get_ref().get("service") {
+            for (service, table) in self.named_tables("service", tables) {
                 services.extend(self.service(name, &service, table));
             }
         }
-        if let Some(all) = value.get_ref().get("policy") {
-            match all.get_ref().as_array() {
-                Some(all) => policies = self.policies(name, all),
-                None => self.report(all.span(), format!("expected [[network.{name}.policy]]")),
+        if let Some(tables) = value.get_ref().get("policy") {
+            match tables.get_ref().as_array() {
+                Some(tables) => policies = self.policies(name, tables),
+                None => self.report(tables.span(), format!("expected [[network.{name}.policy]]")),
             }
         }
+
         let (place, create) = options?;
         let (request, settings) = self.built(&place, create.into_declaration())?;
         Some(NetworkEntry { place, request, settings, services, policies })
@@ -149,22 +152,16 @@ impl Reader {
     /// Returns the distinct policies of a network. Stops at the limit, because a generated file may
     /// have many thousands.
     fn policies(&mut self, network: &Label, tables: &[Value<'_>]) -> Vec<(Place, Policy)> {
-        let (mut seen, mut policies) = (BTreeSet::new(), Vec::new());
+        let mut seen = BTreeSet::new();
+        let mut policies = Vec::new();
         for table in tables {
             let Some((place, policy)) = self.policy(network, table) else { continue };
-            let sources = self.alternatives(table, "from", &policy.from);
-            let destinations = self.alternatives(table, "to", &policy.to);
-            for (from, to) in
-                sources.iter().flat_map(|from| destinations.iter().map(move |to| (from, to)))
-            {
-                let mut policy = Policy { from: from.clone(), ..policy.clone() };
-                // The labels of `to` also hold the port ranges.
-                policy.to.name.clone_from(&to.name);
-                policy.to.labels.extend(to.labels.clone());
+            for policy in self.expand(table, &policy) {
                 let keys = format!("{:?}", of_policy(&policy));
                 if seen.contains(&keys) {
                     continue;
                 }
+
                 if seen.len() == MAX_POLICIES {
                     let message = format!(
                         "network {network} exceeds the limit of {MAX_POLICIES} policies; combine \
@@ -180,6 +177,27 @@ impl Reader {
         policies
     }
 
+    /// Returns a copy of `policy` for each pair of selectors in its table's `from-any` and `to-any`.
+    fn expand<'a>(
+        &mut self,
+        table: &Value<'_>,
+        policy: &'a Policy,
+    ) -> impl Iterator<Item = Policy> + use<'a> {
+        let sources = self.alternatives(table, "from", &policy.from);
+        let destinations = self.alternatives(table, "to", &policy.to);
+
+        // Produce the pairs lazily, because two long lists would exceed the limit by far.
+        sources.into_iter().flat_map(move |from| {
+            destinations.clone().into_iter().map(move |to| {
+                let mut copy = Policy { from: from.clone(), ..policy.clone() };
+                // Extend the labels instead of replacing them, because they also hold the port ranges.
+                copy.to.name = to.name;
+                copy.to.labels.extend(to.labels);
+                copy
+            })
+        })
+    }
+
     /// Returns the selectors in a policy's `from-any` or `to-any`, or else the `single` one in `key`.
     fn alternatives(&mut self, table: &Value<'_>, key: &str, single: &Selector) -> Vec<Selector> {
         let Some(value) = table.get_ref().get(format!("{key}-any").as_str()) else {
@@ -188,8 +206,8 @@ impl Reader {
         if table.get_ref().get(key).is_some() {
             self.report(value.span(), format!("{key}-any cannot be combined with {key}"));
         }
-        self.list(value, &format!("invalid {key}-any: expected a list of selectors"), |it| {
-            it.parse().ok()
+        self.list(value, &format!("invalid {key}-any: expected a list of selectors"), |text| {
+            text.parse().ok()
         })
     }
 
@@ -197,11 +215,12 @@ impl Reader {
         let (place, PolicyOptions { action, rule, audit }) =
             self.options(value, &[network.as_str()], &["from-any", "to-any"])?;
         let action = action.ok_or_else(|| anyhow::anyhow!("missing key `action`: allow or deny"));
-        let policy = self.built(&place, action.and_then(|it| rule.to_policy(it, audit)))?;
+        let policy = self.built(&place, action.and_then(|action| rule.to_policy(action, audit)))?;
         Some((place, policy))
     }
 
-    /// Reports an error of a command that starts with the name of an option on that option's line.
+    /// Unwraps `request`, or reports its error. If the message starts with the name of an option,
+    /// the report has that option's line.
     fn built<T>(&mut self, place: &Place, request: anyhow::Result<T>) -> Option<T> {
         let report = |error: anyhow::Error| {
             let message = error.to_string();
@@ -223,7 +242,9 @@ impl Reader {
         };
         let mut entries: Vec<_> = table.iter().collect();
         entries.sort_by_key(|(key, _)| key.span().start);
-        let (mut seen, mut named) = (BTreeSet::new(), Vec::new());
+
+        let mut seen = BTreeSet::new();
+        let mut named = Vec::new();
         for (key, value) in entries {
             let name = match kind {
                 "service" => QualifiedName::parse_record_name(key.get_ref()),
@@ -253,36 +274,37 @@ impl Reader {
         };
         let command = T::augment_args(Command::new("weft").no_binary_name(true));
         let mut place = Place { line: self.line(&value.span()), keys: [].into() };
-        let (mut given, errors) = (Vec::new(), self.problems.len());
+
+        let problems_before = self.problems.len();
+        let mut given = Vec::new();
         for (key, value) in table {
             let name = key.get_ref().as_ref();
             place.keys.insert(name.to_owned(), self.line(&key.span()));
             if !nested.contains(&name) {
                 match arguments(&command, name, value.get_ref(), nested) {
-                    Ok(arguments) => given.push((name, arguments)),
+                    Ok(arguments) => given.push(KeyArguments { key: name, arguments }),
                     Err(message) => self.report(key.span(), message),
                 }
             }
         }
-        let parse = |given: &[(&str, Vec<String>)]| {
-            let options = given.iter().flat_map(|(_, all)| all.iter().map(String::as_str));
-            let line = fixed.iter().copied().chain(options);
-            T::from_arg_matches(&command.clone().try_get_matches_from(line)?)
-        };
-        let error = match parse(&given) {
-            Ok(options) => return (self.problems.len() == errors).then_some((place, options)),
+
+        let error = match parse_keys(&command, fixed, &given) {
+            Ok(options) if self.problems.len() == problems_before => return Some((place, options)),
+            Ok(_) => return None,
             Err(error) => error,
         };
+
         // The parser stops at its first error, so try each key alone to find them all.
-        let mut found: Vec<_> = given
-            .chunks(1)
-            .filter_map(|one| Some((one[0].0, parse(one).err()?)))
-            .map(|(key, error)| place.problem(key, format!("invalid {key}: {}", reason(&error))))
-            .collect();
-        if found.is_empty() {
-            found.push(place.problem("", reason(&error)));
+        let mut invalid = Vec::new();
+        for single @ KeyArguments { key, .. } in &given {
+            if let Err(error) = parse_keys::<T>(&command, fixed, std::slice::from_ref(single)) {
+                invalid.push(place.problem(key, format!("invalid {key}: {}", reason(&error))));
+            }
         }
-        self.problems.extend(found);
+        if invalid.is_empty() {
+            invalid.push(place.problem("", reason(&error)));
+        }
+        self.problems.extend(invalid);
         None
     }
 
@@ -293,6 +315,22 @@ impl Reader {
     fn report(&mut self, span: Range<usize>, message: impl ToString) {
         self.problems.push(Problem { line: Some(self.line(&span)), message: message.to_string() });
     }
+}
+
+/// A key of a table, and the command-line arguments that it stands for.
+struct KeyArguments<'a> {
+    key: &'a str,
+    arguments: Vec<String>,
+}
+
+fn parse_keys<T: FromArgMatches>(
+    command: &Command,
+    fixed: &[&str],
+    keys: &[KeyArguments<'_>],
+) -> Result<T, clap::Error> {
+    let options = keys.iter().flat_map(|key| &key.arguments).map(String::as_str);
+    let line = fixed.iter().copied().chain(options);
+    T::from_arg_matches(&command.clone().try_get_matches_from(line)?)
 }
 
 /// The keys of a network that hold other objects.
@@ -319,19 +357,21 @@ fn arguments(
     value: &DeValue<'_>,
     nested: &[&str],
 ) -> Result<Vec<String>, String> {
-    // The table's position in the file selects the network.
+    // Leave out --network, because the table's position in the file selects the network.
     let options = || {
-        let named = command.get_arguments().filter_map(|it| Some((it.get_long()?, it)));
+        let named = command.get_arguments().filter_map(|option| Some((option.get_long()?, option)));
         named.filter(|(name, _)| *name != "network")
     };
     let Some((_, option)) = options().find(|(name, _)| *name == key) else {
         let known: Vec<_> = options().map(|(name, _)| name).chain(nested.iter().copied()).collect();
         return Err(format!("unknown key `{key}`: expected one of {}", known.join(", ")));
     };
+
     if !option.get_action().takes_values() {
         let is_set = value.as_bool().ok_or_else(|| format!("{key} must be true or false"))?;
-        return Ok(is_set.then(|| format!("--{key}")).into_iter().collect());
+        return Ok(if is_set { vec![format!("--{key}")] } else { Vec::new() });
     }
+
     let argument = |value: &DeValue<'_>| match value {
         DeValue::String(text) => Ok(format!("--{key}={text}")),
         DeValue::Integer(number) => Ok(format!("--{key}={number}")),

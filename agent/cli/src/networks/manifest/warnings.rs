@@ -16,12 +16,12 @@ pub(crate) fn warnings(
     outcome: &DryRunOutcome,
     services: &[ServiceDetails],
 ) -> Vec<Problem> {
-    let mut found: Vec<_> = plan.undeclared.iter().map(of_undeclared).collect();
-    found.extend(manifest.networks.iter().flat_map(|entry| of_policies(entry, outcome)));
-    found.extend(plan.steps.iter().filter_map(|step| {
+    let mut problems: Vec<_> = plan.undeclared.iter().map(of_undeclared).collect();
+    problems.extend(manifest.networks.iter().flat_map(|entry| of_policies(entry, outcome)));
+    problems.extend(plan.steps.iter().filter_map(|step| {
         Some(Problem { line: step.line, message: of_change(&step.change, services)? })
     }));
-    found
+    problems
 }
 
 fn of_undeclared(object: &Undeclared) -> Problem {
@@ -43,9 +43,9 @@ fn of_change(change: &Change, services: &[ServiceDetails]) -> Option<String> {
     match change {
         Change::CreateNetwork(network) => top_level_domain_warning(&network.name),
         Change::CreateService(new) => {
-            let before = services
-                .iter()
-                .find(|it| it.name == new.name && it.network.as_str() == new.network)?;
+            let before = services.iter().find(|service| {
+                service.name == new.name && service.network.as_str() == new.network
+            })?;
             let replaced = before.from_labels.then(|| {
                 let name = new.name.as_service();
                 format!("service {name} replaces the ports and checks in its containers' labels")
@@ -56,32 +56,41 @@ fn of_change(change: &Change, services: &[ServiceDetails]) -> Option<String> {
     }
 }
 
+/// Warns of selectors that match nothing, and of egress that is denied for only one IP family.
 fn of_policies(entry: &NetworkEntry, outcome: &DryRunOutcome) -> Vec<Problem> {
-    let (name, mut found) = (&entry.request.name, Vec::new());
-    let all: Vec<_> = outcome.policies.iter().filter(|it| it.network == *name).cloned().collect();
-    let keys: Vec<_> = all.iter().map(|status| of_policy(&status.policy)).collect();
+    let name = &entry.request.name;
+    let resulting: Vec<_> =
+        outcome.policies.iter().filter(|status| status.network == *name).cloned().collect();
+    let resulting_keys: Vec<_> = resulting.iter().map(|status| of_policy(&status.policy)).collect();
+
+    let mut problems = Vec::new();
     for (place, policy) in &entry.policies {
-        let own = of_policy(policy);
-        let Some((status, _)) = all.iter().zip(&keys).find(|it| *it.1 == own) else { continue };
+        let declared_keys = of_policy(policy);
+        let Some(index) = resulting_keys.iter().position(|keys| *keys == declared_keys) else {
+            continue;
+        };
+        let status = &resulting[index];
+
         for (key, selector, count) in
             [("from", &policy.from, status.sources), ("to", &policy.to, status.destinations)]
         {
             if count == Some(0) && !selector.is_any() {
                 let message =
                     format!("{key} = \"{selector}\" matches no container on network {name}");
-                found.push(place.problem(key, message));
+                problems.push(place.problem(key, message));
             }
         }
+
         let network = outcome.networks.iter().find(|network| network.id == status.network_id);
-        if let Some((family, range)) = open_family(policy, &all)
+        if let Some((family, range)) = open_family(policy, &resulting)
             && network.is_some_and(|network| network.pool(family).is_some())
         {
             let message = format!(
                 "the policy does not cover {family} egress from network {name}; add \"{range}\" to \
                  to-cidr"
             );
-            found.push(place.problem("to-cidr", message));
+            problems.push(place.problem("to-cidr", message));
         }
     }
-    found
+    problems
 }

@@ -55,6 +55,7 @@ impl CheckOptions {
         if !self.has_flags() {
             return Ok(None);
         }
+
         let has_http_flags = self.has_http_flags();
         let mut check = match (self.check, before) {
             (Some(probe), Some(before)) => Check { probe, ..before },
@@ -64,11 +65,13 @@ impl CheckOptions {
                 bail!("the service has no health check to modify; add one with --check")
             }
         };
+
         check.interval = self.check_interval.unwrap_or(check.interval);
         check.timeout = self.check_timeout.unwrap_or(check.timeout);
         check.rise = self.check_rise.unwrap_or(check.rise);
         check.fall = self.check_fall.unwrap_or(check.fall);
         check.slow_start = self.slow_start.unwrap_or(check.slow_start);
+
         match &mut check.probe {
             Probe::Http(HttpProbe { headers, status, body, .. }) => {
                 *status = self.check_status.or(*status);
@@ -114,6 +117,7 @@ pub(crate) fn describe(check: &Check) -> String {
         Probe::Exec { command } => format!("exec:{}", command.join(" ")),
         Probe::Engine => "engine".into(),
     };
+
     let Check { interval, timeout, rise, fall, slow_start, .. } = check;
     let slow = match slow_start {
         0 => String::new(),

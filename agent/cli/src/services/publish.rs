@@ -1,6 +1,7 @@
 use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
+use weft_api::types::{PublicationStatus, ServiceStatus};
 use weft_control::{apply::Change, syntax::with_protocol};
 use weft_model::{
     AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
@@ -122,8 +123,10 @@ impl Mapping {
         port: Option<PortSpan>,
         protocol: Protocol,
     ) -> anyhow::Result<(Option<PortSpan>, PortSpan, Protocol)> {
-        if let Some((own, other)) = self.port.zip(port).filter(|(own, other)| own != other) {
-            anyhow::bail!("host port {own} contradicts --port {other}; omit --port");
+        if let Some((mapped, option)) =
+            self.port.zip(port).filter(|(mapped, option)| mapped != option)
+        {
+            anyhow::bail!("host port {mapped} contradicts --port {option}; omit --port");
         }
         anyhow::ensure!(
             (self.protocol, protocol) != (Some(Protocol::Tcp), Protocol::Udp),
@@ -135,6 +138,45 @@ impl Mapping {
 
 impl Publish {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let publication = self.publication()?;
+        let network = self.network.as_deref();
+        agent_support::require_for_service(agent, &self.service).await?;
+        agent_support::require_for_ports(agent, &[publication]).await?;
+
+        let before = agent.service(&self.service, network).await.ok();
+        let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
+        let old_ports = before.map(|before| before.published.clone()).unwrap_or_default();
+        if is_labelled && !self.force && !old_ports.is_empty() {
+            // Refuse an older agent, which would close the ports of the labels.
+            agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
+        }
+
+        let change = Change::PublishPort {
+            network: self.network.clone(),
+            service: self.service.clone(),
+            publication: Box::new(publication),
+        };
+        consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
+        let status = agent.publish(&self.service, network, &publication).await?;
+
+        warn_of_removed_clients(&old_ports, &publication);
+        if is_labelled {
+            warn_of_declaration(&status);
+        }
+        if let Some(warning) = spanning_warning(&status) {
+            output::warn(warning);
+        }
+
+        print_summary(&status, out)?;
+        if out.format == Format::Table {
+            // Use standard error, because scripts read the VIP from the end of the summary.
+            output::report(format_args!("published {}", describe_publication(&publication)));
+        }
+        Changed::default().ports(&status).warn_of_findings(agent).await;
+        Ok(())
+    }
+
+    fn publication(&self) -> anyhow::Result<Publication> {
         let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
         let ports = port.unwrap_or(target);
         let first = Publication {
@@ -145,69 +187,51 @@ impl Publish {
             host_ip: self.host_ip,
             source: self.source,
             proxy_protocol: self.proxy_protocol.unwrap_or(false),
-            allow_from: AllowFrom::new(self.allow_from)?,
+            allow_from: AllowFrom::new(self.allow_from.clone())?,
         };
-        let publication = first.with_ports(ports, target).map_err(anyhow::Error::msg)?;
-        agent_support::require_for_service(agent, &self.service).await?;
-        agent_support::require_for_ports(agent, &[publication]).await?;
-        let before = agent.service(&self.service, self.network.as_deref()).await;
-        let is_labelled = before.as_ref().is_ok_and(|before| before.from_labels);
-        // An older agent would close the ports of the labels.
-        if is_labelled && !self.force && before.as_ref().is_ok_and(|it| !it.published.is_empty()) {
-            agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
-        }
-
-        let change = Change::PublishPort {
-            network: self.network.clone(),
-            service: self.service.clone(),
-            publication: Box::new(publication),
-        };
-        consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
-        let status = agent.publish(&self.service, self.network.as_deref(), &publication).await?;
-        let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
-        let replaced = replaced.filter(|it| it.listens_like(&publication));
-        let removed = replaced.flat_map(|it| it.allow_from.ranges());
-        let removed = removed.filter(|range| {
-            !publication.allow_from.ranges().iter().any(|it| it.net().contains(&range.net()))
-        });
-        let subject = format!("port {ports}/{protocol} no longer lists the clients");
-        output::warn_of_removed(subject, removed, "");
-        if is_labelled {
-            output::warn(format_args!(
-                "service {} is now declared and keeps the ports of its containers' labels, but \
-                 no longer follows those labels; to undo that, run `{}`",
-                status.name.as_service(),
-                command!(
-                    "weft service rm {} --network {}",
-                    status.name.as_service(),
-                    status.network
-                )
-            ));
-        }
-        spanning_warning(&status).into_iter().for_each(output::warn);
-        print_summary(&status, out)?;
-        if out.format == Format::Table {
-            // Use standard error, because scripts read the VIP from the end of the summary.
-            output::report(format_args!("published {}", describe_publication(&publication)));
-        }
-        Changed::default().ports(&status).warn_of_findings(agent).await;
-        Ok(())
+        first.with_ports(ports, target).map_err(anyhow::Error::msg)
     }
+}
+
+/// Names the client ranges that a port loses when `new` replaces one of `old_ports`.
+fn warn_of_removed_clients(old_ports: &[PublicationStatus], new: &Publication) {
+    let kept = new.allow_from.ranges();
+    let removed = old_ports
+        .iter()
+        .filter(|old| old.publication.listens_like(new))
+        .flat_map(|old| old.publication.allow_from.ranges())
+        .filter(|range| !kept.iter().any(|wider| wider.net().contains(&range.net())));
+
+    let subject = format!("port {}/{} no longer lists the clients", new.ports(), new.protocol);
+    output::warn_of_removed(subject, removed, "");
+}
+
+fn warn_of_declaration(service: &ServiceStatus) {
+    let name = service.name.as_service();
+    output::warn(format_args!(
+        "service {name} is now declared and keeps the ports of its containers' labels, but no \
+         longer follows those labels; to undo that, run `{}`",
+        command!("weft service rm {} --network {}", name, service.network)
+    ));
 }
 
 impl Unpublish {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
-        // The agent identifies a range by its first port, and would remove all of it.
+
         let before = agent.service(&self.service, self.network.as_deref()).await?;
-        let published = before.published.iter().map(|it| it.publication);
-        let mut removed = published.filter(|it| {
-            (it.target, it.protocol) == (target.first, protocol)
-                && port.is_none_or(|port| port.first == it.port)
-        });
-        if target.count() > 1 || removed.clone().any(|it| it.is_range()) {
+        let removed: Vec<_> = before
+            .published
+            .iter()
+            .map(|status| status.publication)
+            .filter(|old| old.target == target.first && old.protocol == protocol)
+            .filter(|old| port.is_none_or(|port| port.first == old.port))
+            .collect();
+
+        // Require the exact range, because the agent identifies it by its first port and removes all.
+        if target.count() > 1 || removed.iter().any(Publication::is_range) {
             anyhow::ensure!(
-                removed.clone().next().is_some() && removed.all(|it| it.targets() == target),
+                !removed.is_empty() && removed.iter().all(|old| old.targets() == target),
                 "service {} does not publish exactly {target}; list its published ports with \
                  `{}`",
                 self.service.as_service(),
@@ -218,6 +242,7 @@ impl Unpublish {
                 )
             );
         }
+
         let port = port.map(|span| span.first);
         let status = agent
             .unpublish(&self.service, self.network.as_deref(), port, target.first, protocol)

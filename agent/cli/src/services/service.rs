@@ -12,7 +12,7 @@ use weft_control::{
     apply::Change,
     services::options::{Extended, OPTIONS, Options},
 };
-use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort, command};
+use weft_model::{Label, Labels, Publication, PublishMode, QualifiedName, ServicePort, command};
 
 use super::{
     health_options::{self, CheckOptions},
@@ -45,7 +45,7 @@ pub(crate) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    // The options of `Create` are also the keys of a file, and --force is not one.
+    // --force stays outside `Create`, whose options are also the keys of `weft apply`.
     Create {
         #[command(flatten)]
         create: Box<Create>,
@@ -189,21 +189,25 @@ impl Service {
             Command::Create { create, force } => create.run(force, agent, out).await?,
             Command::Ls { network } => {
                 let mut services = agent.services(network.as_deref()).await?;
-                // Scripts expect one JSON entry for each name.
-                let is_shared = |it: &ServiceDetails| !it.projects.is_empty();
+                // Split by project only in the table, because scripts expect one JSON entry for
+                // each name.
+                let is_shared = |service: &ServiceDetails| !service.projects.is_empty();
                 if out.format == Format::Table && services.iter().any(is_shared) {
                     services = agent.services_by_project(network.as_deref()).await?;
                 }
+
                 let headings =
                     ["NAME", "NETWORK", "MODE", "ADDRESS", "PORTS", "BACKENDS", "PUBLISHED"];
                 out.show_all(&services, headings, |service| row(service))?;
             }
             Command::Inspect { services, network } => {
-                let mut found: Vec<ServiceDetails> = Vec::new();
+                let mut details: Vec<ServiceDetails> = Vec::new();
                 for service in &services {
-                    found.push(agent.service(service, network.as_deref()).await?);
+                    details.push(agent.service(service, network.as_deref()).await?);
                 }
-                out.show(&found, |out| found.iter().try_for_each(|one| describe(one, out)))?;
+                out.show(&details, |out| {
+                    details.iter().try_for_each(|service| describe(service, out))
+                })?;
             }
             Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { services, network } => {
@@ -226,18 +230,22 @@ impl Create {
         {
             return Update { force, ..self.into() }.change(before, agent, out).await;
         }
+
         agent_support::require_for_service(agent, &self.name).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
         agent_support::require_for_ports(agent, &self.publish).await?;
         let request = self.into_request()?;
-        if !request.published.is_empty() || before.as_ref().is_ok_and(|it| it.from_labels) {
+        if !request.published.is_empty() || before.as_ref().is_ok_and(|before| before.from_labels) {
             let remedy = "correct the ports in --publish, or repeat the command with --force";
             consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
                 .await?;
         }
+
         let created = agent.create_service(&request).await?;
         warn_if_labels_replaced(before.as_deref().ok());
-        spanning_warning(&created).into_iter().for_each(output::warn);
+        if let Some(warning) = spanning_warning(&created) {
+            output::warn(warning);
+        }
         print_summary(&created, out)?;
         Changed::default().ports(&created).warn_of_findings(agent).await;
         Ok(())
@@ -288,7 +296,6 @@ impl Update {
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let network = self.network.as_deref();
         agent_support::require_for_ports(agent, &self.publish_add).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
         if !self.publish_add.is_empty() {
@@ -299,65 +306,82 @@ impl Update {
             };
             consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
         }
-        // The request repeats the other labels and ports, so it must not undo a change to them.
-        let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
-        let updated: ServiceDetails = loop {
-            let update = self.clone().into_request(&before)?;
-            let error = match agent
-                .update_service(&self.name, network, Some(before.revision), &update)
-                .await
-            {
-                Ok(updated) => break updated,
-                Err(error) => error,
-            };
-            let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
-            if field != Some("revision") || retries.next().is_none() {
-                return Err(explain_undeclared(error, &before));
-            }
-            // An agent before 0.3.0 rejects the parameter.
-            if !error.is_conflict() {
-                break agent.update_service(&self.name, network, None, &update).await?;
-            }
-            tokio::time::sleep(RETRY_INTERVAL).await;
-            before = agent.service(&self.name, network).await?;
-        };
+
+        let mut before = before.clone();
+        let updated = self.send(agent, &mut before).await?;
+
         print_summary(&updated, out)?;
-        if !updated.ports.is_empty() {
-            let removed = before.ports.iter().filter(|it| !updated.ports.contains(it));
-            let all = before.ports.is_empty().then(|| "all other ports".to_owned());
-            let name = self.name.as_service();
-            let subject = format!("the VIP of service {name} no longer forwards");
-            output::warn_of_removed(subject, removed.map(port).chain(all), "");
-        }
+        warn_of_removed_ports(&before, &updated);
         if !self.publish_add.is_empty() {
             Changed::default().ports(&updated).warn_of_findings(agent).await;
         }
         Ok(())
     }
 
-    fn into_request(self, before: &ServiceStatus) -> anyhow::Result<Extended<UpdateService>> {
-        let published = before.published.iter().map(|item| item.publication);
-        let mut kept: Vec<Publication> = published.collect();
-        for gone in &self.publish_rm {
+    /// Sends the update on condition that the service is still as in `before`. Otherwise reads
+    /// `before` again and retries.
+    ///
+    /// The request repeats the other labels and ports, so it could undo another client's change.
+    async fn send(
+        &self,
+        agent: &Client,
+        before: &mut ServiceDetails,
+    ) -> anyhow::Result<ServiceDetails> {
+        let network = self.network.as_deref();
+        let mut retries = 0;
+        loop {
+            let update = self.clone().into_request(before)?;
+            let revision = Some(before.revision);
+            let error = match agent.update_service(&self.name, network, revision, &update).await {
+                Ok(updated) => return Ok(updated),
+                Err(error) => error,
+            };
+
+            let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
+            if field != Some("revision") || retries == MAX_RETRIES {
+                return Err(explain_undeclared(error, before));
+            }
+            if !error.is_conflict() {
+                // Leave out the revision, which an agent before 0.3.0 rejects.
+                return Ok(agent.update_service(&self.name, network, None, &update).await?);
+            }
+
+            retries += 1;
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            *before = agent.service(&self.name, network).await?;
+        }
+    }
+
+    /// Returns the new list of published ports, or `None` if no option changes it.
+    fn published(&self, before: &ServiceStatus) -> anyhow::Result<Option<Vec<Publication>>> {
+        if self.publish_rm.is_empty() && self.publish_add.is_empty() {
+            return Ok(None);
+        }
+
+        let mut kept: Vec<_> = before.published.iter().map(|port| port.publication).collect();
+        for removal in &self.publish_rm {
             let count = kept.len();
-            // `PORT:TARGET` removes only that host port.
-            kept.retain(|item| {
-                (item.target, item.protocol) != (gone.target, gone.protocol)
-                    || (gone.port != gone.target && item.port != gone.port)
-                    || item.count() != gone.count()
-            });
+            kept.retain(|port| !removes(removal, port));
             anyhow::ensure!(
                 kept.len() < count,
                 "port {}/{} of service {} is not published",
-                gone.ports(),
-                gone.protocol,
+                removal.ports(),
+                removal.protocol,
                 self.name.as_service()
             );
         }
-        let published_changes = !(self.publish_rm.is_empty() && self.publish_add.is_empty());
+
         // Adding a port that is already published with identical settings is a no-op.
-        let known = kept.clone();
-        kept.extend(self.publish_add.iter().filter(|item| !known.contains(item)));
+        let added = self.publish_add.iter().filter(|port| !kept.contains(port));
+        Ok(Some(kept.iter().chain(added).copied().collect()))
+    }
+
+    /// Returns the new labels, or `None` if no option changes them.
+    fn labels(&self, before: &ServiceStatus) -> anyhow::Result<Option<Labels>> {
+        if self.label_rm.is_empty() && self.label_add.is_empty() {
+            return Ok(None);
+        }
+
         let mut labels = before.labels.clone();
         for key in &self.label_rm {
             anyhow::ensure!(
@@ -366,8 +390,13 @@ impl Update {
                 self.name.as_service()
             );
         }
-        let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
-        labels.extend(unique("--label-add", self.label_add)?);
+        labels.extend(unique("--label-add", self.label_add.clone())?);
+        Ok(Some(labels))
+    }
+
+    fn into_request(self, before: &ServiceStatus) -> anyhow::Result<Extended<UpdateService>> {
+        let published = self.published(before)?;
+        let labels = self.labels(before)?;
         let check = if self.no_check {
             let conflict = "--no-check cannot be combined with other health check options";
             anyhow::ensure!(!self.check.has_flags(), conflict);
@@ -375,16 +404,42 @@ impl Update {
         } else {
             self.check.apply(before.check.clone())?.map(Some)
         };
+
         let update = UpdateService {
             vip: self.vip,
             ports: (self.every_port || !self.port.is_empty()).then_some(self.port),
             check,
-            published: published_changes.then_some(kept),
-            labels: labels_change.then_some(labels),
+            published,
+            labels,
             ..UpdateService::default()
         };
         Ok(Extended::new(update, self.options.0))
     }
+}
+
+/// Returns whether a value of `--publish-rm` selects `port`. `TARGET` selects every host port that
+/// leads there, and `PORT:TARGET` only that one.
+fn removes(removal: &Publication, port: &Publication) -> bool {
+    let is_any_host_port = removal.port == removal.target;
+    port.target == removal.target
+        && port.protocol == removal.protocol
+        && port.count() == removal.count()
+        && (is_any_host_port || port.port == removal.port)
+}
+
+/// Names the ports that the VIP has stopped forwarding. An empty list forwards all ports.
+fn warn_of_removed_ports(before: &ServiceStatus, after: &ServiceStatus) {
+    if after.ports.is_empty() {
+        return;
+    }
+
+    let removed = if before.ports.is_empty() {
+        vec!["all other ports".to_owned()]
+    } else {
+        before.ports.iter().filter(|old| !after.ports.contains(old)).map(port).collect()
+    };
+    let subject = format!("the VIP of service {} no longer forwards", after.name.as_service());
+    output::warn_of_removed(subject, removed.iter(), "");
 }
 
 async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Result<()> {
@@ -430,7 +485,8 @@ fn warn_if_labels_replaced(before: Option<&ServiceStatus>) {
 
 /// Returns the warning for declaring `service` if its backends belong to several projects.
 pub(crate) fn spanning_warning(service: &ServiceDetails) -> Option<String> {
-    let (name, projects) = (&service.name, &service.projects);
+    let name = &service.name;
+    let projects = &service.projects;
     let names = output::list(projects.iter().map(|project| format!("{name}.{project}")));
     (projects.len() > 1).then(|| {
         format!(
@@ -506,22 +562,26 @@ fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
     line("Addresses", &output::list(&status.vips))?;
     let ports = output::list(status.ports.iter().map(port));
     line("Ports", if status.ports.is_empty() { "all" } else { &ports })?;
+
     let options = Options::of(&status.status);
     for option in OPTIONS {
-        // A reset applies to backends that fail, so the check comes first.
+        // Show the check above the reset, which applies to the backends that fail it.
         if option.name == "reset-after" {
             line("Check", &output::list(status.check.as_ref().map(health_options::describe)))?;
         }
         let value = options.get(option).cloned().unwrap_or_else(option.default);
         let (initial, rest) = option.name.split_at(1);
-        line(&(initial.to_uppercase() + &rest.replace('-', " ")), &(option.describe)(&value))?;
+        let heading = initial.to_uppercase() + &rest.replace('-', " ");
+        line(&heading, &(option.describe)(&value))?;
     }
     line(
         "Labels",
         &output::list(status.labels.iter().map(|(key, value)| format!("{key}={value}"))),
     )?;
+
     let revision = status.writer.as_ref().map(|writer| format!("{} by {writer}", status.revision));
     line("Revision", &output::list(revision))?;
+
     if !status.published.is_empty() {
         writeln!(out)?;
         out.table(

@@ -38,10 +38,11 @@ impl Agent {
     /// file.
     pub(crate) fn run(self, socket: PathBuf, daemon: &dyn Daemon) -> anyhow::Result<()> {
         let mut config = match AgentConfig::load(self.config.as_deref()) {
-            // The next start reports the error.
+            // A bad file must not prevent the stop. The next start reports the error.
             Err(_) if self.prepare_stop => AgentConfig::default(),
             loaded => loaded?,
         };
+
         if socket.as_os_str() != config::DEFAULT_SOCKET {
             config.socket = socket;
         }
@@ -54,6 +55,7 @@ impl Agent {
         if let Some(Metrics(metrics)) = self.metrics {
             config.metrics = metrics;
         }
+
         if self.prepare_stop {
             logging::start();
             return daemon.prepare_stop(&config.state_dir);

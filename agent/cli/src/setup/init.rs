@@ -61,6 +61,7 @@ impl Init {
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
         let address = advertise.map(AdvertiseOption::address).transpose()?;
+
         let now = OffsetDateTime::now_utc();
         let identity = match self.restore {
             None => Identity::init(&state_dir, name, NODE_VALIDITY, now)?,
@@ -71,6 +72,7 @@ impl Init {
                     format!("{} is not a valid `weft backup` file", path.display())
                 })?;
                 backup.add_seeds(self.peer.into_iter().map(Advertise::socket_address));
+
                 let identity = backup.restore(&state_dir, name, NODE_VALIDITY, now)?;
                 write_atomic(&state_files::restored_marker(&state_dir), b"")?;
                 if backup.seeds().is_empty() {
@@ -82,6 +84,7 @@ impl Init {
                 identity
             }
         };
+
         save_underlay(advertise.zip(address), &state_dir)?;
         writeln!(out, "cluster {}", identity.cluster())?;
         writeln!(out, "node {} ({})", identity.name(), identity.node())?;

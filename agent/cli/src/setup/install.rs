@@ -88,9 +88,11 @@ impl Install {
             layout.ensure_not_packaged()?;
             require_tools()?;
         }
+
         // The binary is replaced by a rename, so a running weft process is unaffected.
-        let own = env::current_exe().context("cannot locate the weft binary")?;
-        let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
+        let running = env::current_exe().context("cannot locate the weft binary")?;
+        let program =
+            fs::read(&running).with_context(|| format!("cannot read {}", running.display()))?;
         layout.write(&binary, &program, 0o755)?;
         for (path, text) in layout.files() {
             layout.write(&path, &text, 0o644)?;
@@ -102,6 +104,7 @@ impl Install {
         if !configuration.exists() {
             layout.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
         }
+
         let state_dir = layout.under_root(Path::new(weft_host::config::DEFAULT_STATE_DIR));
         if state_dir.join("book.json").exists() && !state_dir.join("state.json").exists() {
             writeln!(
@@ -111,6 +114,7 @@ impl Install {
                 state_dir.display()
             )?;
         }
+
         if layout.root.is_none() {
             layout.restore_contexts();
             systemctl(&["daemon-reload"])?;
@@ -124,6 +128,7 @@ impl Install {
                 )?;
             }
         }
+
         let binary = layout.under_root(&binary).display().to_string();
         Ok(out.show(&json!({"version": weft_api::version(), "binary": binary}), |_| Ok(()))?)
     }
@@ -138,6 +143,7 @@ impl Uninstall {
             // Ignore failure: if the unit does not exist, there is nothing to stop.
             let _ = systemctl(&["disable", "--now", "weft.service"]);
         }
+
         // Clean up first, so that the command can be repeated if that fails.
         if purge {
             self::purge()?;
@@ -152,6 +158,7 @@ impl Uninstall {
                 )?,
             }
         }
+
         let files = layout.files().into_iter().map(|(path, _)| path);
         for path in files.chain(layout.links()).chain([layout.binary()]) {
             remove(&layout.under_root(&path))?;
@@ -159,6 +166,7 @@ impl Uninstall {
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
         }
+
         let message = if purge {
             "Uninstalled weft and deleted its networks and state."
         } else {
@@ -211,6 +219,7 @@ impl Layout {
         } else {
             ("/etc/systemd/system", "/etc/systemd/network", "/etc/NetworkManager/conf.d")
         };
+
         let program = self.binary().display().to_string();
         let unit_text = UNIT.replace("/usr/local/bin/weft", &program);
         let mut files = vec![
@@ -222,6 +231,7 @@ impl Layout {
             (share("zsh/vendor-completions/_weft"), completion::script(Shell::Zsh)),
             (share("fish/vendor_completions.d/weft.fish"), completion::script(Shell::Fish)),
         ];
+
         let mut command = crate::Cli::command();
         command.build();
         files.extend(

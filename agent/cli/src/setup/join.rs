@@ -84,6 +84,7 @@ impl Join {
         let NodeOptions { name, advertise, state_dir } = self.node;
         let name: Label = name.map_or_else(host_label, Ok)?;
         let address = advertise.map(AdvertiseOption::address).transpose()?;
+
         let joining = join::join(&token, &state_dir, name, address);
         let identity = progress::show("joining the cluster", joining).await?;
         save_underlay(advertise.zip(address), &state_dir)?;
@@ -125,7 +126,7 @@ pub(crate) fn save_underlay(
     let Some((option, address)) = advertise else { return Ok(()) };
     option.save(address, state_dir)?;
     match underlay_address::locate(option.selector) {
-        // The agent waits for a known address, even if it is missing at the first start.
+        // Store the address, so that the agent waits for it if it is missing at the first start.
         Ok(found) => found.save(state_dir)?,
         Err(UnderlayError::NoMatch(ip)) => output::warn(format_args!(
             "{ip} is not on this host, so it must be the host's public address behind 1:1 NAT; if \
@@ -139,8 +140,9 @@ pub(crate) fn save_underlay(
 
 /// Prints the identity in `state_dir` if the output format is JSON.
 pub(crate) fn show_identity(state_dir: &Path, out: &mut Output<'_>) -> anyhow::Result<()> {
-    let own = Identity::load(state_dir)?;
-    let shown = json!({"cluster": own.cluster(), "node": own.node(), "name": own.name()});
+    let identity = Identity::load(state_dir)?;
+    let shown =
+        json!({"cluster": identity.cluster(), "node": identity.node(), "name": identity.name()});
     Ok(out.show(&shown, |_| Ok(()))?)
 }
 

@@ -24,9 +24,9 @@ pub(crate) async fn suggest(
 ) -> anyhow::Result<()> {
     // The command has succeeded, so skip the suggestion if its inputs are unavailable.
     let issuers = agent.issuers().await.unwrap_or_default();
-    let (Ok(identity), [only]) = (Identity::load(state_dir), issuers.as_slice()) else {
-        return Ok(());
-    };
+    let Ok(identity) = Identity::load(state_dir) else { return Ok(()) };
+    let [only] = issuers.as_slice() else { return Ok(()) };
+
     let current = identity.ca().public_key().fingerprint();
     let saved = read(&state_dir.join(BACKUP_MARKER)).ok().flatten();
     if only.status.id == identity.node() && saved.is_none_or(|saved| saved != current) {

@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
-use weft_api::client::ClientError;
+use weft_api::{client::ClientError, types::Status};
 use weft_host::{config::AgentConfig, state_files};
 use weft_model::command;
 
@@ -62,65 +62,92 @@ impl Up {
             "cannot start the agent: this host does not run systemd; run `weft init` or \
              `weft join TOKEN`, then start `weft agent` from your service manager"
         );
+
         let state_dir = self.node.state_dir.clone();
         let is_member = state_dir.join("identity").is_dir();
         let joins = !is_member && self.token_file.is_some();
-        let config = self.open_firewall.then(|| AgentConfig::load(None)).transpose()?;
-        let config = config.map(|config| AgentConfig { state_dir: state_dir.clone(), ..config });
-        if let Some(config) = config.as_ref().filter(|_| joins) {
-            // Inbound rules wait until the join has stored the underlay address and port.
-            open_firewall::open(config, |filter| filter.outbound, out)?;
-        }
-        match (is_member, self.token_file) {
-            // The released Ansible role matches "in a cluster already".
-            (true, _) => writeln!(out, "This host is in a cluster already.")?,
-            (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
-            (false, None) => Init::new(self.node).create(out)?,
-        }
-        if let Some(config) = &config {
-            open_firewall::open(config, |_| true, out)?;
-        }
+        let firewall_flag = self.open_firewall.then_some("--open-firewall");
+        self.prepare_host(is_member, out).await?;
+
         if !is_running {
-            let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
-            let enabled = enabled.context("cannot run systemctl")?;
-            anyhow::ensure!(
-                enabled.success(),
-                "cannot start the agent; run `journalctl -u weft` for details"
-            );
+            start_agent()?;
         }
-        let deadline = Instant::now() + START_TIMEOUT;
-        let status = loop {
-            match agent.status().await {
-                Ok(status) => break status,
-                Err(error) if deadline <= Instant::now() => return Err(error.into()),
-                Err(_) => time::sleep(POLL_INTERVAL).await,
-            }
-        };
+        let status = wait_for_agent(agent).await?;
         if is_member || joins {
             wait_for_docker(agent).await;
         }
-        let (cluster, node) = (status.cluster, &status.node);
+
+        let cluster = status.cluster;
+        let node = &status.node;
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
         if joins || !is_running && state_files::restored_marker(&state_dir).exists() {
             // The agent may not have contacted its peers yet, so a node count would mislead.
             writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
             return Ok(());
         }
+
         let nodes: usize = status.nodes.values().sum();
         writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
         match nodes {
             1 => {
-                let flag = self.open_firewall.then_some("--open-firewall");
                 writeln!(
                     out,
                     "Next, add the other hosts with `{}`.",
-                    command!("weft node add {} root@HOST...", flag)
+                    command!("weft node add {} root@HOST...", firewall_flag)
                 )?;
             }
             _ if status.networks == 0 => writeln!(out, "{NEXT_NETWORK}")?,
             _ => {}
         }
         redundancy::suggest(agent, &state_dir, out).await
+    }
+
+    /// Creates or joins a cluster unless this host `is_member`, and opens the firewall if asked to.
+    async fn prepare_host(self, is_member: bool, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut firewall_config = None;
+        if self.open_firewall {
+            let state_dir = self.node.state_dir.clone();
+            firewall_config = Some(AgentConfig { state_dir, ..AgentConfig::load(None)? });
+        }
+
+        if is_member {
+            // Keep this wording, because the released Ansible role matches "in a cluster already".
+            writeln!(out, "This host is in a cluster already.")?;
+        } else if let Some(file) = self.token_file {
+            if let Some(config) = &firewall_config {
+                // Inbound rules wait until the join has stored the underlay address and port.
+                open_firewall::open(config, |filter| filter.outbound, out)?;
+            }
+            Join::with_token_file(file, self.node).join(out).await?;
+        } else {
+            Init::new(self.node).create(out)?;
+        }
+
+        if let Some(config) = &firewall_config {
+            open_firewall::open(config, |_| true, out)?;
+        }
+        Ok(())
+    }
+}
+
+fn start_agent() -> anyhow::Result<()> {
+    let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
+    let enabled = enabled.context("cannot run systemctl")?;
+    anyhow::ensure!(
+        enabled.success(),
+        "cannot start the agent; run `journalctl -u weft` for details"
+    );
+    Ok(())
+}
+
+async fn wait_for_agent(agent: &Client) -> Result<Status, ClientError> {
+    let deadline = Instant::now() + START_TIMEOUT;
+    loop {
+        let status = agent.status().await;
+        if status.is_ok() || deadline <= Instant::now() {
+            return status;
+        }
+        time::sleep(POLL_INTERVAL).await;
     }
 }
 

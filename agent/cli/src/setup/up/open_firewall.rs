@@ -25,6 +25,7 @@ pub(super) fn open(
         filters.retain(|filter| select(filter) && !ports.closed(filter).is_empty());
         Ok(filters)
     };
+
     for filter in blocking()? {
         for (command, undo) in &filter.commands {
             writeln!(out, "Running: {command}")?;
@@ -38,6 +39,7 @@ pub(super) fn open(
             writeln!(out, "Save the rules of {} to keep them after a reboot.", filter.firewall)?;
         }
     }
+
     match blocking()?.first() {
         None => Ok(()),
         Some(filter) => anyhow::bail!(

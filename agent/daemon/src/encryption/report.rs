@@ -14,6 +14,9 @@ use weft_vxlan::{Carriage, Missing, Status};
 
 use crate::findings::{Found, found};
 
+/// The fault of a network before the data plane's first pass has ended. It is not a finding.
+const SETTING_UP: &str = "the network is still being set up";
+
 /// The inputs from which the encryption status is computed.
 pub(crate) struct Readings<'a> {
     pub(crate) snapshot: &'a Snapshot,
@@ -106,8 +109,10 @@ impl Readings<'_> {
             ));
         }
 
-        let plane = self.plane.networks.get(&network.id);
-        match plane.and_then(|plane| plane.carriage) {
+        let Some(plane) = self.plane.networks.get(&network.id) else {
+            return Some(SETTING_UP.into());
+        };
+        match plane.carriage {
             Some(Carriage::Sealed { served: true }) => {
                 self.tunnel.networks.get(&network.id)?.fault.clone()
             }
@@ -118,8 +123,7 @@ impl Readings<'_> {
                 | Carriage::Macvlan,
             )
             | None => {
-                let tables = plane.into_iter().flat_map(|plane| plane.tables.values());
-                let error = tables.filter_map(|table| table.error.clone()).next();
+                let error = plane.tables.values().find_map(|table| table.error.clone());
                 Some(
                     error.unwrap_or_else(|| {
                         "the network's TAP device has not been created yet".into()
@@ -163,7 +167,9 @@ pub(crate) fn findings(status: &EncryptionStatus) -> impl Iterator<Item = Found>
     let mut findings = Vec::new();
     for network in &status.networks {
         let name = &network.network;
-        if let Some(fault) = &network.fault {
+        if let Some(fault) = &network.fault
+            && fault != SETTING_UP
+        {
             findings.push(found(
                 FindingId::EncryptedNetworkClosed,
                 format!("network {name}"),
@@ -310,6 +316,15 @@ mod tests {
         let status = case.status();
         assert!(status.available && status.networks[0].carried, "{status:?}");
         assert_eq!(status.peers[0].address, Some("192.0.2.2:6791".parse().unwrap()));
+        assert_eq!(case.findings(), Vec::<String>::new());
+    }
+
+    #[test]
+    fn network_before_its_first_pass_has_no_finding() {
+        let mut case = healthy();
+        case.plane.networks.clear();
+
+        assert!(!case.status().networks[0].carried);
         assert_eq!(case.findings(), Vec::<String>::new());
     }
 

@@ -11,7 +11,7 @@ use weft_model::{Chain, Endpoint, EndpointId, Label, Network};
 use super::{
     FlowQuery, Recorder, gap,
     holders::{Holders, Millis},
-    journal::{End, Journal, Key, Tally, duration, millis},
+    journal::{End, Journal, Key, MAX_NAMES, Tally, duration, millis},
     recorded,
     recorder::ListOpen,
     verdicts::{end, is_learning},
@@ -82,12 +82,27 @@ impl Recorder {
         }
 
         report.exited = describer.into_exited();
-        if journal.overflowed.is_some_and(|at| at >= start) {
-            let why = format!("a table of network {} was full, as after a port scan", network.name);
+        for why in reasons_for_gaps(journal, &network.name, start) {
             report.gaps.push(gap(node, FlowGapReason::Full, &why));
         }
         report
     }
+}
+
+/// Describes the limits that have kept flows out of `journal` since `start`.
+fn reasons_for_gaps(journal: &Journal, network: &Label, start: Millis) -> Vec<String> {
+    let mut reasons = Vec::new();
+    if journal.overflowed.is_some_and(|at| at >= start) {
+        reasons.push(format!("a table of network {network} was full, as after a port scan"));
+    }
+    if let Some(crowded) = journal.crowded.filter(|crowded| crowded.last >= start) {
+        reasons.push(format!(
+            "more than {MAX_NAMES} domains led from network {network} to {}, and only the latest \
+             were recorded; allow the others with a wildcard domain or by address",
+            crowded.address
+        ));
+    }
+    reasons
 }
 
 /// Converts a journal's entries to those of a report, and collects the containers that they mention.

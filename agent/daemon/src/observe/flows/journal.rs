@@ -20,7 +20,7 @@ use weft_control::{
     Snapshot,
     projection::{PublishedRange, Target, published_ranges},
 };
-use weft_model::{Endpoint, EndpointId, Label, Network};
+use weft_model::{CollectTree as _, Endpoint, EndpointId, Label, Network};
 use weft_vxlan::{FlowReading, Flows, OpenFlow};
 
 use super::{
@@ -54,11 +54,21 @@ pub(super) struct Journal {
     pub(super) starts: BTreeMap<EndpointId, Millis>,
     /// The latest time of an attempt that the kernel or the journal had no room for.
     pub(super) overflowed: Option<Millis>,
+    /// The latest flow that was not recorded for all domains of its address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) crowded: Option<CrowdedAddress>,
     /// The kernel's counts at the last reading.
     #[serde(with = "pairs")]
     counted: BTreeMap<(Route<IpAddr>, FlowVerdict), Tally>,
     unrecorded: u64,
     read_at: Millis,
+}
+
+/// An outside address that a container has received for more than [`MAX_NAMES`] domains.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+pub(super) struct CrowdedAddress {
+    pub(super) address: IpAddr,
+    pub(super) last: Millis,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -309,21 +319,17 @@ impl Journal {
     /// Returns `route` once for each domain that led to its address. If the address is a published
     /// port of the network, also returns a route to each service behind it.
     fn interpret(
-        &self,
+        &mut self,
         route: Route<End>,
         context: &Context<'_>,
     ) -> Vec<(Route<End>, Option<String>)> {
         let Some(source) = route.from.endpoint else { return vec![(route, None)] };
 
-        let mut domains = BTreeSet::new();
-        if !context.is_inside(route.to.address) {
-            domains.extend((context.names)(source, route.to.address).into_iter().take(MAX_NAMES));
-            // A connection can outlive the DNS history, so fall back to its earlier entries.
-            if domains.is_empty() {
-                let earlier = self.keys_of(&route).filter_map(|key| key.domain.clone());
-                domains.extend(earlier.take(MAX_NAMES));
-            }
-        }
+        let domains = if context.is_inside(route.to.address) {
+            BTreeSet::new()
+        } else {
+            self.domains(&route, &(context.names)(source, route.to.address))
+        };
 
         let mut routes = backends(&route, context);
         if domains.is_empty() {
@@ -331,6 +337,23 @@ impl Journal {
         }
         routes.extend(domains.into_iter().map(|domain| (route.clone(), Some(domain))));
         routes
+    }
+
+    /// Returns the latest of the `resolved` domains that lead to the destination of `route`. If that
+    /// leaves one without any entry, notes the address, so that reports name the gap.
+    fn domains(&mut self, route: &Route<End>, resolved: &[String]) -> BTreeSet<String> {
+        let recorded: BTreeSet<_> =
+            self.keys_of(route).filter_map(|key| key.domain.as_ref()).collect_tree();
+
+        // A connection can outlive the DNS history, so fall back to its earlier entries.
+        if resolved.is_empty() {
+            return recorded.into_iter().take(MAX_NAMES).cloned().collect_tree();
+        }
+
+        if resolved.iter().skip(MAX_NAMES).any(|domain| !recorded.contains(domain)) {
+            self.crowded = Some(CrowdedAddress { address: route.to.address, last: self.read_at });
+        }
+        resolved.iter().take(MAX_NAMES).cloned().collect_tree()
     }
 
     fn keys_of<'a>(&'a self, route: &'a Route<End>) -> impl Iterator<Item = &'a Key> {
@@ -417,7 +440,7 @@ pub(super) fn duration(duration: Duration) -> Millis {
 }
 
 /// The number of names that get a copy of a flow. Thousands can share the address of a CDN.
-const MAX_NAMES: usize = 8;
+pub(super) const MAX_NAMES: usize = 64;
 
 /// Stores a map as a list of pairs, because the keys of a JSON object are strings.
 mod pairs {

@@ -102,6 +102,20 @@ fn names_are_bounded_and_host_addresses_stay_apart() {
 }
 
 #[test]
+fn domain_of_a_shared_address_is_recorded_or_leaves_a_gap() {
+    let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
+    let mut visit = |sites: usize, second| {
+        scene.names = (0..sites).rev().map(|n| format!("site{n}.example.com")).collect();
+        scene.read(second, &[attempts("3", "203.0.113.7", sites as u64, 1)]);
+        (scene.entries().len(), scene.journal.crowded.map(|crowded| crowded.address))
+    };
+
+    assert_eq!(visit(12, 110), (12, None));
+    assert_eq!(visit(12 + MAX_NAMES, 120), (12 + MAX_NAMES, None));
+    assert_eq!(visit(13 + 2 * MAX_NAMES, 130), (12 + 2 * MAX_NAMES, Some(ip("203.0.113.7"))));
+}
+
+#[test]
 fn long_downtime_is_not_observed_time() {
     let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
     scene.read(110, &[attempts("3", "2", 1, 1)]);

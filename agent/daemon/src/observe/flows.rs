@@ -108,7 +108,7 @@ pub(super) fn suggestion(
     }
 
     let suggestion = suggest::suggest(cluster, requested, report, hints);
-    Ok(used_names::added_to(suggestion, cluster, report))
+    Ok(used_names::added_to(suggestion, cluster, report, hints))
 }
 
 pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {

@@ -110,11 +110,14 @@ impl Inputs<'_> {
 
         if is_requested {
             let recognised = clusters::find(&site, &self.flows, &hints.servers);
-            roles::widen(&site, &mut section, recognised, &hints.named, &hints.servers);
+            let Hints { named, servers } = hints;
+            roles::widen(&site, &mut section, recognised, named, servers, &self.flows);
             mail::propose(&site, &mut section, report);
             if learnings::are_several(cluster, requested) {
                 learnings::keep(cluster, network, &mut section);
             }
+        } else {
+            roles::share_egress(&site, &mut section, &hints.named, &self.flows);
         }
         section
     }

@@ -27,7 +27,7 @@ use weft_model::{
 };
 
 use super::{
-    suggest::looks_generated,
+    suggest::{Hints, looks_generated},
     verdicts::{Containers, selector_text, service},
 };
 
@@ -115,12 +115,14 @@ pub(super) fn added_to(
     mut suggestion: Suggestion,
     cluster: &Cluster,
     report: &Observations,
+    hints: &Hints,
 ) -> Suggestion {
     let others = mem::take(&mut suggestion.other_networks).into_iter();
-    suggestion.other_networks = others.map(|section| added_to(section, cluster, report)).collect();
+    suggestion.other_networks =
+        others.map(|section| added_to(section, cluster, report, hints)).collect();
 
     if let Some(network) = cluster.find_network(suggestion.network.as_str()) {
-        add_to_section(&mut suggestion, cluster, network, report);
+        add_to_section(&mut suggestion, cluster, network, report, hints);
     }
     suggestion
 }
@@ -130,8 +132,11 @@ fn add_to_section(
     cluster: &Cluster,
     network: &Network,
     report: &Observations,
+    hints: &Hints,
 ) {
-    let lookups = lookups(cluster, network, report);
+    let mut lookups = lookups(cluster, network, report);
+    let shared = shared_lookups(cluster, network, &lookups, hints);
+    lookups.extend(shared);
     let is_supported = is_supported(cluster, network);
 
     let suggested = suggestion.policies.iter().map(|entry| &entry.policy);
@@ -236,6 +241,30 @@ fn lookups<'a>(
         }
     }
     lookups
+}
+
+/// Returns the working lookups of each member of a named cluster as lookups of the other members,
+/// which need the same names after a failover.
+fn shared_lookups<'a>(
+    cluster: &'a Cluster,
+    network: &Network,
+    lookups: &[Lookup<'a>],
+    hints: &Hints,
+) -> Vec<Lookup<'a>> {
+    let mut shared = Vec::new();
+    for from in cluster.endpoints(network.id).map(|placed| placed.endpoint) {
+        let Some(source) = selector_text(cluster, from) else { continue };
+
+        for members in hints.named.iter().filter(|members| members.contains(&source)) {
+            for lookup in lookups {
+                if lookup.works && lookup.source != source && members.contains(&lookup.source) {
+                    let evidence = Evidence { count: 0, ..lookup.evidence };
+                    shared.push(Lookup { from, source: source.clone(), evidence, ..*lookup });
+                }
+            }
+        }
+    }
+    shared
 }
 
 /// Returns as few lookup policies as the limits allow. They never have a wildcard.

@@ -1,15 +1,16 @@
 //! Widens a suggestion for clusters, in which any member can take another's role.
 //!
 //! The observed flows show only the current roles. So that a failover works, the members get all
-//! ports of each other, and a client of one member gets its ports on all members. Such a policy is
-//! only proposed, in a comment, if the cluster is uncertain or the policy would override a deny.
+//! ports of each other, and a client of one member gets its ports on all members. The members of
+//! a named cluster also share their destinations. Such a policy is only proposed, in a comment, if
+//! the cluster is uncertain or the policy would override a deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_api::types::{SuggestedCluster, SuggestedPolicy, Suggestion};
+use weft_api::types::{ObservedFlow, SuggestedCluster, SuggestedPolicy, Suggestion};
 use weft_control::{cluster::Cluster, refusal::Refusal};
 use weft_model::{
-    CollectTree as _, NO_PROJECT, Network, PolicyAction, PolicyPorts, PolicyRule, Selector,
+    CollectTree as _, Egress, NO_PROJECT, Network, PolicyAction, PolicyPorts, PolicyRule, Selector,
 };
 
 use super::{
@@ -21,6 +22,8 @@ use crate::observe::flows::{
     servers::{Server, Servers},
     verdicts::{exact, selector_text},
 };
+
+const ROLES_CHANGE: &str = "Another member has used this, and roles can change.";
 
 /// Resolves the comma-separated services of a cluster that the operator has named.
 ///
@@ -74,6 +77,7 @@ pub(super) fn widen(
     recognised: Vec<Group>,
     named: &[Members],
     servers: &Servers,
+    flows: &[ObservedFlow],
 ) {
     let groups = with_named(site, recognised, named);
     let observed = observed(section);
@@ -100,6 +104,9 @@ pub(super) fn widen(
     }
 
     // These come last, because the other clusters' policies cover many of them.
+    for group in &with_named(site, Vec::new(), named) {
+        Writer { site, section, group }.share_destinations(&observed, flows);
+    }
     for group in groups.iter().filter(|group| group.is_certain) {
         Writer { site, section, group }.propose_destinations(&observed);
     }
@@ -109,6 +116,19 @@ pub(super) fn widen(
         certain: group.is_certain,
         evidence: group.evidence,
     }));
+}
+
+/// Lets the members of the `named` clusters share their egress on a network that was not requested.
+pub(super) fn share_egress(
+    site: &Site<'_>,
+    section: &mut Suggestion,
+    named: &[Members],
+    flows: &[ObservedFlow],
+) {
+    let observed = observed(section);
+    for group in &with_named(site, Vec::new(), named) {
+        Writer { site, section, group }.share_destinations(&observed, flows);
+    }
 }
 
 /// Puts the `named` clusters before the recognised `groups`, and drops the groups that they replace.
@@ -251,18 +271,40 @@ impl Writer<'_> {
         }
     }
 
-    /// Proposes the destinations of each member for the others, as for a leader's backups.
+    /// Allows the destinations of each member for the others, as for a leader's backups or alerts.
+    fn share_destinations(&mut self, observed: &[PolicyRule], flows: &[ObservedFlow]) {
+        let proposed_before = self.section.proposed.len();
+        for policy in self.destination_policies(observed) {
+            if self.site.would_override_egress(&policy, flows) {
+                self.propose(policy, ROLES_CHANGE);
+            } else {
+                self.add(policy, ROLES_CHANGE);
+            }
+        }
+
+        if self.section.proposed.len() > proposed_before {
+            self.warn_of_proposals();
+        }
+    }
+
+    /// Only proposes the destinations of each member for the others, for a cluster that was not named.
     fn propose_destinations(&mut self, observed: &[PolicyRule]) {
+        for policy in self.destination_policies(observed) {
+            self.propose(policy, ROLES_CHANGE);
+        }
+    }
+
+    /// Returns the policies that give every member the destinations that one has used.
+    fn destination_policies(&self, observed: &[PolicyRule]) -> Vec<PolicyRule> {
+        let mut policies = Vec::new();
         for policy in observed {
             if self.is_member(&policy.from) && !self.is_to_member(policy) {
                 for from in self.selectors(&self.group.members) {
-                    self.propose(
-                        PolicyRule { from, ..policy.clone() },
-                        "Another member has used this, and roles can change.",
-                    );
+                    policies.push(PolicyRule { from, ..policy.clone() });
                 }
             }
         }
+        policies
     }
 
     /// Warns that a failover can need policies that are only proposed.
@@ -283,7 +325,9 @@ impl Writer<'_> {
                  file's comments; only if it is one, add --cluster {members}"
             )
         };
-        self.section.warnings.push(warning);
+        if !self.section.warnings.contains(&warning) {
+            self.section.warnings.push(warning);
+        }
     }
 
     /// Adds `policy` in place of the new ones that it covers, or else proposes it. Returns whether the
@@ -365,11 +409,12 @@ fn service(selector: &Selector) -> String {
     plain.to_string()
 }
 
-/// Returns whether two policies have the same ends, and `wide` has all ports of `narrow`.
+/// Returns whether two policies have the same source, and `wide` has all destinations and ports of
+/// `narrow`.
 fn covers(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
     wide.action == narrow.action
         && is_same_service(&wide.from, &narrow.from)
-        && has_same_destination(wide, narrow)
+        && covers_destination(wide, narrow)
         && covers_ports(&wide.ports, &narrow.ports)
 }
 
@@ -377,8 +422,19 @@ fn is_same_service(a: &Selector, b: &Selector) -> bool {
     a.name == b.name && service(a) == service(b)
 }
 
-fn has_same_destination(a: &PolicyRule, b: &PolicyRule) -> bool {
-    a.target == b.target || a.to().zip(b.to()).is_some_and(|(a, b)| is_same_service(a, b))
+fn covers_destination(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    match (wide.egress(), narrow.egress()) {
+        ([Egress::Domains(listed)], [Egress::Domains(needed)]) => {
+            needed.iter().all(|domain| listed.contains(domain))
+        }
+        ([Egress::Ranges(listed)], [Egress::Ranges(needed)]) => {
+            needed.iter().all(|range| listed.contains(range))
+        }
+        _ => {
+            wide.target == narrow.target
+                || wide.to().zip(narrow.to()).is_some_and(|(a, b)| is_same_service(a, b))
+        }
+    }
 }
 
 fn covers_ports(wide: &PolicyPorts, narrow: &PolicyPorts) -> bool {

@@ -6,6 +6,7 @@ use std::{
     net::IpAddr,
 };
 
+use ipnet::IpNet;
 use weft_api::types::{FlowEnd, FlowEndKind, FlowVerdict, ObservedFlow};
 use weft_control::{
     HOST_SANDBOX, capabilities,
@@ -13,7 +14,7 @@ use weft_control::{
     projection::{all_policies, host_addresses},
 };
 use weft_model::{
-    Capability, CollectTree as _, Domain, Egress, Endpoint, Label, Network, PolicyAction,
+    Capability, CollectTree as _, Domain, Egress, Endpoint, Label, Network, Policy, PolicyAction,
     PolicyPort, PolicyPorts, PolicyRule, PolicyTarget, Selector, is_admissible,
 };
 
@@ -264,16 +265,36 @@ impl<'a> Site<'a> {
     /// Returns whether the `allow` policy between containers would admit a connection that is denied now.
     pub(super) fn would_override(&self, allow: &PolicyRule, may_lift_default: bool) -> bool {
         let Some(to) = allow.to() else { return false };
-        let shares_a_port = |deny: &PolicyRule| {
-            let mut ports = allow.ports.merged().into_iter().flat_map(|range| range.ports());
-            allow.ports == PolicyPorts::All || ports.any(|port| deny.ports.covers(Some(port)))
-        };
-
         self.denies(&allow.from)
             .map(|(_, deny)| deny)
             .filter(|deny| !(may_lift_default && deny.is_default_deny()))
             .filter(|deny| deny.to().is_some_and(|denied| self.shares(to, denied)))
-            .any(shares_a_port)
+            .any(|deny| shares_a_port(allow, deny))
+    }
+
+    /// Returns whether `allow` would admit egress that a policy other than the default deny denies.
+    /// Its domains stand for the addresses that they have in `flows`.
+    pub(super) fn would_override_egress(&self, allow: &PolicyRule, flows: &[ObservedFlow]) -> bool {
+        let mut opened = Vec::from_iter(allow.ranges().iter().map(|range| range.net()));
+        if allow.is_to_host() {
+            opened.extend(self.hosts.iter().copied().map(IpNet::from));
+        }
+        for ObservedFlow { flow, domain, .. } in flows {
+            if domain.as_ref().is_some_and(|name| allow.covers_name(name)) {
+                opened.push(flow.destination.address.into());
+            }
+        }
+
+        // On a network that was not requested, the file's own denies take the default deny's place.
+        let is_own =
+            |name: &Label| !self.is_whole() && Policy::owner(name) == Some(self.owner.as_str());
+        self.denies(&allow.from)
+            .filter(|(name, deny)| {
+                !deny.is_default_deny() && !is_own(name) && shares_a_port(allow, deny)
+            })
+            .flat_map(|(_, deny)| deny.ranges())
+            .map(|range| range.net())
+            .any(|denied| opened.iter().any(|net| net.contains(&denied) || denied.contains(net)))
     }
 
     /// Returns the domain policy that admitted `flow`, if a crash of the agent has lost the name.
@@ -396,6 +417,11 @@ impl fmt::Display for Side {
             Self::Address(ip) | Self::Unknown(ip) => write!(f, "{ip}"),
         }
     }
+}
+
+fn shares_a_port(allow: &PolicyRule, deny: &PolicyRule) -> bool {
+    let mut ports = allow.ports.merged().into_iter().flat_map(|range| range.ports());
+    allow.ports == PolicyPorts::All || ports.any(|port| deny.ports.covers(Some(port)))
 }
 
 fn destination_ips(flows: &[&ObservedFlow]) -> impl Iterator<Item = IpAddr> {

@@ -44,6 +44,24 @@ proptest! {
 }
 
 #[test]
+fn named_members_share_their_lookups() {
+    let cluster = cluster(&[json!({"action": "deny", "audit": true})]);
+    let report = observe(&cluster, &[(0, NAMES[3])]);
+    let members = ["app.shop", "db.shop"].map(str::to_owned);
+    let hints = Hints { named: vec![members.clone().into()], ..Hints::default() };
+    let draft = json!({
+        "network": "app", "owner": "suggested-app", "observed_seconds": 0, "gaps": [],
+        "omitted": [], "other_gateway": [], "audits": [],
+        "policies": [{"action": "allow", "to_domain": [NAMES[0]]}],
+    });
+
+    let suggestion = added_to(serde_json::from_value(draft).unwrap(), &cluster, &report, &hints);
+
+    let resolving = suggestion.policies.iter().filter(|entry| entry.policy.resolves(NAMES[3]));
+    assert_eq!(Vec::from_iter(resolving.map(|entry| entry.policy.from.to_string())), members);
+}
+
+#[test]
 fn suggestion_lists_the_names_that_it_would_refuse() {
     let queries = [(0, NAMES[0]), (0, NAMES[3]), (1, NAMES[2]), (1, "*.example"), (2, NAMES[2])];
     let before = cluster(&[json!({"action": "deny", "audit": true})]);
@@ -57,7 +75,7 @@ fn suggestion_lists_the_names_that_it_would_refuse() {
         ],
     }))
     .unwrap();
-    let suggestion = added_to(suggestion, &before, &observe(&before, &queries));
+    let suggestion = added_to(suggestion, &before, &observe(&before, &queries), &Hints::default());
     let added = &suggestion.policies[1];
     let fields =
         PolicyFields::serialize(&added.policy.clone().into(), serde_json::value::Serializer)

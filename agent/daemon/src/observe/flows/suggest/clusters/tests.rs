@@ -149,6 +149,42 @@ fn cluster_opens_its_members_and_its_clients_ports_only() {
 }
 
 #[test]
+fn only_named_members_share_their_destinations() {
+    let flows = [BOTH[0], BOTH[1], "2 203.0.113.7 443 pager.example", "2 203.0.113.8 25", "2 5 80"];
+
+    let named = lines(&suggested(&PAIR, &flows, &[], "a,b"));
+    let recognised = lines(&suggested(&PAIR, &flows, &[], ""));
+
+    for destination in ["pager.example 443", "203.0.113.8/32 25", "app.p 80"] {
+        let shared = format!("allow b.p {destination}");
+        assert!(named.contains(&shared), "{named:?}");
+        assert!(!recognised.contains(&shared), "{recognised:?}");
+    }
+    assert!(!named.concat().contains("worker"), "{named:?}");
+}
+
+#[test]
+fn shared_egress_overrides_only_the_default_deny() {
+    let flows = ["2 203.0.113.7 443 pager.example"];
+    let shared = "allow b.p pager.example 443".to_owned();
+    let leader = json!({"action": "allow", "from": {"name": "a"}, "to_domain": ["pager.example"]});
+
+    for (from, range, is_shared) in [
+        (json!({}), "0.0.0.0/0", true),
+        (json!({"name": "b"}), "169.254.169.254", true),
+        (json!({"name": "b"}), "203.0.113.0/24", false),
+        (json!({"name": "b"}), "0.0.0.0/0", false),
+    ] {
+        let deny = json!({"action": "deny", "from": from, "to_cidr": [range]});
+        let policies = [("allow-1", leader.clone()), ("deny-1", deny)];
+        let suggestion = suggested(&PAIR, &flows, &policies, "a,b");
+
+        assert_eq!(lines(&suggestion).contains(&shared), is_shared, "{from} {range}");
+        assert_eq!(suggestion.warnings.is_empty(), is_shared, "{:?}", suggestion.warnings);
+    }
+}
+
+#[test]
 fn advice_includes_a_leader_with_another_port() {
     let members = ["p-zoo1-1 zoo 1 70 71", "p-zoo2-1 zoo 1 70", "p-zoo3-1 zoo 1 70"];
     let flows = ["3 2 71 open", "4 2 71 open", "4 3 70 open"];

@@ -109,6 +109,31 @@ fn allowed_name_of_a_host_is_reported_with_a_remedy() -> anyhow::Result<()> {
 }
 
 #[test]
+fn remedy_for_ever_new_domains_opens_one_port_of_one_service() -> anyhow::Result<()> {
+    let world = World::start()?;
+    let host = world.lab.host(1);
+    let reader = world.attach("reader", "")?;
+    let other = world.attach("other", "")?;
+    world.run("policy allow app --from reader --to-domain first.example.org --port 80")?;
+    world.run("policy deny app --to-cidr 0.0.0.0/0")?;
+    let finding = eventually(TIMEOUT, "the refusal is reported", || {
+        ensure!(ask(&reader, "second.example.org")?.rcode == NXDOMAIN);
+        host.finding("name-refused", &["second.example.org"])
+    })?;
+
+    let remedy = finding["remedy"].as_str().and_then(|text| text.rsplit('`').nth(1));
+    host.sh(remedy.context("no command")?)?;
+
+    let feed = eventually(TIMEOUT, "any name resolves", || resolve(&reader, "third.example.org"))?;
+    connect(&reader, (feed, 80), TIMEOUT)?;
+    await_denial(&reader, (feed, 81))?;
+    await_denial(&other, (feed, 80))?;
+    ensure!(host.findings("name-refused")?.is_empty());
+    world.lab.finish();
+    Ok(())
+}
+
+#[test]
 fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
     let world = World::start()?;
     let host = world.lab.host(1);

@@ -11,6 +11,7 @@ mod recorder;
 mod fixture;
 mod denials;
 mod refused_names;
+mod open_egress;
 mod used_names;
 mod journal;
 mod holders;

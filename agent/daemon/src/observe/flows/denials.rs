@@ -29,7 +29,7 @@ use super::{
     holders::{Holders, Millis},
     journal::{Journal, Key},
     suggest::looks_generated,
-    verdicts::{exact, policy_port, ruling, selector, selector_text, service},
+    verdicts::{exact, policy_port, port_list, ruling, selector, selector_text, service},
 };
 use crate::findings::{Found, found};
 
@@ -227,7 +227,7 @@ impl Judge<'_> {
             .filter_map(|(&port, series)| Some((port, self.unintended_deny(series, port)?)))
             .unzip();
         let policy = policies.first()?;
-        let ports = list(&ports);
+        let ports = port_list(&ports);
 
         let network = &self.network.name;
         let from = exact(self.cluster, self.network, source);
@@ -272,7 +272,7 @@ impl Judge<'_> {
             })
             .unzip();
         let policy = policies.first()?;
-        let ports = list(&ports);
+        let ports = port_list(&ports);
 
         let network = &self.network.name;
         let from = exact(self.cluster, self.network, source);
@@ -380,9 +380,4 @@ fn lasting_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<String> {
     let selector = selector(cluster, endpoint)?;
     let is_generated = selector.name.as_ref().is_some_and(|name| looks_generated(name.as_str()));
     (!is_generated || service(cluster, endpoint).is_some()).then(|| selector.to_string())
-}
-
-fn list(ports: &[PolicyPort]) -> String {
-    let texts = ports.iter().map(|PolicyPort { port, protocol }| format!("{port}/{protocol}"));
-    Vec::from_iter(texts).join(",")
 }

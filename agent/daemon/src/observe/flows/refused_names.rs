@@ -7,10 +7,11 @@ use weft_control::{
     cluster::Cluster,
     projection::{NameRules, refusing_name},
 };
-use weft_model::{CollectTree as _, Domain, Network, command};
+use weft_model::{CollectTree as _, Domain, Endpoint, Network, PolicyPort, command};
 
 use super::{
     holders::{Holders, Millis},
+    open_egress,
     verdicts::{exact, selector},
 };
 use crate::{
@@ -32,7 +33,7 @@ pub(super) fn findings(
     let queried: BTreeSet<_> =
         refused.iter().map(|entry| (entry.source, entry.name.as_str())).collect_tree();
 
-    let mut by_source: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut by_source: BTreeMap<String, Refused> = BTreeMap::new();
     for RefusedName { source, name, queries, .. } in refused {
         let Some(from) = holders.record(*source) else { continue };
         if queries.last.abs_diff(now / 1000) > HOLD || !is_host_or_service(name) {
@@ -57,17 +58,42 @@ pub(super) fn findings(
             && refusing_name(cluster, network, from, name).is_some()
             && let Some(selector) = selector(cluster, from)
         {
-            by_source.entry(selector.to_string()).or_default().insert(name.clone());
+            let entry = by_source.entry(selector.to_string()).or_default();
+            entry.names.insert(name.clone());
+            entry.ports.extend(domain_ports(cluster, from));
         }
     }
 
-    by_source.into_iter().map(|(source, names)| finding(cluster, network, &source, names)).collect()
+    by_source
+        .into_iter()
+        .map(|(source, refused)| finding(cluster, network, &source, refused))
+        .collect()
 }
 
-fn finding(cluster: &Cluster, network: &Network, source: &str, names: BTreeSet<String>) -> Found {
+/// The names that DNS has refused to one service.
+#[derive(Default)]
+struct Refused {
+    names: BTreeSet<String>,
+    /// The ports that the service may use at its listed domains. A refused lookup shows no port.
+    ports: BTreeSet<PolicyPort>,
+}
+
+fn domain_ports(cluster: &Cluster, from: &Endpoint) -> impl Iterator<Item = PolicyPort> {
+    cluster
+        .rules(from.network)
+        .map(|(_, policy)| policy)
+        .filter(|policy| {
+            policy.has_domains() && policy.from.matches(cluster.identity(from)).is_certain()
+        })
+        .flat_map(|policy| policy.ports.merged())
+        .flat_map(|range| range.ports())
+}
+
+fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused) -> Found {
     let from = exact(cluster, network, source);
     let network = &network.name;
-    let names = Vec::from_iter(names);
+    let names = Vec::from_iter(refused.names);
+    let alternative = open_egress::offer(network, &from, &Vec::from_iter(refused.ports));
 
     found(
         FindingId::NameRefused,
@@ -78,7 +104,7 @@ fn finding(cluster: &Cluster, network: &Network, source: &str, names: BTreeSet<S
         ),
         format!(
             "to allow connections, run `{}`; to allow only the lookup, run `{}`; if the \
-             refusal is intended, dismiss this with `{}`",
+             refusal is intended, dismiss this with `{}`{alternative}",
             command!("weft policy allow {} --from {} --to-domain {}", network, from, names[0]),
             command!("weft policy allow {} --from {} --resolve {}", network, from, names[0]),
             command!("weft policy deny {} --from {} --resolve {}", network, from, names[0])

@@ -254,6 +254,12 @@ pub(super) fn service(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
     endpoint.service.clone().or_else(|| names.find(is_declared))
 }
 
+/// Formats `ports` as the value of `--port`.
+pub(super) fn port_list(ports: &[PolicyPort]) -> String {
+    let texts = ports.iter().map(|PolicyPort { port, protocol }| format!("{port}/{protocol}"));
+    Vec::from_iter(texts).join(",")
+}
+
 pub(super) fn policy_port(protocol: &str, port: Option<u16>) -> Option<PolicyPort> {
     Some(PolicyPort { protocol: protocol.parse().ok()?, port: NonZeroU16::new(port?)? })
 }

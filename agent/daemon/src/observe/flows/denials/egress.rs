@@ -16,12 +16,13 @@ use weft_model::{
     is_admissible,
 };
 
-use super::{Judge, MIN_DURATION, list};
+use super::{Judge, MIN_DURATION};
 use crate::dns::DNS_PORT;
 use crate::observe::flows::{
     holders::{Holders, Millis},
     journal::{Key, Tally},
-    verdicts::{exact, policy_port, ruling, selector},
+    open_egress,
+    verdicts::{exact, policy_port, port_list, ruling, selector},
 };
 
 /// The pause that ends a series of attempts, and its note.
@@ -212,7 +213,10 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
 
     let (traffic, allow) = match ports.as_slice() {
         [] => ("without TCP or UDP".to_owned(), format!("`{allow}`, which opens all ports")),
-        _ => (format!("on {}", list(ports)), format!("`{}`", allow.option("port", list(ports)))),
+        _ => (
+            format!("on {}", port_list(ports)),
+            format!("`{}`", allow.option("port", port_list(ports))),
+        ),
     };
 
     let condition = match to {
@@ -225,12 +229,17 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
         Destination::Address(..) | Destination::Domain(_) => "if it needs that",
     };
 
+    let alternative = match to {
+        Destination::Domain(_) => open_egress::offer(network, &from, ports),
+        Destination::Address(..) => String::new(),
+    };
+
     Note {
         text: format!(
             "{source} has kept trying to reach {destination} {traffic} within the last hour, but \
              policy {policy} of network {network} denies it"
         ),
-        remedy: format!("{condition}, run {allow}"),
+        remedy: format!("{condition}, run {allow}{alternative}"),
         nodes: [].into(),
     }
 }

@@ -232,7 +232,7 @@ check-scripts:
 
 check-rules:
 	.ci/walls
-	.ci/unused-dependencies
+	target/tools/bin/cargo-machete --with-metadata --skip-target-dir
 	@[ $$($(MAKE) -s help | wc -l) -le 24 ] || { echo "make help must fit in 24 lines" >&2; exit 1; }
 	target/tools/bin/cargo-deny --log-level error check bans licenses sources
 	.ci/bpf

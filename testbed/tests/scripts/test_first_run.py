@@ -22,7 +22,7 @@ done
 mount -t tmpfs tmpfs /run
 rm -f /usr/bin/cargo
 mkdir -p weft/testbed
-cp "$ROOT"/testbed/some-tests weft/testbed
+cp "$ROOT"/testbed/*.mk weft/testbed
 cp -a "$ROOT"/{Makefile,Cargo.toml,deploy} weft
 """
 
@@ -34,7 +34,6 @@ cat >home/.cargo/bin/cargo <<'END'
 #!/bin/sh
 case $* in
   --version) echo cargo 1.100.0 ;;
-  *--list) echo "one: test" ;;
   build*) mkdir -p ~/.cargo/registry target/debug; id -u >>target/debug/built ;;
   test*) $(env | sed -n 's/^CARGO_TARGET_.*_RUNNER=//p') unshare --net id -u ;;
 esac

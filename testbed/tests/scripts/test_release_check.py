@@ -64,7 +64,7 @@ class Runs(Scratch):
             ("docs/guides/ingress.md", ["test-recipes"]),
             ("testbed/sim/main.rs", ["test-properties", "sim", "test-oldest-rust"]),
             ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),
-            ("testbed/src/benches/paths.rs", ["test-oldest-rust"]),
+            ("testbed/src/benches/paths.rs", ["test-benchmarks", "test-oldest-rust"]),
             ("deploy/build-static.sh", ["dist", "test-install", "test-reproducible", "test-platforms"]),
             ("new/file", all_but("sim", "fuzz")),
             ("agent/cli/src/lib.rs", all_but("sim", "fuzz")),
@@ -147,7 +147,7 @@ class Runs(Scratch):
 
 class Inputs(unittest.TestCase):
     def test_every_slow_target_is_listed(self):
-        defined = set(re.findall(r"(?m)^(test-[a-z-]+):", (ROOT / "Makefile").read_text()))
+        defined = set(re.findall(r"(?m)^(test-[a-z-]+):", (ROOT / "testbed/suites.mk").read_text()))
         self.assertEqual(defined - set(TARGETS), {"test-oldest-nft", "test-newest-nft"}, "`make test` runs these two")
 
     def test_crates_are_those_of_the_makefile(self) -> None:

@@ -8,7 +8,6 @@ from scratch import Scratch
 CARGO = """#!/bin/bash
 case $1 in
   --version) echo cargo 1.100.0 ;;
-  test) echo 'one: test' ;;
   install) install -D stand-ins/weft target/installed/bin/weft ;;
 esac
 [[ $* =~ --profile\\ dist\\ --target\\ (.*)\\ --target-dir\\ (.*)\\ -p ]] || exit 0
@@ -20,13 +19,13 @@ echo "$inputs" >"$out/inputs"
 echo "$(git status --porcelain --untracked-files=no) ${LEAK_PATH:+$PWD}" >"$out/weft"
 echo "${BASH_REMATCH[1]%%-*}" >>"$BUILDS"
 """
-UNUSED = "deploy/deps.sh deploy/install.sh deploy/image.sh deploy/package/build.sh testbed/systemd-tree"
+UNUSED = "deploy/deps.sh deploy/install.sh deploy/image.sh deploy/package/build.sh testbed/systemd-tree testbed/suite"
 
 
 class StaticBuilds(Scratch):
     def setUp(self) -> None:
         super().setUp()
-        self.copy("Makefile", "Cargo.toml", ".gitignore", "README.md", "agent/src/main.rs", "testbed/some-tests")
+        self.copy("Makefile", "Cargo.toml", ".gitignore", "README.md", "agent/src/main.rs", "testbed/suites.mk", "testbed/benchmarks.mk")
         self.copy("deploy/dist.sh", "deploy/build-static.sh", "deploy/package/reproduce.sh")
         for name in (*UNUSED.split(), "stand-ins/lintian", "stand-ins/rpmlint"):
             self.write(name, "#!/bin/sh")

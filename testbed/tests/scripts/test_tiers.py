@@ -8,11 +8,12 @@ MANIFEST = """
 package = { name = "weft-testbed", edition = "2024" }
 test = [{ name = "kernel", test = false, bench = true }]
 """
-MAKEFILE = """
-test:
-fuzz:
-slow:
-\ttestbed/some-tests cargo test --workspace --lib slow -- --ignored
+RECIPES = "nightly:\n\ttestbed/suite nightly\n"
+# The real configuration, with one suite in place of the real ones.
+CONFIG = (ROOT / ".config/nextest.toml").read_text().replace("(clusters)", "(kernel)").partition("[profile.test-")[0] + """
+[profile.nightly]
+inherits = "slow"
+default-filter = 'kind(lib) & test(slow)'
 """
 LIBRARY = """
 pub fn is_privileged() -> [bool; 2] {
@@ -21,20 +22,20 @@ pub fn is_privileged() -> [bool; 2] {
 }
 #[test] fn plain() { assert_eq!(is_privileged(), [false; 2]) }
 #[test] #[ignore = "needs root: run `make test`"] fn root() { assert_eq!(is_privileged(), [true; 2]) }
-#[test] #[ignore = "run `make slow`"] fn slow() {}
+#[test] #[ignore = "run `make nightly`"] fn slow() {}
 """
 
 
 class Tiers(Scratch):
     def setUp(self) -> None:
         super().setUp()
-        self.copy("rust-toolchain.toml", *(f"testbed/{name}" for name in ("tiers", "some-tests", "run-tests", "unprivileged")))
-        self.write(".config/nextest.toml", (ROOT / ".config/nextest.toml").read_text().replace("(clusters)", "(kernel)"))
+        self.copy("rust-toolchain.toml", *(f"testbed/{name}" for name in ("tiers", "suite", "run-tests", "unprivileged")))
+        self.write(".config/nextest.toml", CONFIG)
         self.write(".ci/tools", "#!/bin/sh")
         self.environment["PATH"] = f"{ROOT}/target/tools/bin:{self.environment['PATH']}"
-        self.write("testbed/release-check", "import types\nTARGETS = [types.SimpleNamespace(name='slow')]")
+        self.write("testbed/release-check", "import types\nTARGETS = [types.SimpleNamespace(name='nightly')]")
         self.write("Cargo.toml", MANIFEST)
-        self.write("Makefile", MAKEFILE)
+        self.write("testbed/suites.mk", RECIPES)
         self.write("src/lib.rs", LIBRARY)
         self.write("tests/kernel.rs", "#[test] fn lab() { assert_eq!(weft_testbed::is_privileged(), [true; 2]) }")
 
@@ -42,15 +43,15 @@ class Tiers(Scratch):
         self.assertIn("runs 1 tests, make test 3, and make release-check the other 1", self.sh("testbed/tiers"))
         output = self.sh("testbed/run-tests --status-level pass --color never")
         self.assertCountEqual(re.findall(r"PASS .* (\w+)\n", output), ["plain", "root", "lab"])
-        self.assertIn("1 passed", self.sh("make slow"))
-        self.assertIn("no test matches", self.sh("testbed/some-tests cargo test --lib renamed", succeeds=False))
+        self.assertIn("1 passed", self.sh("make -f testbed/suites.mk nightly"))
+        self.assertIn("no tests to run", self.sh("testbed/suite nightly renamed", succeeds=False))
 
     def test_faults_are_named(self) -> None:
         tests = ["#[ignore] fn forgotten", "#[ignore] fn manual", '#[ignore = "make fuzz"] fn slower', "fn fuzz_parser"]
         self.write("src/lib.rs", LIBRARY + "".join(f"#[test] {test}() {{}}\n" for test in tests))
         self.write("src/undeclared.rs", "#[test] fn lost() {}")
         self.write("tests/suite.rs", "#[test] fn new() {}")
-        self.write("Makefile", MAKEFILE + "unlisted:\n\tcargo test --lib -- --ignored manual plain\n")
+        self.write(".config/nextest.toml", CONFIG + "[profile.unlisted]\ndefault-filter = 'test(manual) | test(renamed)'\n")
         output = self.sh("testbed/tiers", succeeds=False)
         for fault in [
             "forgotten belongs to no tier",
@@ -59,6 +60,7 @@ class Tiers(Scratch):
             "does not run fuzz_parser",
             "lost is in no test binary",
             "suite runs as root",
-            "`plain` of `make unlisted` matches no test",
+            "`renamed` of unlisted matches no test",
+            "no target runs the profile unlisted",
         ]:
             self.assertIn(fault, output)

@@ -31,7 +31,7 @@ pub(crate) fn run() -> anyhow::Result<()> {
         ("name resolves after docker start, ms", "docker_visible", |side| &side.visible),
         ("duration of docker start, ms", "docker_start", |side| &side.started),
         ("name removed after docker kill, ms", "docker_gone", |side| &side.gone),
-        ("name removed after power-off, ms", "docker_lost", |side| &side.lost),
+        ("replica removed after power-off, ms", "docker_lost", |side| &side.lost),
     ];
     let mut figures = Vec::new();
     for (what, name, pick) in rows {
@@ -90,8 +90,9 @@ struct MeasuredNetwork {
 
 impl MeasuredNetwork {
     fn new(daemons: &Daemons, network: &'static str) -> anyhow::Result<Self> {
-        let observer = running(&daemons.two, &format!("{network}-observer"), network)?;
-        running(&daemons.one, &format!("{network}-peer"), network)?;
+        let with_alias = format!("{network} --network-alias {SHARED_NAME}");
+        let observer = running(&daemons.two, &format!("{network}-observer"), &with_alias)?;
+        running(&daemons.one, &format!("{network}-peer"), &with_alias)?;
         let resolver = observer.inside(|| {
             let socket = UdpSocket::bind("0.0.0.0:0")?;
             socket.connect((Ipv4Addr::new(127, 0, 0, 11), 53))?;
@@ -138,6 +139,14 @@ impl MeasuredNetwork {
         })
     }
 
+    fn wait_for_replicas(&self, count: usize) -> anyhow::Result<()> {
+        eventually(TIMEOUT, &format!("{SHARED_NAME} has {count} addresses"), || {
+            let reply = query(&self.resolver, SHARED_NAME, Question::A, Duration::from_secs(1))?;
+            anyhow::ensure!(reply.addresses.len() == count, "{reply:?}");
+            Ok(())
+        })
+    }
+
     /// Returns the milliseconds from `start` until the name's presence in DNS equals `wanted`. An
     /// absence counts only if it lasts, because a late response looks the same.
     fn wait_for(&self, name: &str, wanted: bool, start: Instant) -> anyhow::Result<f64> {
@@ -162,8 +171,13 @@ impl MeasuredNetwork {
     }
 }
 
-/// Powers off host 1, and times how long each network keeps resolving its container's name.
+/// Powers off host 1, and times how long each network keeps its container's address in a name that
+/// has a second replica. weft keeps a name's last address for longer, on purpose.
 fn measure_host_failure(lab: &Lab, sides: &mut [MeasuredNetwork; 2]) -> anyhow::Result<()> {
+    for side in sides.iter() {
+        side.wait_for_replicas(2)?;
+    }
+
     let start = Instant::now();
     lab.host(1).power_off()?;
     thread::scope(|scope| {
@@ -171,8 +185,8 @@ fn measure_host_failure(lab: &Lab, sides: &mut [MeasuredNetwork; 2]) -> anyhow::
             .iter_mut()
             .map(|side| {
                 scope.spawn(move || {
-                    let lost = side.wait_for(&format!("{}-peer", side.network), false, start)?;
-                    side.lost.push(lost);
+                    side.wait_for_replicas(1)?;
+                    side.lost.push(milliseconds(start));
                     anyhow::Ok(())
                 })
             })
@@ -193,6 +207,8 @@ fn milliseconds(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
 }
 
+/// The alias of one container on each host.
+const SHARED_NAME: &str = "replicated";
 const ROUNDS: usize = 10;
 const MIN_ABSENCE_MS: f64 = 500.0;
 const TIMEOUT: Duration = Duration::from_secs(30);

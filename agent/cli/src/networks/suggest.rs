@@ -68,11 +68,15 @@ impl Suggest {
         }
         let suggestion: Suggestion = agent.get(&path).await?;
         out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
-        // The file may go straight into a pipe.
-        cluster_notes(&suggestion).for_each(output::report);
-        let broken = sections(&suggestion).flat_map(|it| &it.omitted).filter(|it| it.breaks);
-        let broken = broken.map(|omitted| format!("the file denies {}", describe(omitted)));
-        warnings(&suggestion).into_iter().chain(broken).for_each(output::warn);
+
+        // Repeat the notes and warnings on standard error, because the file may go into a pipe.
+        cluster_notes(&suggestion).into_iter().for_each(output::report);
+        warnings(&suggestion).into_iter().for_each(output::warn);
+        for omitted in sections(&suggestion).flat_map(|section| &section.omitted) {
+            if omitted.breaks {
+                output::warn(format!("the file denies {}", describe(omitted)));
+            }
+        }
         Ok(())
     }
 }
@@ -84,154 +88,192 @@ fn sections(suggestion: &Suggestion) -> impl Iterator<Item = &Suggestion> {
 
 /// Returns the time in seconds for which all networks of the file were observed.
 fn observed_seconds(suggestion: &Suggestion) -> u64 {
-    sections(suggestion).map(|it| it.observed_seconds).min().unwrap_or_default()
+    sections(suggestion).map(|section| section.observed_seconds).min().unwrap_or_default()
 }
 
 fn file(suggestion: &Suggestion) -> String {
-    let Suggestion { owner, gaps, .. } = suggestion;
-    let networks = Vec::from_iter(sections(suggestion).map(|it| it.network.as_str())).join(" and ");
-    let period = rounded(observed_seconds(suggestion));
-    let mut header =
-        vec![format!("Policies for network {networks}, from {period} of observed flows.")];
-    header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
-    header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
-    let mut ends = Vec::new();
-    for Suggestion { network, audits, revisions, .. } in sections(suggestion) {
-        ends.extend(
-            revisions.iter().flatten().map(|(name, at)| format!("\"{network}/{name}@{at}\"")),
-        );
-        header.extend(audits.iter().map(|name| {
-            let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
-            let remove = command!("weft policy rm {} {}", network, name);
-            match revisions {
-                Some(_) => format!("Applying the file ends the {kind}, in place of: {remove}"),
-                None => format!("After applying the file, remove the {kind} policy: {remove}"),
-            }
-        }));
+    let mut text = comments(&header(suggestion));
+    let _ = writeln!(text, "owner = \"{}\"", suggestion.owner);
+
+    let mut ended_audits = Vec::new();
+    for Suggestion { network, revisions, .. } in sections(suggestion) {
+        for (name, revision) in revisions.iter().flatten() {
+            ended_audits.push(format!("\"{network}/{name}@{revision}\""));
+        }
     }
-    let mut text = comments(&header);
-    let _ = writeln!(text, "owner = \"{owner}\"");
-    if !ends.is_empty() {
-        let _ = writeln!(text, "ends = [{}]", ends.join(", "));
+    if !ended_audits.is_empty() {
+        let _ = writeln!(text, "ends = [{}]", ended_audits.join(", "));
     }
-    sections(suggestion).for_each(|it| section(it, &mut text));
+
+    for section in sections(suggestion) {
+        write_section(section, &mut text);
+    }
     text
 }
 
-fn section(suggestion: &Suggestion, text: &mut String) {
-    let Suggestion { network, policies, ranges, proposed, omitted, clusters, revisions, .. } =
-        suggestion;
+/// Returns the comment lines at the top of the file.
+fn header(suggestion: &Suggestion) -> Vec<String> {
+    let networks = sections(suggestion).map(|section| section.network.as_str());
+    let networks = Vec::from_iter(networks).join(" and ");
+    let period = rounded(observed_seconds(suggestion));
+    let mut lines =
+        vec![format!("Policies for network {networks}, from {period} of observed flows.")];
+
+    if suggestion.gaps.is_empty() {
+        lines.push("No host's flows are missing.".to_owned());
+    }
+    lines.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
+
+    for Suggestion { network, audits, revisions, .. } in sections(suggestion) {
+        for name in audits {
+            let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
+            let remove = command!("weft policy rm {} {}", network, name);
+            lines.push(match revisions {
+                Some(_) => format!("Applying the file ends the {kind}, in place of: {remove}"),
+                None => format!("After applying the file, remove the {kind} policy: {remove}"),
+            });
+        }
+    }
+    lines
+}
+
+/// Writes one network's clusters and policies, and then its proposals and omissions as comments.
+fn write_section(section: &Suggestion, text: &mut String) {
+    let network = &section.network;
     let _ = writeln!(text, "\n[network.{network}]");
-    for SuggestedCluster { members, certain, evidence } in clusters {
+
+    for SuggestedCluster { members, certain, evidence } in &section.clusters {
         let kind = if *certain { "Cluster" } else { "Possible cluster" };
         let lines = [format!("{kind}: {}", members.join(", ")), format!("Evidence: {evidence}.")];
         let _ = write!(text, "\n{}", comments(&lines));
     }
+
+    // Without revisions, some host is too old to read merged tables, so write each policy apart.
+    let mergeable = if section.revisions.is_some() { &section.clusters[..] } else { &[] };
+    let certain = Vec::from_iter(mergeable.iter().filter(|cluster| cluster.certain).cloned());
     let heading = format!("[[network.{network}.policy]]");
-    let merged = if revisions.is_some() { &clusters[..] } else { &[] };
-    let certain = Vec::from_iter(merged.iter().filter(|it| it.certain).cloned());
-    for Table { keys, summary } in tables::of(policies, &certain) {
+    for Table { keys, summary } in tables::of(&section.policies, &certain) {
         manifest_writer::table(comments(&reasons(&summary)) + &heading, &keys, text);
     }
-    for Table { keys, summary } in
-        tables::of(ranges, &[]).into_iter().chain(tables::of(proposed, merged))
-    {
+
+    let mut proposals = tables::of(&section.ranges, &[]);
+    proposals.extend(tables::of(&section.proposed, mergeable));
+    for Table { keys, summary } in proposals {
         let mut table = String::new();
         manifest_writer::table(&heading, &keys, &mut table);
-        let lines =
-            Vec::from_iter(summary.notes.into_iter().chain(table.lines().map(str::to_owned)));
+        let mut lines = summary.notes;
+        lines.extend(table.lines().map(str::to_owned));
         let _ = write!(text, "\n{}", comments(&lines));
     }
-    for omitted in omitted {
+
+    for omitted in &section.omitted {
         let lines = [format!("Not allowed: {}", describe(omitted)), evidence(omitted.evidence)];
         let _ = write!(text, "\n{}", comments(&lines));
     }
 }
 
 /// Names each cluster for which the file allows more than the observed flows.
-fn cluster_notes(suggestion: &Suggestion) -> impl Iterator<Item = String> {
-    sections(suggestion).flat_map(|Suggestion { network, clusters, .. }| {
-        clusters.iter().filter(|it| it.certain).map(move |it| {
-            format!(
+fn cluster_notes(suggestion: &Suggestion) -> Vec<String> {
+    let mut notes = Vec::new();
+    for Suggestion { network, clusters, .. } in sections(suggestion) {
+        for cluster in clusters.iter().filter(|cluster| cluster.certain) {
+            notes.push(format!(
                 "note: the file treats {} as one cluster in network {network}, so a client of one \
                  member can reach all ({})",
-                it.members.join(", "),
-                it.evidence
-            )
-        })
-    })
+                cluster.members.join(", "),
+                cluster.evidence
+            ));
+        }
+    }
+    notes
 }
 
 fn warnings(suggestion: &Suggestion) -> Vec<String> {
-    let mut all: Vec<_> = suggestion.gaps.iter().map(|gap| gap.message.clone()).collect();
-    let mut policies = sections(suggestion).flat_map(|it| &it.policies);
-    if policies.all(|it| it.policy.action == PolicyAction::Deny) {
-        let network = &suggestion.network;
-        all.push(format!(
+    let mut warnings: Vec<_> = suggestion.gaps.iter().map(|gap| gap.message.clone()).collect();
+
+    let mut policies = sections(suggestion).flat_map(|section| &section.policies);
+    if policies.all(|suggested| suggested.policy.action == PolicyAction::Deny) {
+        warnings.push(format!(
             "the file allows nothing; run `{}` to see the flows, and `weft policy learn` if the \
              network denies them by default",
-            command!("weft flows {}", network)
+            command!("weft flows {}", suggestion.network)
         ));
     }
+
     if observed_seconds(suggestion) < MIN_OBSERVED_SECONDS {
-        all.push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
+        warnings
+            .push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
     }
-    all.extend(uneven_periods(suggestion));
+    warnings.extend(uneven_periods(suggestion));
+
     for warning in sections(suggestion).flat_map(warnings_of_section) {
-        if !all.contains(&warning) {
-            all.push(warning);
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     }
-    all
+    warnings
 }
 
 /// Returns a warning if one network was observed for less than half as long as another.
 fn uneven_periods(suggestion: &Suggestion) -> Option<String> {
-    let longest = sections(suggestion).map(|it| it.observed_seconds).max()?;
+    let longest = sections(suggestion).map(|section| section.observed_seconds).max()?;
     let missing = longest - observed_seconds(suggestion);
-    (missing > MAX_MISSING_SECONDS.max(longest / 2)).then(|| {
-        let period =
-            |it: &Suggestion| format!("{} for {}", it.network, rounded(it.observed_seconds));
-        format!(
-            "the networks were observed for different times ({}), so the file may deny flows that \
-             were not recorded yet",
-            Vec::from_iter(sections(suggestion).map(period)).join(", ")
-        )
-    })
+    if missing <= MAX_MISSING_SECONDS.max(longest / 2) {
+        return None;
+    }
+
+    let periods = sections(suggestion)
+        .map(|section| format!("{} for {}", section.network, rounded(section.observed_seconds)));
+    Some(format!(
+        "the networks were observed for different times ({}), so the file may deny flows that were \
+         not recorded yet",
+        Vec::from_iter(periods).join(", ")
+    ))
 }
 
 fn warnings_of_section(section: &Suggestion) -> Vec<String> {
     let Suggestion { network, policies, other_gateway, generated_names, .. } = section;
-    let mut all = section.warnings.clone();
+    let mut warnings = section.warnings.clone();
+
     if policies.len() > MAX_POLICIES {
-        all.push(format!(
+        warnings.push(format!(
             "a network can have only {MAX_POLICIES} policies; select containers by label"
         ));
     }
-    all.extend(generated_names.iter().map(|name| {
-        format!("the name {name} looks generated; give the container a service with the label weft.service")
-    }));
+    for name in generated_names {
+        warnings.push(format!(
+            "the name {name} looks generated; give the container a service with the label weft.service"
+        ));
+    }
     if !other_gateway.is_empty() {
-        all.push(format!(
+        warnings.push(format!(
             "the egress of {} is neither observed nor filtered, because the default route does not \
              use network {network}",
             other_gateway.join(" and ")
         ));
     }
-    all
+    warnings
 }
 
 /// Returns the comment lines of a policy.
-fn reasons(
-    SuggestedPolicy { policy, existing, evidence: seen, notes }: &SuggestedPolicy,
-) -> Vec<String> {
-    let mut lines = Vec::from_iter(existing.iter().map(|name| format!("Exists as {name}.")));
-    let is_unused = existing.is_some() && policy.action == PolicyAction::Allow;
-    let describe = |seen: Evidence| match rounded(seen.idle_seconds) {
-        idle if policy.is_lookup() => format!("Only DNS queries, the last {idle} ago."),
-        _ => evidence(seen),
-    };
-    lines.extend(seen.map(describe).or_else(|| is_unused.then(|| "No flow was seen.".to_owned())));
+fn reasons(suggested: &SuggestedPolicy) -> Vec<String> {
+    let SuggestedPolicy { policy, existing, notes, .. } = suggested;
+    let mut lines = Vec::new();
+    if let Some(name) = existing {
+        lines.push(format!("Exists as {name}."));
+    }
+
+    match suggested.evidence {
+        Some(seen) if policy.is_lookup() => {
+            lines.push(format!("Only DNS queries, the last {} ago.", rounded(seen.idle_seconds)));
+        }
+        Some(seen) => lines.push(evidence(seen)),
+        None if existing.is_some() && policy.action == PolicyAction::Allow => {
+            lines.push("No flow was seen.".to_owned());
+        }
+        None => {}
+    }
+
     lines.extend(notes.iter().cloned());
     lines
 }
@@ -280,7 +322,7 @@ mod tests {
                     "clusters": [{"members": members, "certain": true, "evidence": "a reason"}],
         }))
         .unwrap();
-        assert!(cluster_notes(&suggestion).any(|it| it.contains(&members.join(", "))));
+        assert!(cluster_notes(&suggestion).iter().any(|note| note.contains(&members.join(", "))));
         let text = file(&suggestion);
         assert_eq!(text.matches("[[network.shop.policy]]").count(), 2, "{text}");
         let read = crate::networks::manifest::read(&text).unwrap();

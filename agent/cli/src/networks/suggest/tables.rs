@@ -1,6 +1,6 @@
 //! Writes the policies that differ only in the member of a cluster as one table.
 
-use serde_json::json;
+use serde_json::Value;
 use weft_api::types::{Evidence, SuggestedCluster, SuggestedPolicy};
 use weft_control::apply::{Keys, of_policy};
 use weft_model::NO_PROJECT;
@@ -12,59 +12,84 @@ pub(super) struct Table {
     pub(super) summary: SuggestedPolicy,
 }
 
+/// One end of a policy, with its key for a single selector and its key for a list.
+#[derive(Clone, Copy)]
+struct End {
+    single: &'static str,
+    list: &'static str,
+}
+
+const ENDS: [End; 2] =
+    [End { single: "to", list: "to-any" }, End { single: "from", list: "from-any" }];
+
 pub(super) fn of(policies: &[SuggestedPolicy], clusters: &[SuggestedCluster]) -> Vec<Table> {
-    let table = |it: &SuggestedPolicy| Table {
-        keys: of_policy(&it.policy.clone().into()),
-        summary: it.clone(),
-    };
-    let mut tables = Vec::from_iter(policies.iter().map(table));
-    for keys in [("to", "to-any"), ("from", "from-any")] {
+    let mut tables = Vec::from_iter(policies.iter().map(Table::new));
+    for end in ENDS {
         for cluster in clusters {
-            tables = merge(tables, &cluster.members, keys);
+            let groups = group(tables, &cluster.members, end);
+            tables = groups.into_iter().map(|group| join(group, end)).collect();
         }
     }
     tables
 }
 
-/// Merges the tables that have one of `members` in the key `single`, and are otherwise equal.
-fn merge(
-    tables: Vec<Table>,
-    members: &[String],
-    (single, list): (&str, &'static str),
-) -> Vec<Table> {
-    let exact = members.iter().map(|it| format!("{it},{}=", NO_PROJECT.0));
-    let members = Vec::from_iter(members.iter().cloned().chain(exact));
-    let position = |table: &Table| {
-        table
-            .keys
-            .0
-            .iter()
-            .position(|(key, value)| *key == single && members.iter().any(|it| value == it))
-    };
-    let is_alike = |one: &Table, other: &Table| {
-        let [own, others] =
-            [one, other].map(|it| it.keys.0.iter().filter(|(key, _)| *key != single));
-        position(other).is_some() && own.eq(others)
-    };
+impl Table {
+    fn new(suggested: &SuggestedPolicy) -> Self {
+        Self { keys: of_policy(&suggested.policy.clone().into()), summary: suggested.clone() }
+    }
+
+    fn selector(&self, end: End) -> Option<&Value> {
+        self.keys.0.iter().find(|(key, _)| *key == end.single).map(|(_, value)| value)
+    }
+
+    /// Returns whether `end` is one of `members`, with or without the label that excludes projects.
+    fn has_member(&self, members: &[String], end: End) -> bool {
+        let Some(selector) = self.selector(end) else { return false };
+        let (label, _) = NO_PROJECT;
+        members.iter().any(|member| selector == member || *selector == format!("{member},{label}="))
+    }
+
+    fn other_keys(&self, end: End) -> impl Iterator<Item = &(&'static str, Value)> {
+        self.keys.0.iter().filter(move |(key, _)| *key != end.single)
+    }
+}
+
+/// Groups the tables that have one of `members` at `end`, and are otherwise equal. Any other table
+/// forms a group of its own.
+fn group(tables: Vec<Table>, members: &[String], end: End) -> Vec<Vec<Table>> {
     let mut groups: Vec<Vec<Table>> = Vec::new();
     for table in tables {
-        match position(&table).and_then(|_| groups.iter().position(|it| is_alike(&table, &it[0]))) {
-            Some(at) => groups[at].push(table),
-            None => groups.push(vec![table]),
+        let is_alike = |other: &Table| {
+            other.other_keys(end).eq(table.other_keys(end)) && other.has_member(members, end)
+        };
+        if table.has_member(members, end)
+            && let Some(group) = groups.iter_mut().find(|group| is_alike(&group[0]))
+        {
+            group.push(table);
+        } else {
+            groups.push(vec![table]);
         }
     }
-    let join = |mut group: Vec<Table>| {
-        let mut values =
-            Vec::from_iter(group.iter().filter_map(|it| Some(it.keys.0[position(it)?].1.clone())));
-        values.sort_by_key(ToString::to_string);
-        let mut first = group.remove(0);
-        if let Some(at) = position(&first).filter(|_| !group.is_empty()) {
-            first.keys.0[at] = (list, json!(values));
-        }
-        group.into_iter().for_each(|other| add(&mut first.summary, other.summary));
-        first
-    };
-    groups.into_iter().map(join).collect()
+    groups
+}
+
+/// Returns one table that lists the selectors which the tables of `group` have at `end`.
+fn join(mut group: Vec<Table>, end: End) -> Table {
+    let mut selectors =
+        Vec::from_iter(group.iter().filter_map(|table| table.selector(end)).cloned());
+    selectors.sort_by_key(ToString::to_string);
+
+    let mut joined = group.remove(0);
+    if selectors.len() > 1
+        && let Some(entry) = joined.keys.0.iter_mut().find(|(key, _)| *key == end.single)
+    {
+        *entry = (end.list, Value::Array(selectors));
+    }
+
+    for other in group {
+        add(&mut joined.summary, other.summary);
+    }
+    joined
 }
 
 fn add(summary: &mut SuggestedPolicy, mut other: SuggestedPolicy) {

@@ -21,7 +21,7 @@ if find docs -name '*.md' ! -name SUMMARY.md | grep -vxF "$pages" >&2; then
   exit 1
 fi
 { echo "$pages"; find docs -type f ! -name '*.md'; } | xargs -d '\n' cp --parents -t "$book/src"
-cp deploy/site/{book.toml,site.css} "$book"
+cp deploy/site/{book.toml,site.css,copy.js} "$book"
 
 target/tools/bin/mdbook build --dest-dir "$site" "$book"
 deploy/site/links.py "$site"

@@ -1,8 +1,9 @@
 //! Compares the output that a page shows with a command's real output.
 
-use std::net::Ipv6Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
-const UNITS: [&str; 13] = ["", "ns", "µs", "us", "ms", "s", "m", "h", "d", "B", "kB", "KiB", "MiB"];
+const UNITS: [&str; 13] =
+    ["ns", "µs", "us", "ms", "s", "m", "h", "d", "B", "kB", "MB", "KiB", "MiB"];
 /// The shortest hexadecimal word that counts as an identifier.
 const ID_DIGITS: usize = 8;
 
@@ -27,20 +28,49 @@ fn matches(pattern: &str, line: &str) -> bool {
     })
 }
 
-/// Removes spaces, and replaces each number, duration, address and identifier with `#`.
+/// Removes spaces, and replaces each address, identifier, duration and size with `#`. Plain numbers
+/// stay, because counts and ports are the same in every run.
 fn normalise(line: &str) -> String {
-    let is_address = |word: &str| word.parse::<Ipv6Addr>().is_ok() || word.split(':').count() == 6;
-    let is_value = |word: &str| {
-        let is_number = word.starts_with(char::is_numeric)
-            && word.split(char::is_numeric).all(|unit| UNITS.contains(&unit));
-        is_number || word.len() >= ID_DIGITS && word.chars().all(|c| c.is_ascii_hexdigit())
-    };
-    let line = mask(line, |c| c.is_ascii_hexdigit() || c == ':', is_address);
-    let mut line = mask(&line, char::is_alphanumeric, is_value).replace(char::is_whitespace, "");
-    while line.contains("#.#") {
-        line = line.replace("#.#", "#");
+    let line = attach_units(line);
+    let line = mask(&line, |c| c.is_ascii_hexdigit() || c == ':', is_ipv6_or_mac);
+    let line = mask(&line, |c| c.is_ascii_digit() || c == '.', is_ipv4);
+    let line = mask(&line, char::is_alphanumeric, is_identifier);
+    let line = mask(&line, |c| c.is_alphanumeric() || c == '.', is_quantity);
+    line.replace(' ', "")
+}
+
+/// Turns `25 ms` into `25ms`, and separates all other words by one space.
+fn attach_units(line: &str) -> String {
+    let mut joined = String::new();
+    for word in line.split_whitespace() {
+        let is_unit = UNITS.contains(&word.trim_end_matches(|c: char| c.is_ascii_punctuation()));
+        if !(is_unit && joined.ends_with(char::is_numeric)) {
+            joined.push(' ');
+        }
+        joined.push_str(word);
     }
-    line
+    joined
+}
+
+fn is_ipv6_or_mac(word: &str) -> bool {
+    word.parse::<Ipv6Addr>().is_ok() || word.split(':').count() == 6
+}
+
+fn is_ipv4(word: &str) -> bool {
+    word.trim_end_matches('.').parse::<Ipv4Addr>().is_ok()
+}
+
+fn is_identifier(word: &str) -> bool {
+    word.len() >= ID_DIGITS && word.chars().all(|c| c.is_ascii_hexdigit())
+}
+
+/// Returns whether `word` is a number with a unit, or several, as in `1m3s`.
+fn is_quantity(word: &str) -> bool {
+    let mut units =
+        word.split(|c: char| c.is_numeric() || c == '.').filter(|unit| !unit.is_empty());
+    word.starts_with(char::is_numeric)
+        && word.contains(char::is_alphabetic)
+        && units.all(|unit| UNITS.contains(&unit))
 }
 
 /// Replaces each word that `varies` with `#`. A word is a run of characters that are `in_word`.
@@ -64,6 +94,16 @@ mod tests {
         for shown in ["db h2 ready 99887766ff\n…\nweb h1 192.0.2.17 fd12:3::1 1m3s", "web … 3s"]
         {
             assert_eq!(missing_line(shown, PRINTED), None);
+        }
+    }
+
+    #[test]
+    fn counts_and_ports_must_match() {
+        let printed = "web 10.32.0.2:80 2/2 after 1.5 ms; 41 MB.";
+        assert_eq!(missing_line("web 192.0.2.1:80 2/2 after 3 s; 900 kB.", printed), None);
+
+        for shown in ["web 10.32.0.2:80 0/2 …", "web 10.32.0.2:443 2/2 …"] {
+            assert_eq!(missing_line(shown, printed), Some(shown));
         }
     }
 

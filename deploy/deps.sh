@@ -35,6 +35,8 @@ need ip iproute2
 # To show.
 need ping iputils-ping
 need tcpdump tcpdump
+need curl curl
+need busybox busybox-static
 need ethtool ethtool
 need unshare util-linux
 need ps procps
@@ -48,7 +50,6 @@ if [ "$*" != demo ]; then
   need conntrack conntrack
   need iptables-legacy iptables
   need valgrind valgrind
-  need curl curl
   need openssl openssl
   need faketime faketime
 fi
@@ -71,14 +72,12 @@ for word in "$@"; do
     cross)
       need aarch64-linux-gnu-gcc gcc-aarch64-linux-gnu
       [ "$(uname -m)" = aarch64 ] || [ -e /usr/aarch64-linux-gnu/include/stdlib.h ] || missing="$missing libc6-dev-arm64-cross"
-      need busybox busybox-static
       ;;
     demo) ;;
     engines)
       need dockerd docker.io
       need docker docker-cli
       need docker-compose docker-compose
-      need busybox busybox-static
       need podman podman
       need conmon conmon
       need runc runc

@@ -1,225 +1,176 @@
-//! The `make demo` walkthrough: builds a three-host lab, runs weft commands as a user would, and
-//! checks their results.
+//! The `make demo` walkthrough: deploys a site on three simulated hosts, balances its visitors
+//! through a host's failure, and scrapes it. It runs the commands as a user would, and checks their
+//! results.
 
 pub(crate) mod ingress;
 
 use std::{
-    net::IpAddr,
+    collections::BTreeMap,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Capture, Container, Host, Lab, NetworkView, eventually, report::percentile};
-
-use crate::benches::converge::{AttachScenario, milliseconds};
+use serde_json::Value;
+use weft_testbed::{Capture, Host, Lab, eventually};
 
 /// Runs the demo, printing the main commands and their results. With `keep`, the lab stays up afterwards.
 pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     let start = Instant::now();
     let lab = Lab::builder().hosts(3).build()?;
+
     make_cluster(&lab)?;
-    let app = make_networks(&lab)?;
-    let containers = start_containers(&lab)?;
-    reach_by_name(&lab)?;
-    show_isolation(&lab, &containers)?;
-    show_kernel(&lab, &app)?;
-    show_wire(&lab, &app, &containers)?;
-    show_encryption(&lab, &containers)?;
-    show_convergence(&lab)?;
+    deploy_site(&lab)?;
+    publish_site(&lab)?;
+    show_monitoring(lab.host(1))?;
+    fail_host(&lab)?;
+
     if keep { keep_running(lab) } else { take_down(lab, start) }
 }
 
 fn make_cluster(lab: &Lab) -> anyhow::Result<()> {
     title("Join three simulated hosts into a cluster");
-    for host in lab.hosts() {
-        host.sh("ip address show eth0")?;
-    }
     let first = lab.host(1);
     weft(first, &format!("init --name h1 --advertise {}", first.address()))?;
     first.start_agent()?;
+
     for host in &lab.hosts()[1..] {
         let token = first.weft("token create")?.ok()?;
-        let (name, address) = (host.name(), host.address());
-        weft(host, &format!("join {token} --name {name} --advertise {address}"))?;
+        weft(host, &format!("join {token} --name {} --advertise {}", host.name(), host.address()))?;
         host.start_agent()?;
     }
+
     lab.wait_all_alive(TIMEOUT)?;
-    show(weft(lab.host(2), "nodes")?.lines());
+    show(weft(first, "nodes")?.lines());
     Ok(())
 }
 
-fn make_networks(lab: &Lab) -> anyhow::Result<NetworkView> {
-    title("Create two networks, which replicate to every host");
-    weft(lab.host(1), "network create appnet --ipv6")?;
-    weft(lab.host(3), "network create vault --internal")?;
-    for host in lab.hosts() {
-        eventually(TIMEOUT, "every host lists both networks", || {
-            host.weft("network inspect appnet vault")?.ok()
-        })?;
+fn deploy_site(lab: &Lab) -> anyhow::Result<()> {
+    title("Deployment: run a site on two hosts, on an encrypted network");
+    let first = lab.host(1);
+    weft(first, "network create shop --encrypted")?;
+    for host in &lab.hosts()[1..] {
+        start_replica(host)?;
     }
-    lab.host(2).weft("network ls")?.ok()?;
-    NetworkView::read(lab.host(1), "appnet")
-}
 
-fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
-    title("Start containers on all three hosts");
-    let mut containers = Vec::new();
-    for (index, network, name) in [
-        (1, "appnet", "web"),
-        (2, "appnet", "worker"),
-        (3, "appnet", "cache"),
-        (1, "vault", "keys"),
-        (3, "vault", "store"),
-    ] {
-        let host = lab.host(index);
-        let run = format!("run --network {network} --name {name} -d -- sleep 3600");
-        let pid = weft(host, &run)?;
-        containers.push(Container::running(
-            host,
-            name,
-            pid.parse().context("`weft run -d` did not print a pid")?,
-        ));
-    }
-    eventually(TIMEOUT, "h2 lists all five containers", || {
-        let ps = host_ps(lab.host(2))?;
-        ensure!(ps == 5, "{ps} endpoints");
-        Ok(())
-    })?;
-    for (from, to) in [(0, "worker"), (1, "web"), (1, "cache"), (3, "store")] {
-        containers[from].reaches(to, TIMEOUT)?;
-    }
-    show(weft(lab.host(2), "ps")?.lines());
-    Ok(containers)
-}
-
-fn reach_by_name(lab: &Lab) -> anyhow::Result<()> {
-    title("Ping containers on other hosts by name, over IPv4 and IPv6");
-    let here = lab.host(2);
-    ping(here, "run --network appnet --name guest4 -- ping -4 -c 2 -i 0.2 -w 60 web")?;
-    ping(
-        here,
-        "run --network appnet --name guest6 -- ping -6 -c 2 -i 0.2 -w 60 cache.appnet.weft.internal",
-    )?;
-    here.weft("resolve web --network appnet")?.ok().map(drop)
-}
-
-fn show_isolation(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
-    title("Networks are isolated: appnet can neither resolve nor reach a container on vault");
-    let here = lab.host(2);
-    let store = containers
-        .iter()
-        .find(|c| c.name() == "store")
-        .context("container `store` was not started")?;
-    let address = store.sh("ip -4 -o address show dev eth0")?;
-    let address = address.split_whitespace().nth(3).and_then(|cidr| cidr.split('/').next());
-    let address = address.context("container `store` has no IPv4 address")?;
-    for (command, word) in [
-        ("run --network appnet --name by-name -- ping -c 1 -W 1 store".to_owned(), "ping: store:"),
-        (
-            format!("run --network appnet --name by-address -- ping -c 2 -i 0.2 -W 1 {address}"),
-            "100% packet loss",
-        ),
-    ] {
-        let ran = here.weft(&command)?;
-        line(&format!("h2# weft {command}"));
-        show(ran.stdout.lines().chain(ran.stderr.lines()).filter(|it| it.contains(word)));
-        ensure!(format!("{ran}").contains(word), "the networks are not isolated: {ran}");
-    }
-    // The same address is reachable from its own network.
-    ping(lab.host(1), &format!("run --network vault --name insider -- ping -c 1 -w 60 {address}"))
-}
-
-fn show_kernel(lab: &Lab, app: &NetworkView) -> anyhow::Result<()> {
-    title("The kernel forwards a plain network's packets");
-    let count = |table: &str| {
-        let command = format!("ip netns exec {} {table} show dev vx0", app.namespace());
-        lab.host(1).sh(&command).map(|entries| entries.lines().count())
-    };
-    let (fdb, neighbours) = (count("bridge fdb")?, count("ip neigh")?);
-    line(&format!("appnet has {fdb} forwarding entries and {neighbours} neighbour entries on h1"));
-    Ok(())
-}
-
-fn show_wire(lab: &Lab, app: &NetworkView, containers: &[Container]) -> anyhow::Result<()> {
-    let web =
-        containers.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
     let file = lab.dir().join("demo.pcap");
-    let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp port 4789", file)?;
-    web.pings("worker")?;
-    let lines = capture.stop("")?;
-    let vni = format!("vni {}", app.vni);
-    ensure!(lines.iter().any(|line| line.contains(&vni)), "no {vni} in {lines:?}");
-    line(&format!("tcpdump sees a ping from web to worker leave h1 as VXLAN, {vni}"));
+    let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp or tcp", file)?;
+    let fetch = "weft run --network shop --name client -- curl -sm 5 http://web-h2";
+    show(until_it_prints(first, fetch, "Hello from h2")?.lines());
+
+    let recording = capture.record()?;
+    let readable = recording.holding(b"Hello from");
+    let captured = recording.packets().len();
+    line(&format!("On the wire, that page is readable in {readable} of {captured} packets."));
+    ensure!(captured > 0 && readable == 0, "the capture does not show encryption");
     Ok(())
 }
 
-fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
-    title("Compare the underlay traffic of a plain and an encrypted network");
-    weft(lab.host(1), "network create secret --encrypted")?;
-    let mut sealed = Vec::new();
-    for (index, name) in [(1, "north"), (2, "south")] {
-        let host = lab.host(index);
-        eventually(TIMEOUT, "every host lists the encrypted network", || {
-            host.weft("network inspect secret")?.ok()
-        })?;
-        let pid = weft(host, &format!("run --network secret --name {name} -d -- sleep 3600"))?;
-        sealed.push(Container::running(
-            host,
-            name,
-            pid.parse().context("`weft run -d` did not print a pid")?,
-        ));
-    }
-    let web =
-        plain.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
-    sealed[0].reaches("south", TIMEOUT)?;
-    ping(lab.host(1), "run --network secret --name guest -- ping -c 2 -i 0.2 -w 60 south")?;
-    for (from, to, network, clear) in
-        [(web, "worker", "appnet", true), (&sealed[0], "south", "secret", false)]
-    {
-        let file = lab.dir().join(format!("{network}.pcap"));
-        let filter = "udp portrange 6791-6798 or udp port 4789";
-        let capture = Capture::start(&lab.underlay_namespace(), "p1", filter, file)?;
-        let pattern: String = PING_PAYLOAD.iter().map(|byte| format!("{byte:02x}")).collect();
-        let target = lab.host(2).weft(&format!("resolve {to} --network {network}"))?.ok()?;
-        let ip = target.split_whitespace().find(|word| word.parse::<IpAddr>().is_ok());
-        let ip = ip.with_context(|| format!("no address in {target:?}"))?;
-        from.exec(&["ping", "-n", "-c", "2", "-i", "0.2", "-w", "60", "-p", &pattern, ip])?.ok()?;
-        let recording = capture.record()?;
-        let (found, all) = (recording.holding(PING_PAYLOAD), recording.packets().len());
-        let words = String::from_utf8_lossy(PING_PAYLOAD);
+/// Starts a web server whose page names its host.
+fn start_replica(host: &Host) -> anyhow::Result<()> {
+    let name = host.name();
+    host.sh(&format!(
+        "mkdir -p /run/site && cd /run/site && echo Hello from {name} >index.html && \
+         echo shop_orders_total 0 >metrics"
+    ))?;
+    eventually(TIMEOUT, "the host lists the network", || host.weft("network inspect shop")?.ok())?;
+
+    let options =
+        format!("--network shop --name web-{name} --service web --label weft.scrape=true");
+    weft(host, &format!("run -d {options} -- busybox httpd -fh /run/site"))?;
+    Ok(())
+}
+
+fn publish_site(lab: &Lab) -> anyhow::Result<()> {
+    title("Load balancing: publish it on every host");
+    let first = lab.host(1);
+    weft(first, "service create web --network shop --port 80 --check http:80/")?;
+    weft(first, "publish web 8080:80")?;
+
+    show(until_it_prints(first, "weft service ls", "2/2")?.lines());
+    visit(lab, &["h2", "h3"])
+}
+
+fn show_monitoring(host: &Host) -> anyhow::Result<()> {
+    title("Scraping: every agent serves its metrics, and the cluster's targets for Prometheus");
+    show_ready_backends(host, 2)?;
+
+    let discovery = until_it_prints(
+        host,
+        &format!("curl -s '{METRICS}/v1/sd/prometheus?role=container'"),
+        "web-h3",
+    )?;
+    let groups: Vec<Value> = serde_json::from_str(&discovery)?;
+    ensure!(groups.len() == 2, "expected both replicas as targets: {discovery}");
+    for group in groups {
+        let address = group["targets"][0].as_str().context("a target has no address")?;
+        let labels = &group["labels"];
         line(&format!(
-            "{network}: the ping payload {words:?} is readable in {found} of {all} underlay packets"
+            "   {address} container={} host={}",
+            labels["__meta_weft_container"], labels["__meta_weft_host"]
         ));
-        ensure!(
-            (found > 0) == clear && all > 0,
-            "{network}: the capture does not match the network's encryption setting"
-        );
-        let last = recording.packets().last().context("the capture is empty")?;
-        ensure!(last.len() >= HEADER_BYTES, "the captured packet is shorter than its headers");
-    }
-    lab.host(1).weft("status --details")?.ok().map(drop)
-}
-
-fn show_convergence(lab: &Lab) -> anyhow::Result<()> {
-    title("Time until a new container is reachable from another host (20 runs)");
-    let mut scenario = AttachScenario::new(lab)?;
-    let samples = (0..20).map(|_| scenario.measure()).collect::<anyhow::Result<Vec<_>>>()?;
-    let resolved = milliseconds(&samples, |sample| sample.resolved);
-    let reached = milliseconds(&samples, |sample| sample.reached);
-    for (what, values) in [("name resolved", resolved), ("first ping reply", reached)] {
-        let (median, slowest) = (percentile(&values, 50.0), percentile(&values, 100.0));
-        line(&format!("{what:<34} median {median:.1} ms, slowest {slowest:.1} ms"));
     }
     Ok(())
+}
+
+fn fail_host(lab: &Lab) -> anyhow::Result<()> {
+    title("Failure: h3 loses power, and the site stays up");
+    let first = lab.host(1);
+    lab.host(3).power_off()?;
+
+    show(until_it_prints(first, "weft service ls", "1/2")?.lines());
+    visit(lab, &["h2"])?;
+    show_ready_backends(first, 1)
+}
+
+/// Visits h1 from outside the cluster, until all of a series of requests succeed and exactly the
+/// `expected` hosts serve them.
+fn visit(lab: &Lab, expected: &[&str]) -> anyhow::Result<()> {
+    let url = format!("http://{}:8080", lab.host(1).address());
+    let script = format!("for n in $(seq 20); do curl -sm 5 {url} || exit; done");
+    line(&format!("visitor$ {script}"));
+
+    eventually(TIMEOUT, "the ready replicas share the visits", || {
+        let pages = lab.underlay_sh(&script)?;
+        let mut counts = BTreeMap::<&str, usize>::new();
+        for page in pages.lines() {
+            *counts.entry(page.trim_start_matches("Hello from ")).or_default() += 1;
+        }
+        ensure!(counts.keys().eq(expected), "{counts:?}");
+
+        for (host, count) in counts {
+            line(&format!("   {count} times: Hello from {host}"));
+        }
+        Ok(())
+    })
+}
+
+fn show_ready_backends(host: &Host, count: usize) -> anyhow::Result<()> {
+    let script = format!("curl -s {METRICS}/metrics | grep 'weft_service_backends.*\"ready\"'");
+    show(until_it_prints(host, &script, &format!("}} {count}"))?.lines());
+    Ok(())
+}
+
+/// Prints `script`, and repeats it on `host` until its output contains `expected`.
+fn until_it_prints(host: &Host, script: &str, expected: &str) -> anyhow::Result<String> {
+    line(&format!("{}# {script}", host.name()));
+    eventually(TIMEOUT, &format!("the output contains `{expected}`"), || {
+        let output = host.sh(script)?;
+        ensure!(output.contains(expected), "{output}");
+        Ok(output)
+    })
 }
 
 fn keep_running(lab: Lab) -> anyhow::Result<()> {
-    title("The lab is still running");
+    title("The lab is still running, and h3 is back");
+    lab.power_on(3)?;
+    lab.host(3).start_agent()?;
+    start_replica(lab.host(3))?;
+
     for host in lab.hosts() {
         line(&format!("open a shell on {}:  {}", host.name(), host.enter_script().display()));
     }
-    line("commands to try:     weft ps, weft nodes, weft network inspect appnet, ip netns");
+    line("commands to try:     weft ps, weft nodes, weft service inspect web, ip netns");
     line("remove the lab:      make sweep");
     lab.keep()
 }
@@ -232,20 +183,10 @@ fn take_down(lab: Lab, start: Instant) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn host_ps(host: &Host) -> anyhow::Result<usize> {
-    Ok(host.weft_json("ps")?.as_array().map_or(0, Vec::len))
-}
-
 /// Prints `weft ARGS`, runs it on a host, and returns its output.
 fn weft(host: &Host, args: &str) -> anyhow::Result<String> {
     line(&format!("{}# weft {}", host.name(), shortened(args)));
     host.weft(args)?.ok()
-}
-
-/// Runs a `weft` command that pings, and prints the first reply.
-fn ping(host: &Host, args: &str) -> anyhow::Result<()> {
-    show(weft(host, args)?.lines().filter(|it| it.contains("bytes from")).take(1));
-    Ok(())
 }
 
 fn show<'a>(output: impl Iterator<Item = &'a str>) {
@@ -272,7 +213,4 @@ fn line(text: &str) {
 }
 
 const TIMEOUT: Duration = Duration::from_secs(60);
-/// The Ethernet, IPv4 and UDP headers of an underlay packet.
-const HEADER_BYTES: usize = 42;
-/// The ping payload that the encryption step searches for in the captures.
-const PING_PAYLOAD: &[u8; 16] = b"meet me at dawn!";
+const METRICS: &str = "127.0.0.1:9480";

@@ -52,15 +52,15 @@ pub(crate) fn run() -> anyhow::Result<()> {
 
 /// The duration of one attach, and the delays until the container was resolvable and reachable.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Sample {
-    pub(crate) attach: Duration,
-    pub(crate) resolved: Duration,
-    pub(crate) reached: Duration,
+struct Sample {
+    attach: Duration,
+    resolved: Duration,
+    reached: Duration,
 }
 
 /// A network with an observer container on host 2, and containers to attach on hosts 1 and 3.
 #[derive(Debug)]
-pub(crate) struct AttachScenario {
+struct AttachScenario {
     observer: Container,
     resolver: UdpSocket,
     runners: Vec<(Arc<Host>, Container)>,
@@ -68,7 +68,7 @@ pub(crate) struct AttachScenario {
 }
 
 impl AttachScenario {
-    pub(crate) fn new(lab: &Lab) -> anyhow::Result<Self> {
+    fn new(lab: &Lab) -> anyhow::Result<Self> {
         lab.create_network(&format!("{NETWORK} --subnet 10.46.0.0/16"))?;
         let observer = lab.host(2).container("observer")?;
         let gateway = observer.attach(NETWORK, "")?.gateways;
@@ -119,7 +119,7 @@ impl AttachScenario {
 
     /// Attaches a container through the API, then polls DNS and pings from host 2 until both
     /// succeed.
-    pub(crate) fn measure(&mut self) -> anyhow::Result<Sample> {
+    fn measure(&mut self) -> anyhow::Result<Sample> {
         let (host, runner) = &self.runners[self.turn % self.runners.len()];
         let name = format!("runner-{}", self.turn);
         self.turn += 1;
@@ -167,7 +167,7 @@ impl AttachScenario {
     }
 }
 
-pub(crate) fn milliseconds(samples: &[Sample], of: impl Fn(&Sample) -> Duration) -> Vec<f64> {
+fn milliseconds(samples: &[Sample], of: impl Fn(&Sample) -> Duration) -> Vec<f64> {
     samples.iter().map(|sample| of(sample).as_secs_f64() * 1e3).collect()
 }
 

@@ -6,7 +6,8 @@
 //! so that an agent restart does not mark its node as suspect.
 //!
 //! Behind such a firewall, the UDP probe fails if the kernel limits its ICMP errors or a stalled agent
-//! keeps the port open. The agent therefore sends a VXLAN path probe too.
+//! keeps the port open. The agent therefore sends a VXLAN path probe too, or a ping if no failover
+//! depends on the result.
 
 use std::{
     io::{self, ErrorKind},

@@ -241,7 +241,9 @@ impl Agent {
         // Connect the tunnel and the path probes to the cluster.
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
-        env.spawn(|stop| forwarding::check_hosts(plane.clone(), gossip.clone(), stop));
+        env.spawn(|stop| {
+            forwarding::check_hosts(plane.clone(), snapshots.clone(), gossip.clone(), stop)
+        });
         env.spawn(|stop| {
             forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
         });

@@ -99,7 +99,8 @@ fn trace_needs_one_family_of_an_outside_name() -> anyhow::Result<()> {
 
 #[test]
 fn host_with_a_stalled_agent_stays_alive_behind_a_firewall() -> anyhow::Result<()> {
-    let lab = Lab::cluster(2)?;
+    // h1 has path probes to h2. h3 has no container, so it relies on pings.
+    let lab = Lab::cluster(3)?;
     lab.create_network("app")?;
     let _pair = Pair::attach(&lab, "app", "web")?;
     lab.host(2)
@@ -108,11 +109,23 @@ fn host_with_a_stalled_agent_stays_alive_behind_a_firewall() -> anyhow::Result<(
 
     lab.host(2).freeze_agent(true)?;
 
-    eventually(TIMEOUT, "only the agent counts as down", || {
-        lab.host(1).finding("agent-unreachable", &["h2"])
+    for observer in [1, 3] {
+        eventually(TIMEOUT, "only the agent counts as down", || {
+            lab.host(observer).finding("agent-unreachable", &["h2"])
+        })?;
+        let states = lab.node_states(observer)?;
+        ensure!(states["h2"] == "alive", "h{observer}: {states:?}");
+    }
+
+    // Now only pings arrive, as if another machine had taken over the address.
+    lab.host(2).sh("nft add rule inet firewall input meta l4proto udp drop")?;
+    eventually(TIMEOUT, "the host that uses h2's container ignores pings", || {
+        let states = lab.node_states(1)?;
+        ensure!(states["h2"] == "suspect", "{states:?}");
+        Ok(())
     })?;
-    let states = lab.node_states(1)?;
-    ensure!(states["h2"] == "alive", "{states:?}");
+
+    lab.host(2).sh("nft delete table inet firewall")?;
     lab.host(2).freeze_agent(false)?;
     lab.finish();
     Ok(())

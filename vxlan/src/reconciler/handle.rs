@@ -91,6 +91,7 @@ impl Default for Config {
 /// A cloneable handle to the running data plane.
 #[derive(Clone, Debug)]
 pub struct DataPlane {
+    desired: watch::Receiver<Option<Arc<Desired>>>,
     directory: Directory,
     lookups: mpsc::Sender<Lookup>,
     lost: broadcast::Sender<PortLost>,
@@ -204,7 +205,7 @@ impl DataPlane {
                 first_passes: Arc::new(Semaphore::new(MAX_FIRST_PASSES)),
                 idle,
             },
-            desired,
+            desired: desired.clone(),
             egress_sources: egress_sources.subscribe(),
             latest,
             dead_hosts: dead_hosts.subscribe(),
@@ -215,6 +216,7 @@ impl DataPlane {
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
         Ok(Self {
+            desired,
             directory,
             lookups,
             lost,
@@ -475,6 +477,13 @@ impl DataPlane {
     pub fn check_host(&self, node: NodeId) {
         // The next call makes up for a full queue.
         let _ = self.host_checks.try_send(node);
+    }
+
+    /// Returns whether the desired state has `network`, or is not known yet.
+    #[doc(hidden)]
+    pub fn may_carry(&self, network: NetworkId) -> bool {
+        let desired = self.desired.borrow();
+        desired.as_ref().is_none_or(|desired| desired.networks.contains_key(&network))
     }
 
     /// Subscribes to the peers that answer a probe sent since [`check_host`](Self::check_host).

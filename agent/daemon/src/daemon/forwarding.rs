@@ -1,13 +1,17 @@
 //! Connects the path probes and the failure detector.
 
-use std::{collections::BTreeMap, sync::Arc};
+mod echo;
+
+use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_control::Snapshot;
 use weft_gossip::Gossip;
-use weft_model::{AgentLiveness, CollectTree as _};
+use weft_model::{AgentLiveness, CollectTree as _, NodeId};
 use weft_vxlan::DataPlane;
+
+use self::echo::Pings;
 
 /// Passes the peers' liveness to the path probes, and the peers that answer them to the failure
 /// detector, until `stop` is cancelled.
@@ -51,9 +55,15 @@ pub(super) async fn report(
     }
 }
 
-/// Sends a path probe with each of the failure detector's host probes, and passes on the replies,
-/// until `stop` is cancelled.
-pub(super) async fn check_hosts(plane: DataPlane, gossip: Gossip, stop: CancellationToken) {
+/// Sends a path probe or a ping with each of the failure detector's host probes, and passes on the
+/// replies, until `stop` is cancelled.
+pub(super) async fn check_hosts(
+    plane: DataPlane,
+    snapshots: watch::Receiver<Arc<Snapshot>>,
+    gossip: Gossip,
+    stop: CancellationToken,
+) {
+    let mut pings = Pings::default();
     let mut probed = gossip.probed_hosts();
     let mut checked = plane.checked_hosts();
     loop {
@@ -61,9 +71,13 @@ pub(super) async fn check_hosts(plane: DataPlane, gossip: Gossip, stop: Cancella
         let answered = tokio::select! {
             () = stop.cancelled() => return,
             answered = checked.recv() => answered,
+            Some(node) = pings.next_reply() => Ok(node),
             silent = probed.recv() => {
                 if let Ok(node) = silent {
                     plane.check_host(node);
+                    if let Some(address) = address_to_ping(&plane, &snapshots.borrow(), node) {
+                        pings.start(node, address);
+                    }
                 }
                 continue;
             }
@@ -74,4 +88,16 @@ pub(super) async fn check_hosts(plane: DataPlane, gossip: Gossip, stop: Cancella
             let _ = gossip.host_answered(node).await;
         }
     }
+}
+
+/// Returns the address of `node`, unless it has a container on one of this host's networks.
+///
+/// A ping must never keep a backend in use. Another machine may answer for a host that has lost
+/// power, and a firewall that drops all of weft's traffic may still pass pings.
+fn address_to_ping(plane: &DataPlane, snapshot: &Snapshot, node: NodeId) -> Option<SocketAddr> {
+    let member = snapshot.cluster.member(node)?;
+    if member.endpoints.keys().any(|network| plane.may_carry(*network)) {
+        return None;
+    }
+    Some(member.node.as_ref()?.address)
 }

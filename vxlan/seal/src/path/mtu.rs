@@ -59,6 +59,7 @@ pub struct Mtu {
     /// Whether the current search started because packets of the current size are being lost.
     black_hole: bool,
     probe: Option<PendingProbe>,
+    overtaken: Vec<OvertakenProbe>,
     /// The losses that count against the probed size.
     lost: u32,
     next: Instant,
@@ -91,6 +92,15 @@ struct PendingProbe {
     spare_controls: usize,
 }
 
+/// A probe of the current size whose round ended early, because a smaller probe was answered first.
+/// Until it times out, its reply still cancels the decrease.
+#[derive(Debug)]
+struct OvertakenProbe {
+    id: u32,
+    size: u16,
+    until: Instant,
+}
+
 impl Mtu {
     /// Starts a search downwards from `ceiling`, assuming that `floor` fits the path. The packet
     /// size is `ceiling` until the search ends.
@@ -107,6 +117,7 @@ impl Mtu {
             search: Some(Search { low: floor, high: ceiling, top: true }),
             black_hole: false,
             probe: None,
+            overtaken: Vec::new(),
             lost: 0,
             next: now,
             next_raise: now + MAX_RAISE_INTERVAL,
@@ -134,6 +145,7 @@ impl Mtu {
     pub(super) fn path_changed(&mut self, now: Instant) {
         self.doubt();
         self.probe = None;
+        self.overtaken.clear();
         self.next = now;
     }
 
@@ -246,9 +258,20 @@ impl Mtu {
 
     /// Applies a probe reply. Returns `false` if `id` is not a pending MTU probe.
     pub fn reply(&mut self, now: Instant, id: u32) -> bool {
+        self.overtaken.retain(|probe| now < probe.until);
+        if let Some(probe) = self.overtaken.iter().find(|probe| probe.id == id) {
+            self.cancel_decrease(now, probe.size);
+            return true;
+        }
+
         let Some(probe) = &mut self.probe else { return false };
         if probe.id == id {
             let size = probe.size;
+            if size < self.packet
+                && let Some(id) = probe.current_size_id
+            {
+                self.overtaken.push(OvertakenProbe { id, size: self.packet, until: probe.until });
+            }
             self.accept(now, size);
         } else if probe.current_size_id == Some(id) {
             self.rounds_since_proof = Some(0);
@@ -271,6 +294,7 @@ impl Mtu {
         }
         self.ceiling = size.saturating_sub(1).max(self.floor);
         self.probe = None;
+        self.overtaken.clear();
         match &self.search {
             Some(_) => self.refuse(now, size),
             None if size <= self.packet => self.begin(now, self.floor, self.ceiling),
@@ -286,6 +310,14 @@ impl Mtu {
     fn begin(&mut self, now: Instant, low: u16, high: u16) {
         self.search = Some(Search { low, high, top: true });
         (self.probe, self.lost, self.next) = (None, 0, now);
+    }
+
+    /// Returns to `size`, even if the search for a smaller one has already ended.
+    fn cancel_decrease(&mut self, now: Instant, size: u16) {
+        self.overtaken.clear();
+        self.packet = size;
+        self.begin(now, size, size);
+        self.accept(now, size);
     }
 
     /// Ends the round with the result that `size` fits, even if the search had ruled it out.
@@ -513,6 +545,46 @@ mod tests {
             assert_eq!(mtu.packet(), 1472);
             assert!(now - restored < Duration::from_secs(45), "{seconds}: {:?}", now - restored);
         }
+    }
+
+    #[test]
+    fn overtaken_reply_cancels_a_decrease() {
+        // The first search is still running when the reply arrives, and the second has ended.
+        for high in [1471, 1260] {
+            let now = Instant::now();
+            let mut mtu = with_overtaken_probe(now, high);
+
+            assert!(mtu.reply(now, 1472));
+
+            assert_eq!(mtu.safe_packet(), 1472);
+            assert!(mtu.search.is_none() && !mtu.is_narrow(), "{mtu:?}");
+        }
+    }
+
+    #[test]
+    fn outdated_overtaken_reply_is_ignored() {
+        let now = Instant::now();
+        assert!(!with_overtaken_probe(now, 1260).reply(now + TIMEOUT, 1472));
+
+        let mut rerouted = with_overtaken_probe(now, 1260);
+        rerouted.path_changed(now);
+        assert!(!rerouted.reply(now, 1472));
+
+        let mut narrowed = with_overtaken_probe(now, 1260);
+        narrowed.too_big(now, 1400);
+        assert!(!narrowed.reply(now, 1472));
+    }
+
+    /// Runs one round of a decrease from 1472 to at most `high` bytes, and answers only its smaller
+    /// probe. A probe's id is its size.
+    fn with_overtaken_probe(now: Instant, high: u16) -> Mtu {
+        let mut mtu = Mtu::new(now, 1252, 1472, 28);
+        mtu.refuse(now, high + 1);
+
+        let size = mtu.due(now, TIMEOUT).unwrap();
+        mtu.send_round(now, size, None, u32::from);
+        assert!(mtu.reply(now, size.into()));
+        mtu
     }
 
     proptest! {

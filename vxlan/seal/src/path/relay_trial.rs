@@ -126,3 +126,39 @@ const INTERVAL: Duration = Duration::from_secs(60);
 const REMEMBERED_INTERVALS: usize = 10;
 const PROBES: u32 = 3;
 const MIN_GAIN: Duration = Duration::from_millis(10);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn full_queue_moves_the_route_only_after_ten_minutes() {
+        let idle_rtt = Duration::from_millis(40);
+        let loaded_rtt = Duration::from_millis(200);
+        let busy = NodeId::from([1; 16]);
+        let idle = NodeId::from([2; 16]);
+        let offers = BTreeMap::from([(idle, Offer { packet: 1400, rtt: Some(idle_rtt / 2) })]);
+
+        let start = Instant::now();
+        let mut current = PathCandidate::new(start, Via::Relay(busy), Source::Relay);
+        let mut trials = RelayTrials::default();
+
+        // Both relays are equally far away. A transfer starts after the first minute.
+        for minute in 0..=11 {
+            let mut now = start + INTERVAL * minute;
+            let rtt = if minute <= 1 { idle_rtt } else { loaded_rtt };
+            current.track_probe(now, 0);
+            now += rtt;
+            assert!(current.reply(now, 0, ACTIVE_PROBE_INTERVAL));
+
+            for id in 0..=PROBES {
+                trials.step(now, &mut current, &offers, |_| id);
+                now += idle_rtt;
+                trials.reply(now, id);
+            }
+
+            let expected = if minute <= 10 { busy } else { idle };
+            assert_eq!(current.via, Via::Relay(expected), "minute {minute}");
+        }
+    }
+}

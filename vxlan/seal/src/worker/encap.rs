@@ -188,8 +188,7 @@ impl Encap {
     #[inline]
     fn seal(&mut self, target: Target<'_>, frame: &mut Frame<'_>) -> Result<(), DropReason> {
         let splitter = frame.splitter()?;
-        let vlan_len = 4 * usize::from(frame.headers.tags);
-        if splitter.packet_len() + vlan_len > target.route.inner_mtu {
+        if exceeds_mtu(&frame.headers, &splitter, target.route.inner_mtu) {
             return self.seal_oversized(target, frame, &splitter);
         }
         self.seal_segments(target, frame, &splitter)
@@ -286,6 +285,13 @@ impl Packets<'_> {
     }
 }
 
+/// Returns whether a frame's longest packet exceeds `inner_mtu`, which leaves no room for VLAN tags.
+#[inline]
+fn exceeds_mtu(headers: &Headers, splitter: &Splitter, inner_mtu: usize) -> bool {
+    let vlan_len = 4 * usize::from(headers.tags);
+    splitter.packet_len() + vlan_len > inner_mtu
+}
+
 /// Writes a packet's metadata to the reserved bytes before its frame.
 #[inline]
 fn write_meta(meta: Meta, text: &mut [u8]) {
@@ -340,3 +346,31 @@ const USED_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The burst size of the rate limit on ICMP "too big" errors.
 const REPORT_BURST: u32 = 32;
 const REPORT_INTERVAL: Duration = Duration::from_millis(5);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn vlan_tags_count_against_the_path_mtu() {
+        for tags in 0..=2 {
+            let frame = tagged_frame(tags);
+            let headers = Headers::parse(&frame).unwrap();
+            let splitter = Splitter::new(&frame, &headers, VnetHeader::default()).unwrap();
+
+            let needed = 100 + 4 * tags;
+            assert!(!exceeds_mtu(&headers, &splitter, needed), "{tags} tags");
+            assert!(exceeds_mtu(&headers, &splitter, needed - 1), "{tags} tags");
+        }
+    }
+
+    /// Returns a frame with a UDP packet of 100 bytes.
+    fn tagged_frame(tags: usize) -> Vec<u8> {
+        let macs = [2, 0, 0, 0, 0, 2, 2, 0, 0, 0, 0, 1];
+        let vlans = [0x81, 0, 0, 7].repeat(tags);
+        let ether_type = [0x08, 0];
+        let ipv4 = [0x45, 0, 0, 100, 0, 0, 0, 0, 64, 17, 0x66, 0x87, 10, 0, 0, 1, 10, 0, 0, 2];
+        let udp = [0, 1, 0, 2, 0, 80, 0, 0];
+        [&macs[..], &vlans, &ether_type, &ipv4, &udp, &[0; 72]].concat()
+    }
+}

@@ -147,6 +147,22 @@ fn failure_and_direction_detected_within_8s() {
 }
 
 #[test]
+fn past_outage_is_not_loss() {
+    let mut world = World::settled(1, 1);
+    world.out = false;
+    world.pass(90);
+    assert_eq!(world.path().loss_percent, 100);
+
+    world.out = true;
+    world.until(4, |path| path.state == VxlanPathState::Works);
+
+    for _ in 0..20 {
+        assert_eq!(world.path().loss_percent, 0);
+        world.pass(3);
+    }
+}
+
+#[test]
 fn lost_tcp_is_detected_within_20s_and_recovers() {
     let mut world = World::new();
     world.pass(60);

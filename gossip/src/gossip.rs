@@ -47,11 +47,13 @@ impl Gossip {
         let (commands, queue) = mpsc::channel(COMMANDS);
         let now = Instant::now().into_std();
         let replicator = Replicator::new(config, carrier.address(), StdRng::from_os_rng(), now);
+
         let (view, watcher) = watch::channel(Arc::clone(replicator.view()));
         let (counters, counted) = watch::channel(replicator.counters());
         let (over, over_budget) = watch::channel(Vec::new());
         let (decided, statements) = watch::channel(Arc::clone(replicator.statements()));
         let probed_hosts = broadcast::Sender::new(PROBED_HOSTS);
+
         let task = Task {
             replicator,
             carrier,
@@ -351,6 +353,7 @@ impl<C: Carrier> Task<C> {
                 received = self.carrier.recv() => Wake::Received(received),
                 () = time::sleep_until(deadline) => Wake::Deadline,
             };
+
             let now = Instant::now().into_std();
             match wake {
                 Wake::Commands => self.execute(&mut commands, now),
@@ -368,6 +371,7 @@ impl<C: Carrier> Task<C> {
                     self.replicator.tick(now);
                 }
             }
+
             if !self.leavers.is_empty()
                 && let Some(unconfirmed) = self.replicator.left(now)
             {
@@ -396,7 +400,8 @@ impl<C: Carrier> Task<C> {
 
     /// Executes the queued commands, merging all publish requests into one batch.
     fn execute(&mut self, commands: &mut Vec<Command>, now: std::time::Instant) {
-        let (mut changes, mut publishers) = (Vec::new(), Vec::new());
+        let mut changes = Vec::new();
+        let mut publishers = Vec::new();
         for command in commands.drain(..) {
             match command {
                 Command::Call(call) => call(&mut self.replicator, now),
@@ -415,6 +420,7 @@ impl<C: Carrier> Task<C> {
                 }
             }
         }
+
         if publishers.is_empty() {
             return;
         }
@@ -422,8 +428,8 @@ impl<C: Carrier> Task<C> {
         self.apply_effects();
         for (reply, keys) in publishers {
             let keys: Vec<Key> = keys;
-            let own = refused.extract_if(.., |refusal| keys.contains(&refusal.key())).collect();
-            let _ = reply.send(own);
+            let errors = refused.extract_if(.., |refusal| keys.contains(&refusal.key())).collect();
+            let _ = reply.send(errors);
         }
     }
 
@@ -437,7 +443,7 @@ impl<C: Carrier> Task<C> {
                     self.carrier.send(address, message)
                 }
                 Effect::Introduce { node, address } => self.carrier.introduce(node, address),
-                // A peer may have this node's address, and the local kernel would answer for it.
+                // Skip a peer with this node's own address, because the local kernel would answer.
                 Effect::ProbeHost { address, .. } if address == self.carrier.address() => {}
                 Effect::ProbeHost { node, address } => {
                     self.probes.start(node, address);
@@ -446,6 +452,7 @@ impl<C: Carrier> Task<C> {
                 }
             }
         }
+
         publish_if_changed(&self.view, self.replicator.view());
         // Publish statements after queueing the messages, so that a removed node is notified before
         // its connections close.

@@ -4,6 +4,7 @@
 //! agent publishes its local records through [`Gossip`] and watches the resulting [`ClusterView`],
 //! from which it derives the desired kernel state.
 
+mod compat;
 mod signer;
 pub mod quic;
 pub mod identity;
@@ -13,9 +14,10 @@ mod carrier;
 mod host_probe;
 
 pub use carrier::{Carrier, MAX_MESSAGE_BYTES, Received};
+pub use compat::config;
 pub use gossip::{ForgetError, Gossip, PublishError, Refused, Stopped};
 pub use roster::Roster;
-pub use signer::{config, config_with_roster};
+pub use signer::config_with_roster;
 pub use weft_replication::{
     Appointment, Bucket, ClusterView, Config as GossipConfig, Counters, Decision, EncodeError,
     Entry, Flow, Key, Liveness, MAX_RECORD_BYTES, MAX_VALUE_BYTES, Member, OverBudget, Record,

@@ -15,16 +15,7 @@ use crate::{
 /// records are signed with the node key, and remote records are verified against the cluster CA.
 ///
 /// `dismissed` lists the issuers whose certificates are no longer accepted.
-pub fn config(
-    identity: watch::Receiver<Identity>,
-    generation: u32,
-    dismissed: watch::Receiver<Dismissed>,
-) -> GossipConfig {
-    build(identity, generation, dismissed, None)
-}
-
-/// Returns the same configuration as [`config`], which also accepts the records of every node on
-/// the member list of `roster`, whatever its certificate.
+/// The records of a node on the member list of `roster` are accepted whatever its certificate.
 pub fn config_with_roster(
     identity: watch::Receiver<Identity>,
     generation: u32,
@@ -34,7 +25,7 @@ pub fn config_with_roster(
     build(identity, generation, dismissed, Some(roster))
 }
 
-fn build(
+pub(crate) fn build(
     identity: watch::Receiver<Identity>,
     generation: u32,
     dismissed: watch::Receiver<Dismissed>,
@@ -122,6 +113,7 @@ mod tests {
     use time::OffsetDateTime;
 
     use super::*;
+    use crate::config;
 
     #[test]
     fn statement_needs_cluster_ca_signature() {

@@ -32,7 +32,8 @@ impl Authority {
 
     /// Generates the next CA for a rotation. Announce the rotation with [`Decision::Replace`].
     pub fn successor(&self, now: OffsetDateTime) -> Self {
-        let (cluster, since) = (self.cluster, format_time(now));
+        let cluster = self.cluster;
+        let since = format_time(now);
         Self::with_name(cluster, format!("weft cluster {cluster}{ROTATED_CA_MARKER}{since}"), now)
     }
 

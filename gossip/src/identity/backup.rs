@@ -76,16 +76,19 @@ impl Backup {
         if self.version != VERSION {
             return Err(BackupError::Version(self.version));
         }
+
         let root = Certificate::from_pem(self.authority.as_bytes())?;
         let key = PrivateKey::from_pem(self.key.as_bytes())?;
         if key.public_key() != root.public_key() {
             return Err(InvalidKey.into());
         }
+
         let authority = Authority::new(self.cluster, key, root);
         let mut membership =
             Membership::issued_by(&authority, name, Validity::starting(now, validity));
         membership.seeds.clone_from(&self.seeds);
         let identity = membership.store(state_dir, Some(&authority))?;
+
         let statements =
             serde_json::to_vec(&self.statements).expect("statements serialise to JSON");
         write_atomic(&super::directory_in(state_dir).join("statements.json"), &statements)

@@ -51,8 +51,8 @@ impl Identity {
         former: Vec<Certificate>,
     ) -> Result<Self, IdentityError> {
         let cluster = self.metadata.cluster;
-        let mut issuer = Issuer::load(&self.directory, cluster, (&ca, &former), &self.key)?;
-        // A second store for the same file would miss a change that is being written.
+        let mut issuer = Issuer::load(&self.directory, cluster, &ca, &former, &self.key)?;
+        // Keep the token store, because a second one would miss a change that is being written.
         if let Some((new, old)) = issuer.as_mut().zip(self.issuer.as_ref()) {
             new.tokens = Arc::clone(&old.tokens);
         }

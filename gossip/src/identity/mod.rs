@@ -110,6 +110,7 @@ impl Identity {
                 format!("unsupported format version {}, expected {VERSION}", metadata.version);
             return Err(IdentityError::content(directory.join(METADATA), &what));
         }
+
         let key = read_key(&directory, NODE_KEY)?;
         let (path, pem) = required(&directory, CA_CERTIFICATE)?;
         let mut authorities = Certificate::all_from_pem(&pem)
@@ -127,8 +128,9 @@ impl Identity {
                 other: directory.join(NODE_KEY),
             });
         }
+
         let key = Arc::new(key);
-        let issuer = Issuer::load(&directory, metadata.cluster, (&ca, &former), &key)?;
+        let issuer = Issuer::load(&directory, metadata.cluster, &ca, &former, &key)?;
         Ok(Self { directory, metadata, key, certificate, ca, former, issuer })
     }
 
@@ -276,8 +278,9 @@ impl Issuer {
     fn load(
         directory: &Path,
         cluster: ClusterId,
-        (ca, former): (&Certificate, &[Certificate]),
-        own: &Arc<PrivateKey>,
+        ca: &Certificate,
+        former: &[Certificate],
+        node_key: &Arc<PrivateKey>,
     ) -> Result<Option<Self>, IdentityError> {
         let is_former =
             |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
@@ -286,6 +289,7 @@ impl Issuer {
             Ok(key) if is_former(&key) => ca_rotation::promote_next_key(directory, ca),
             other => other,
         };
+
         let authority = match key {
             Ok(key) if key.public_key() == ca.public_key() => {
                 Authority::new(cluster, key, ca.clone())
@@ -296,10 +300,11 @@ impl Issuer {
                     other: directory.join(CA_KEY),
                 });
             }
+            // Without the CA key, this node may still be an appointed issuer.
             Err(IdentityError::Absent { .. }) => {
                 match read_certificate(directory, ISSUER_CERTIFICATE) {
-                    Ok(issuer) if issuer.public_key() == own.public_key() => {
-                        Authority::appointed(cluster, own.clone(), issuer, ca.clone())
+                    Ok(issuer) if issuer.public_key() == node_key.public_key() => {
+                        Authority::appointed(cluster, node_key.clone(), issuer, ca.clone())
                     }
                     Ok(_) => {
                         return Err(IdentityError::Mismatch {
@@ -313,6 +318,7 @@ impl Issuer {
             }
             Err(error) => return Err(error),
         };
+
         Ok(Some(Self {
             authority: Arc::new(authority),
             tokens: Arc::new(TokenStore::open(token_store::path_in(directory))?),
@@ -373,6 +379,7 @@ impl Membership {
         if let Some(authority) = authority {
             write(CA_KEY, authority.key().to_pem().as_bytes())?;
         }
+
         let published = file::publish_directory(&temporary, &directory_in(state_dir));
         remove_unfinished(state_dir);
         if let Err(error) = published {

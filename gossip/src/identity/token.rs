@@ -38,6 +38,7 @@ impl Token {
         body.extend(self.authority);
         body.extend(self.id.0);
         body.extend(self.secret.0);
+
         let seeds = &self.seeds[..self.seeds.len().min(Self::MAX_SEEDS)];
         body.push(seeds.len() as u8);
         for seed in seeds {
@@ -91,10 +92,12 @@ impl FromStr for Token {
                 InvalidToken::Prefix
             });
         };
+
         let allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_');
         if let Some(bad) = word.chars().find(|&c| !allowed(c)) {
             return Err(InvalidToken::Character(bad));
         }
+
         // The alphabet was checked above, so a base64 error means an invalid length or trailing
         // bits. Report that as truncation.
         let Ok(bytes) = URL_SAFE_NO_PAD.decode(word) else {
@@ -103,6 +106,7 @@ impl FromStr for Token {
         let Some((body, sum)) = bytes.split_last_chunk::<CHECKSUM_BYTES>() else {
             return Err(InvalidToken::Truncated { length: text.len() });
         };
+
         match checksum(body) == *sum {
             true => Self::from_body(body).ok_or(InvalidToken::Checksum),
             false if bytes.len() < expected_bytes(&bytes) => {

@@ -57,6 +57,7 @@ impl TokenStore {
         if grant.uses == 0 || grant.ttl.is_zero() {
             return Err(TokenStoreError::Useless);
         }
+
         let token = Token {
             cluster: authority.cluster(),
             authority: authority.root().public_key().fingerprint(),
@@ -70,6 +71,7 @@ impl TokenStore {
             uses_left: grant.uses,
             admitted: BTreeSet::new(),
         };
+
         self.change(now, |tokens| tokens.0.insert(token.id, record))?;
         Ok(token)
     }

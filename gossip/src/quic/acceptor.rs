@@ -12,7 +12,7 @@ use super::{
     instance::Instance,
     link::{Link, presented},
     query::Read,
-    refusal::{Failure, FailureReason, Refusal},
+    refusal::{Failure, FailureReason, PeerRefusal},
     relay::node_behind,
     rename::Own,
     router::Event,
@@ -61,6 +61,7 @@ impl Context {
             Some(_) => &self.relayed_client,
             None => &self.client,
         };
+
         // Read the validity before the handshake. A concurrent renewal then makes the recorded
         // expiry too early, never too late.
         let own = self.own_validity();
@@ -69,10 +70,11 @@ impl Context {
             .connect_with(client.clone(), address, SERVER_NAME)
             .map_err(|error| Failure::new(FailureReason::Unreachable, error.to_string()))?;
         let connection = connecting.await?;
+
         let link = Link::new(connection, own, self.clock.now());
         let link = link.map_err(|refusal| Failure::from(&refusal))?;
         if link.peer.node == self.own {
-            let refusal = Refusal::OwnIdentity(self.own);
+            let refusal = PeerRefusal::OwnIdentity(self.own);
             link.close(&refusal.to_string());
             Err(Failure::from(&refusal))
         } else {
@@ -116,12 +118,14 @@ pub(super) async fn accept(context: Context) {
             incoming = context.endpoint.accept() => incoming,
         };
         let Some(incoming) = incoming else { return };
+
         // A peer's address can lead to this agent, for example if both have the same private address.
         // The dial then times out, as it does for any address at which the peer is unreachable.
         if context.instance.has_dialled(&incoming) {
             incoming.ignore();
             continue;
         }
+
         // Validate the source address with a Retry packet before doing any work (RFC 9000 §8.1.2).
         // This prevents amplification attacks at the cost of one round trip.
         if !incoming.remote_address_validated() {
@@ -129,6 +133,7 @@ pub(super) async fn accept(context: Context) {
             let _ = incoming.retry();
             continue;
         }
+
         let Ok(permit) = handshakes.clone().try_acquire_owned() else {
             incoming.ignore();
             continue;
@@ -174,10 +179,11 @@ async fn admit(
                 .await
                 .map_err(|_| Failure::timeout(limit))??;
             drop(permit);
+
             link.send_hello().await?;
             // Sending fails only when the transport is shutting down.
-            let met = Event::Connected { link, waiting: Vec::new() };
-            let _ = context.events.send(met).await;
+            let connected = Event::Connected { link, waiting: Vec::new() };
+            let _ = context.events.send(connected).await;
             Ok(())
         }
         (Subject::Joiner { token, .. }, true) => {
@@ -191,11 +197,11 @@ async fn admit(
             | Subject::Issuer { .. }
             | Subject::Authority,
             _,
-        ) => Err(refuse(&connection, &Refusal::NotOfThisKind)),
+        ) => Err(refuse(&connection, &PeerRefusal::NotOfThisKind)),
     }
 }
 
-pub(super) fn refuse(connection: &Connection, refusal: &Refusal) -> Failure {
+pub(super) fn refuse(connection: &Connection, refusal: &PeerRefusal) -> Failure {
     connection.close(quinn::VarInt::from_u32(1), refusal.to_string().as_bytes());
     Failure::from(refusal)
 }

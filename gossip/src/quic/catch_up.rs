@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
     instance::Instance,
-    refusal::{Failure, Refusal},
+    refusal::{Failure, PeerRefusal},
 };
 use crate::{Statement, Statements};
 
@@ -53,6 +53,7 @@ pub(super) async fn exchange(
         connection.accept_bi().await?
     };
     let mut stream = Stream { send, receive };
+
     let exchanged = async {
         let ours = Greeting { clock, fingerprint: known.fingerprint(), instance: Some(instance) };
         let theirs = stream.swap(&ours, MAX_GREETING_BYTES).await?;
@@ -65,11 +66,12 @@ pub(super) async fn exchange(
         }
         Ok(Received { clock: theirs.clock, instance: theirs.instance, statements })
     };
+
     // The server rejects a client certificate only after the client has finished its handshake, so
     // prefer the close reason to the stream error.
     exchanged.await.map_err(|what: String| match connection.close_reason() {
         Some(error) => error.into(),
-        None => Failure::from(&Refusal::Request(what)),
+        None => Failure::from(&PeerRefusal::Request(what)),
     })
 }
 

@@ -57,7 +57,8 @@ impl Dialer {
             self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
             return;
         };
-        let (context, abandon) = (context.clone(), self.abandon.clone());
+        let context = context.clone();
+        let abandon = self.abandon.clone();
         self.dial = Some(Box::pin(async move {
             let _turn = turn;
             dial(address, context, abandon).await
@@ -76,7 +77,12 @@ impl Dialer {
             tokio::select! {
                 (attempt, rest) = current => {
                     self.dial = None;
-                    self.slow.extend(rest.filter(|_| self.slow_addresses.insert(attempt.0)));
+                    let (address, _) = attempt;
+                    if let Some(rest) = rest
+                        && self.slow_addresses.insert(address)
+                    {
+                        self.slow.push(rest);
+                    }
                     return attempt;
                 }
                 Some((address, outcome)) = self.slow.next() => {
@@ -117,7 +123,8 @@ async fn dial(
     context: Context,
     abandon: CancellationToken,
 ) -> (Attempt, Option<SlowAttempt>) {
-    let (limit, dialling) = (context.timing.dial, context.clone());
+    let limit = context.timing.dial;
+    let dialling = context.clone();
     let mut handshake = async move { dialling.connect(address).await }.boxed();
     if let Ok(connected) = time::timeout(limit, &mut handshake).await {
         return ((address, admit(connected, &context).await), None);

@@ -15,7 +15,7 @@ use weft_model::{ClusterId, Label, NodeId};
 use super::{
     acceptor::Context,
     link::Link,
-    refusal::{Failure, Refusal},
+    refusal::{Failure, PeerRefusal},
     router::Event,
 };
 use crate::{
@@ -74,8 +74,8 @@ impl Enrolment {
         Self { identity, admission, revoked, roster, reserved: Mutex::default() }
     }
 
-    fn issuer(&self) -> Result<Issuer, Refusal> {
-        self.identity.borrow().issuer().cloned().ok_or(Refusal::NotIssuer)
+    fn issuer(&self) -> Result<Issuer, PeerRefusal> {
+        self.identity.borrow().issuer().cloned().ok_or(PeerRefusal::NotIssuer)
     }
 
     /// Issues a certificate for `key`, whose holder has proved knowledge of the secret of `token`.
@@ -86,16 +86,17 @@ impl Enrolment {
         token: TokenId,
         key: &PublicKey,
         now: OffsetDateTime,
-    ) -> Result<Certificate, Refusal> {
-        let (node, issuer) = (key.node_id(), self.issuer()?);
+    ) -> Result<Certificate, PeerRefusal> {
+        let node = key.node_id();
+        let issuer = self.issuer()?;
         let validity = self.validity(request, now)?;
-        let taken = |why| Refusal::Name { name: request.name.clone(), why };
+        let taken = |why| PeerRefusal::Name { name: request.name.clone(), why };
         self.reserve_name(&request.name, node).map_err(taken)?;
         issuer.tokens.consume(token, node, now).map_err(|error| {
             self.release_name(&request.name, node);
             match error {
-                ConsumeError::Refused(refusal) => Refusal::Token(refusal),
-                ConsumeError::File(error) => Refusal::Internal(format!(
+                ConsumeError::Refused(refusal) => PeerRefusal::Token(refusal),
+                ConsumeError::File(error) => PeerRefusal::Internal(format!(
                     "the issuer failed to update its token store: {error}; check the issuer's log"
                 )),
             }
@@ -109,24 +110,25 @@ impl Enrolment {
         request: &Request,
         key: &PublicKey,
         now: OffsetDateTime,
-    ) -> Result<Certificate, Refusal> {
+    ) -> Result<Certificate, PeerRefusal> {
         let validity = self.validity(request, now)?;
         let issuer = self.issuer()?;
         self.reserve_name(&request.name, key.node_id())
-            .map_err(|why| Refusal::Name { name: request.name.clone(), why })?;
+            .map_err(|why| PeerRefusal::Name { name: request.name.clone(), why })?;
         Ok(issuer.authority.issue(key, &request.name, validity))
     }
 
     /// Returns the validity period for a new certificate. Fails if the requester's clock is outside
     /// that period.
-    fn validity(&self, request: &Request, now: OffsetDateTime) -> Result<Validity, Refusal> {
+    fn validity(&self, request: &Request, now: OffsetDateTime) -> Result<Validity, PeerRefusal> {
         let validity = Validity::starting(now, self.admission.validity);
-        let theirs = OffsetDateTime::from_unix_timestamp(request.clock)
-            .map_err(|_| Refusal::Request(format!("invalid Unix timestamp {}", request.clock)))?;
+        let theirs = OffsetDateTime::from_unix_timestamp(request.clock).map_err(|_| {
+            PeerRefusal::Request(format!("invalid Unix timestamp {}", request.clock))
+        })?;
         if validity.contains(theirs) {
             Ok(validity)
         } else {
-            Err(Refusal::JoinerClock { theirs, ours: now, validity })
+            Err(PeerRefusal::JoinerClock { theirs, ours: now, validity })
         }
     }
 
@@ -134,7 +136,8 @@ impl Enrolment {
     /// published it. Every join, renewal and rename on this issuer passes through here.
     pub(super) fn reserve_name(&self, name: &Label, node: NodeId) -> Result<(), String> {
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        let (at, view) = (Instant::now(), self.roster.as_ref().map(Roster::view));
+        let at = Instant::now();
+        let view = self.roster.as_ref().map(Roster::view);
         let published =
             |node: NodeId| Some(view.as_ref()?.members.get(&node)?.node.as_ref()?.name.clone());
         reserved.retain(|_, one| {
@@ -190,7 +193,7 @@ pub(super) enum Response {
 }
 
 impl Response {
-    pub(super) fn refused(refusal: &Refusal) -> Self {
+    pub(super) fn refused(refusal: &PeerRefusal) -> Self {
         Self::Refused(refusal.to_string())
     }
 }
@@ -218,6 +221,7 @@ pub(super) async fn serve(
         reply(&mut send, context, &outcome).await?;
         Ok::<_, Failure>(outcome)
     });
+
     let failure = match outcome.await {
         Ok(Ok(Ok((name, _)))) => {
             tracing::info!(node = %key.node_id(), %name, %address, %token, "node joined the cluster");
@@ -227,6 +231,7 @@ pub(super) async fn serve(
         Ok(Err(failure)) => Some(failure),
         Err(_) => Some(Failure::timeout(REQUEST_TIMEOUT)),
     };
+
     // Wait for the joining node to close first. Closing now could discard the response before it is
     // delivered.
     let _ = tokio::time::timeout(RESPONSE_TIMEOUT, connection.closed()).await;
@@ -242,32 +247,35 @@ async fn decide_join(
     receive: &mut RecvStream,
     token: TokenId,
     key: PublicKey,
-) -> Result<(Label, Certificate), Refusal> {
-    let request: Request = read_json(receive, MAX_REQUEST_BYTES).await.map_err(Refusal::Request)?;
-    let enrolment = context.enrolment.clone().ok_or(Refusal::NotIssuer)?;
+) -> Result<(Label, Certificate), PeerRefusal> {
+    let request: Request =
+        read_json(receive, MAX_REQUEST_BYTES).await.map_err(PeerRefusal::Request)?;
+    let enrolment = context.enrolment.clone().ok_or(PeerRefusal::NotIssuer)?;
     if let Some(gate) = &context.gate {
         gate.roster.attached().await;
     }
+
     let now = context.clock.now();
     let name = request.name.clone();
     let certificate =
         tokio::task::spawn_blocking(move || enrolment.admit(&request, token, &key, now))
             .await
-            .map_err(|_| Refusal::Busy)??;
+            .map_err(|_| PeerRefusal::Busy)??;
+
     // List the key at once, because the node's agent may not start before the certificate expires.
     // The other issuers receive the entry, so that they refuse the name too.
     let issuer = context.identity.borrow().issuer().cloned();
     if let Some((gate, issuer)) = context.gate.as_ref().zip(issuer) {
         let entry = Entry::Member { node: key.node_id(), name: name.clone(), revision: 0 };
         let gossip = gate.roster.attached().await;
-        gossip.decide(issuer.authority.list(&entry)).await.map_err(|_| Refusal::Busy)?;
+        gossip.decide(issuer.authority.list(&entry)).await.map_err(|_| PeerRefusal::Busy)?;
     }
     Ok((name, certificate))
 }
 
 /// Serves a member's certificate renewal request.
 pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Response {
-    let renewed = context.enrolment.as_ref().ok_or(Refusal::NotIssuer).and_then(|enrolment| {
+    let renewed = context.enrolment.as_ref().ok_or(PeerRefusal::NotIssuer).and_then(|enrolment| {
         let certificate = enrolment.renew(request, &link.peer.public_key, context.clock.now())?;
         Ok(enrolment.response(&certificate))
     });
@@ -280,11 +288,11 @@ pub(super) fn renew(context: &Context, link: &Link, request: &Request) -> Respon
 async fn reply(
     send: &mut SendStream,
     context: &Context,
-    outcome: &Result<(Label, Certificate), Refusal>,
+    outcome: &Result<(Label, Certificate), PeerRefusal>,
 ) -> Result<(), Failure> {
     let response = match (outcome, &context.enrolment) {
         (Ok((_, certificate)), Some(enrolment)) => enrolment.response(certificate),
-        (Ok(_), None) => Response::refused(&Refusal::NotIssuer),
+        (Ok(_), None) => Response::refused(&PeerRefusal::NotIssuer),
         (Err(refusal), _) => Response::refused(refusal),
     };
     write_json(send, &response).await
@@ -296,7 +304,7 @@ pub(super) async fn enrol(connection: &Connection, request: &Request) -> Result<
         Response::Admitted(admitted) => Ok(*admitted),
         Response::Refused(text) => Err(Failure::by_peer(&text)),
         Response::Told(_) => {
-            Err(Failure::from(&Refusal::Request("the response contains no certificate".into())))
+            Err(Failure::from(&PeerRefusal::Request("the response contains no certificate".into())))
         }
     }
 }
@@ -313,7 +321,7 @@ pub(super) async fn send_request(
     // prefer the close reason to the read error.
     read_json(&mut receive, limit).await.map_err(|what| match connection.close_reason() {
         Some(error) => error.into(),
-        None => Failure::from(&Refusal::Request(what)),
+        None => Failure::from(&PeerRefusal::Request(what)),
     })
 }
 
@@ -322,7 +330,7 @@ pub(super) async fn write_json(
     value: &impl Serialize,
 ) -> Result<(), Failure> {
     let json = serde_json::to_vec(value).expect("requests and responses serialise to JSON");
-    let lost = |what: String| Failure::from(&Refusal::Request(what));
+    let lost = |what: String| Failure::from(&PeerRefusal::Request(what));
     if let Err(error) = send.write_all(&json).await {
         return Err(match error {
             quinn::WriteError::ConnectionLost(error) => error.into(),

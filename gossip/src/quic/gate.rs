@@ -17,7 +17,7 @@ use super::{
     clock::Clock,
     instance::Instance,
     link::{Link, presented},
-    refusal::{Failure, Refusal},
+    refusal::{Failure, PeerRefusal},
     timing::MAX_RTT,
     tls::ALPN_CATCH_UP,
     trust::credential,
@@ -73,10 +73,14 @@ impl Gate {
         let verify = |known: &Statements| {
             credential(&self.identity.borrow(), known, &certificate, self.clock.now())
         };
+
         self.roster.attached().await;
         let before = self.roster.statements();
         let mut peer = verify(&before);
-        let (mut clock_offset, mut instance) = (None, None);
+
+        // Exchange signed statements first, because they may admit or remove either side.
+        let mut clock_offset = None;
+        let mut instance = None;
         if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
             let may_read = self.roster.rules().may_read_statements(&before, &peer);
             let permit = if may_read {
@@ -92,21 +96,27 @@ impl Gate {
                 });
                 Some(permit)
             };
+
             let now = self.clock.now().unix_timestamp();
             let received =
                 catch_up::exchange(connection, &before, may_read, now, self.instance).await?;
             instance = received.instance;
             clock_offset = Some(time::Duration::seconds(received.clock.saturating_sub(now)));
             if !received.statements.is_empty() {
-                self.roster.learn(received.statements).await.map_err(|_| refused(Refusal::Busy))?;
+                self.roster
+                    .learn(received.statements)
+                    .await
+                    .map_err(|_| refused(PeerRefusal::Busy))?;
             }
             drop(permit);
         }
+
         self.roster.opened().await;
         let known = self.roster.statements();
         if !Arc::ptr_eq(&known, &before) {
             peer = verify(&known);
         }
+
         let expires = match self.roster.rules().admit(&known, &peer) {
             Ok(Grounds::Listed) => self.clock.now() + NODE_VALIDITY,
             Ok(Grounds::Certified) => link.peer.validity.until,
@@ -116,7 +126,7 @@ impl Gate {
     }
 
     /// Returns the reason to close `link` if its peer is no longer a member.
-    pub(super) fn review(&self, link: &Link, now: OffsetDateTime) -> Option<Refusal> {
+    pub(super) fn review(&self, link: &Link, now: OffsetDateTime) -> Option<PeerRefusal> {
         let pass = link.pass?;
         let is_current = link.peer.validity.contains(now);
         let peer = Credential { node: link.peer.node, signers: pass.signers, is_current };
@@ -124,26 +134,28 @@ impl Gate {
         Some(self.refusal(denial, link, pass.clock_offset))
     }
 
-    fn refusal(&self, denial: Denial, link: &Link, offset: Option<time::Duration>) -> Refusal {
-        let (node, validity, now) = (link.peer.node, link.peer.validity, self.clock.now());
+    fn refusal(&self, denial: Denial, link: &Link, offset: Option<time::Duration>) -> PeerRefusal {
+        let node = link.peer.node;
+        let validity = link.peer.validity;
+        let now = self.clock.now();
         let clocks_differ = offset.is_some_and(|offset| offset.abs() > BACKDATING);
         match denial {
-            Denial::Removed => Refusal::Revoked(node),
-            Denial::Blocked => Refusal::Blocked(node),
+            Denial::Removed => PeerRefusal::Revoked(node),
+            Denial::Blocked => PeerRefusal::Blocked(node),
             Denial::UntrustedAuthority => self.untrusted(),
-            Denial::DismissedIssuer(issuer) => Refusal::Dismissed(issuer),
+            Denial::DismissedIssuer(issuer) => PeerRefusal::Dismissed(issuer),
             Denial::Expired if clocks_differ || now < validity.from => {
-                Refusal::Clock { holder: node, validity, now }
+                PeerRefusal::Clock { holder: node, validity, now }
             }
             Denial::Expired => {
                 let is_strict = self.roster.rules().strict_expiry;
-                Refusal::Expired { holder: node, until: validity.until, is_strict }
+                PeerRefusal::Expired { holder: node, until: validity.until, is_strict }
             }
         }
     }
 
-    fn untrusted(&self) -> Refusal {
-        Refusal::WrongAuthority { ours: self.identity.borrow().ca().public_key().fingerprint() }
+    fn untrusted(&self) -> PeerRefusal {
+        PeerRefusal::WrongAuthority { ours: self.identity.borrow().ca().public_key().fingerprint() }
     }
 }
 

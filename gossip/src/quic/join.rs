@@ -16,7 +16,7 @@ use super::{
     acceptor::SERVER_NAME,
     enrolment::{self, Admitted, Request},
     open_endpoint,
-    refusal::{Failure, FailureReason, Refusal},
+    refusal::{Failure, FailureReason, PeerRefusal},
     timing::Timing,
     tls::{ALPN_JOIN, Presented, certified, client_config, direct, endpoint_config},
     trust::{Anchor, TokenTrust},
@@ -54,6 +54,7 @@ impl Join {
         let end = Instant::now() + self.limit;
         let mut attempts = Vec::new();
 
+        // Try the next seed whenever an attempt fails, or has been running for `stagger`.
         let mut seeds = self.token.seeds.iter().copied();
         let stagger = SEED_STAGGER.min(self.limit / seeds.len().max(1) as u32);
         let mut running = FuturesUnordered::new();
@@ -65,6 +66,7 @@ impl Join {
             let Ok(finished) = tokio::time::timeout(stagger, running.next()).await else {
                 continue;
             };
+
             match finished {
                 None => break,
                 Some((_, Ok(membership))) => {
@@ -82,6 +84,7 @@ impl Join {
                 }
             }
         }
+
         let all_finished = running.is_empty();
         drop(running);
         // Keep the key unless every seed gave a definite rejection. A lost response may have
@@ -104,6 +107,7 @@ impl Join {
                 format!("failed to bind {}: {error}", self.bind),
             )
         })?;
+
         let begun = Instant::now();
         let response =
             tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
@@ -115,6 +119,7 @@ impl Join {
             Ok(Err(failure)) => Err(failure),
             Err(_) => Err(Failure::timeout(limit)),
         };
+
         endpoint.close(VarInt::from_u32(0), b"closed: join attempt finished");
         // Wait briefly for the close packet to be sent. Its delivery is not required.
         let _ = tokio::time::timeout(CLOSE_TIMEOUT, endpoint.wait_idle()).await;
@@ -151,23 +156,27 @@ impl Join {
         seed: SocketAddr,
         pending: &PendingKey,
     ) -> Result<Membership, Failure> {
-        let checked = || -> Result<Membership, Refusal> {
+        let checked = || -> Result<Membership, PeerRefusal> {
             let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
             let ca = &authorities[0];
             let certificate = Certificate::from_pem(admitted.certificate.as_bytes())?;
+
             let trust = TokenTrust { token: self.token.clone(), now: self.now };
             if !trust.accepts(ca) {
-                return Err(Refusal::WrongAuthority { ours: self.token.authority });
+                return Err(PeerRefusal::WrongAuthority { ours: self.token.authority });
             }
             let node = Anchor::new([ca]).verify(self.token.cluster, &certificate, self.now)?;
             let own = pending.key.public_key().node_id();
             if node != own {
-                return Err(Refusal::ForeignKey { claimed: node, actual: own });
+                return Err(PeerRefusal::ForeignKey { claimed: node, actual: own });
             }
+
             let mut seeds = admitted.seeds.clone();
             // Keep only the seed that worked. The token may list several addresses of the issuer, and
             // version 0.1 would mistake connections to two of them for a cloned identity.
-            seeds.extend(Some(seed).filter(|seed| !admitted.seeds.contains(seed)));
+            if !seeds.contains(&seed) {
+                seeds.push(seed);
+            }
             Ok(Membership {
                 cluster: self.token.cluster,
                 name: self.name.clone(),
@@ -190,6 +199,7 @@ impl Join {
             }
             (bind, _) => bind,
         };
+
         let socket = match UdpSocket::bind(bind) {
             // Behind NAT, the advertised address is not assigned to a local interface. Fall back to
             // the wildcard address.

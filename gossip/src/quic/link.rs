@@ -11,7 +11,7 @@ use super::{
     acceptor::{Context, canonical},
     gate::Pass,
     query,
-    refusal::{Failure, Refusal},
+    refusal::{Failure, PeerRefusal},
     relay::node_behind,
     session::SessionId,
     traffic::{Delivery, Meter},
@@ -47,7 +47,7 @@ impl Link {
         connection: Connection,
         own: Validity,
         now: OffsetDateTime,
-    ) -> Result<Self, Refusal> {
+    ) -> Result<Self, PeerRefusal> {
         let certificate = presented(&connection)?;
         let address = canonical(connection.remote_address());
         let peer = PeerIdentity {
@@ -56,6 +56,7 @@ impl Link {
             public_key: certificate.public_key(),
             validity: certificate.validity(),
         };
+
         Ok(Self {
             dialled: connection.side().is_client(),
             peer: Arc::new(peer),
@@ -65,8 +66,9 @@ impl Link {
             relayed: node_behind(address).is_some(),
             own,
             pass: None,
-            session: SessionId::of(&connection)
-                .ok_or_else(|| Refusal::Request("failed to derive the TLS session ID".into()))?,
+            session: SessionId::of(&connection).ok_or_else(|| {
+                PeerRefusal::Request("failed to derive the TLS session ID".into())
+            })?,
             connection,
         })
     }
@@ -84,10 +86,10 @@ impl Link {
 
     /// Returns the reason to close the connection if either side's certificate has expired at
     /// `now`.
-    pub(super) fn expired(&self, own: NodeId, now: OffsetDateTime) -> Option<Refusal> {
+    pub(super) fn expired(&self, own: NodeId, now: OffsetDateTime) -> Option<PeerRefusal> {
         let both = [(self.peer.node, self.peer.validity), (own, self.own)];
         let (holder, validity) = both.into_iter().find(|(_, validity)| validity.until <= now)?;
-        Some(Refusal::Clock { holder, validity, now })
+        Some(PeerRefusal::Clock { holder, validity, now })
     }
 
     /// Returns the expiry time of the pass, or else the earlier of the two certificates' expiry
@@ -116,7 +118,9 @@ impl Link {
             Ok(head) if head == [HELLO] => Ok(()),
             Ok(_) | Err(_) => Err(match self.connection.close_reason() {
                 Some(error) => error.into(),
-                None => Failure::from(&Refusal::Request("the peer did not send a hello".into())),
+                None => {
+                    Failure::from(&PeerRefusal::Request("the peer did not send a hello".into()))
+                }
             }),
         }
     }
@@ -138,7 +142,7 @@ impl Link {
     async fn write(&self, head: &[u8], body: Bytes) -> Result<SendStream, Failure> {
         let lost = |_| match self.connection.close_reason() {
             Some(error) => Failure::from(error),
-            None => Failure::from(&Refusal::Request("the peer stopped the stream".into())),
+            None => Failure::from(&PeerRefusal::Request("the peer stopped the stream".into())),
         };
         let mut stream = self.connection.open_uni().await?;
         stream.write_all(head).await.map_err(lost)?;
@@ -174,12 +178,12 @@ impl Link {
 }
 
 /// Returns the certificate that the peer presented on `connection`.
-pub(super) fn presented(connection: &Connection) -> Result<Certificate, Refusal> {
+pub(super) fn presented(connection: &Connection) -> Result<Certificate, PeerRefusal> {
     let chain = connection
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<rustls::pki_types::CertificateDer<'static>>>().ok());
     let chain = chain.as_deref().and_then(|chain| chain.split_first());
-    let (leaf, others) = chain.ok_or(Refusal::NotOfThisKind)?;
+    let (leaf, others) = chain.ok_or(PeerRefusal::NotOfThisKind)?;
     Ok(Certificate::from_tls(leaf, others)?)
 }
 
@@ -214,6 +218,7 @@ impl Reader {
                 Some(()) = streams.next() => Wake::Done,
                 Some(()) = requests.next() => Wake::Done,
             };
+
             match wake {
                 // An empty datagram only serves to establish a connection.
                 Wake::Datagram(message) if message.is_empty() => {}

@@ -170,6 +170,7 @@ impl QuicCarrier {
             read,
             timing,
         } = config;
+
         let own_identity = watch::Sender::new(identity.clone());
         let trust = Trust::new(
             own_identity.subscribe(),
@@ -191,6 +192,7 @@ impl QuicCarrier {
         let client = |transport| {
             instance.mark(tls::client_config(verifier.clone(), present(), protocols, transport))
         };
+
         let has_relay = relay.is_some();
         let direct = server(tls::direct(&timing));
         let endpoint_config = tls::endpoint_config(identity.key());
@@ -207,6 +209,7 @@ impl QuicCarrier {
         let (introduced, introductions) = watch::channel(BTreeMap::new());
         let (public, public_updates) = watch::channel(BTreeMap::new());
         let (kept, to_keep) = watch::channel(BTreeSet::new());
+
         let own = identity.node();
         let identity = own_identity;
         let context = Context {
@@ -234,13 +237,14 @@ impl QuicCarrier {
                 .map(|roster| Gate::new(roster, identity.subscribe(), clock.clone(), instance)),
             read,
             enrolment: admission
-                .map(|how| {
-                    Enrolment::new(identity.subscribe(), revoked.clone(), roster.clone(), how)
+                .map(|admission| {
+                    Enrolment::new(identity.subscribe(), revoked.clone(), roster.clone(), admission)
                 })
                 .map(Arc::new),
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
+
         let carrier = Self {
             address: canonical(advertise.unwrap_or(local)),
             endpoint,
@@ -259,6 +263,7 @@ impl QuicCarrier {
             tracker: context.tracker.clone(),
             stop: context.stop.clone(),
         };
+
         let router = Router {
             context: context.clone(),
             sends: to_send,
@@ -300,6 +305,7 @@ impl QuicCarrier {
                 traffic: known.meter.read(),
             })
         });
+
         let mut peers: Vec<_> = peers.collect();
         peers.sort_by_key(|peer| peer.address);
         peers
@@ -438,12 +444,14 @@ impl QuicCarrier {
             let validity = Validity::starting(now, length);
             return Ok(own.authority.issue(&identity.key().public_key(), name, validity));
         }
+
         let session = self.session(issuer).ok_or_else(|| {
             Failure::new(FailureReason::Unreachable, format!("no connection to node {issuer}"))
         })?;
         let request = Request { name: name.clone(), clock: now.unix_timestamp() };
         let response = tokio::time::timeout(RENEWAL_TIMEOUT, session.renew(&request)).await;
         let admitted = response.unwrap_or_else(|_| Err(Failure::timeout(RENEWAL_TIMEOUT)))?;
+
         let certificate = Certificate::from_pem(admitted.certificate.as_bytes())
             .map_err(|error| Failure::from(&error.into()))?;
         Anchor::new(identity.authorities())

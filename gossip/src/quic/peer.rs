@@ -14,7 +14,7 @@ use super::{
     dialer::{Attempt, Dialer},
     link::Link,
     links::Links,
-    refusal::{Failure, FailureReason, Refusal},
+    refusal::{Failure, FailureReason, PeerRefusal},
     relay::virtual_address,
     router::Event,
     traffic::{Delivery, Meter},
@@ -140,6 +140,7 @@ impl Peer {
                 Some(unsent) = self.writers.next() => Wake::Written(unsent),
                 () = time::sleep_until(deadline) => Wake::Deadline,
             };
+
             match wake {
                 Wake::Command(command) => self.execute(command).await,
                 Wake::Dialled((address, outcome)) => self.dialled(address, outcome).await,
@@ -207,9 +208,10 @@ impl Peer {
     /// Adopts `link`, or rejects it as a cloned identity if the node still responded at `other`.
     async fn settle(&mut self, link: Link, other: Option<SocketAddr>) {
         let Some(other) = other else { return self.adopt(link).await };
-        let refusal = Refusal::Copied { node: link.peer.node, other };
+        let refusal = PeerRefusal::Copied { node: link.peer.node, other };
         link.close(&refusal.to_string());
-        let (address, failure) = (link.address, Failure::from(&refusal));
+        let address = link.address;
+        let failure = Failure::from(&refusal);
         self.notify_router(Event::Failed { address, failure, connected: false }).await;
     }
 
@@ -217,7 +219,8 @@ impl Peer {
     /// QUIC alone would wait for the much longer idle timeout.
     async fn close_if_unresponsive(&mut self) {
         let Some(link) = self.links.preferred().cloned() else { return };
-        let (id, frames) = (link.id(), link.received_frames());
+        let id = link.id();
+        let frames = link.received_frames();
         self.expected = self.expected.filter(|known| (known.link, known.frames) == (id, frames));
         let silence = self.context.timing.silence;
         if self.expected.is_some_and(|known| known.since.elapsed() >= silence) {
@@ -228,9 +231,14 @@ impl Peer {
 
     /// Starts the acknowledgement timer for a send, unless the timer is already running.
     fn expect_ack(&mut self) {
-        if let (None, Some(link)) = (self.expected, self.links.preferred()) {
-            let (link, frames) = (link.id(), link.received_frames());
-            self.expected = Some(PendingAck { link, frames, since: Instant::now() });
+        if self.expected.is_none()
+            && let Some(link) = self.links.preferred()
+        {
+            self.expected = Some(PendingAck {
+                link: link.id(),
+                frames: link.received_frames(),
+                since: Instant::now(),
+            });
         }
     }
 
@@ -253,7 +261,8 @@ impl Peer {
         let now = Instant::now();
         if self.direct_due().is_some_and(|at| at <= now) {
             if let Some(link) = self.upgradable() {
-                (self.upgraded, self.turn) = (Some(link), 0);
+                self.upgraded = Some(link);
+                self.turn = 0;
             }
             let candidates = self.candidates();
             let address = candidates[self.turn % candidates.len()];
@@ -319,7 +328,9 @@ impl Peer {
                 self.meter.sent(Delivery::Datagram, bytes);
                 continue;
             }
-            let (link, meter) = (link.clone(), self.meter.clone());
+
+            let link = link.clone();
+            let meter = self.meter.clone();
             self.writers.push(Box::pin(async move {
                 if link.send_on_stream(message.clone(), &meter).await {
                     None
@@ -363,7 +374,8 @@ impl Peer {
             }
             (Err(failure), _) => failure,
         };
-        // A peer's private address may belong to another cluster's host at this site.
+
+        // Another cluster counts as no answer, because a local host may have the peer's private address.
         if matches!(
             failure.reason,
             FailureReason::Timeout | FailureReason::Unreachable | FailureReason::WrongCluster
@@ -407,16 +419,20 @@ impl Peer {
             // closes that connection.
             self.context.tracker.spawn(async move { other.flush(PROBE_TIMEOUT).await });
         }
-        let (id, connection) = (link.id(), link.connection.clone());
+
+        let id = link.id();
+        let connection = link.connection.clone();
         self.lost.push(Box::pin(async move { (id, connection.closed().await) }));
         let reader = link.clone().read(self.context.clone(), self.meter.clone());
         self.context.tracker.spawn(reader);
+
         self.relay.abandon_slow();
         if !link.relayed {
             self.direct.abandon_slow();
             self.unanswered = 0;
             self.remember(link.address);
         }
+
         let now = self.context.clock.now();
         let replace_after = self.context.timing.replace_after(link.expires() - now, rand::random());
         self.links.add(link, replace_after, &self.context.timing);
@@ -430,6 +446,7 @@ impl Peer {
         if matches!(error, ConnectionError::Reset | ConnectionError::TimedOut) {
             self.wanted_until = Instant::now() + KEEP_DIALLING;
         }
+
         let failure = Failure::from(error);
         tracing::debug!(peer = %link.peer.node, address = %link.address, reason = %failure,
             "peer connection closed");
@@ -438,6 +455,7 @@ impl Peer {
             let connected = !self.links.is_empty();
             self.notify_router(Event::Failed { address: link.address, failure, connected }).await;
         }
+
         let limit = self.max_backoff(&failure);
         let dialer = if link.relayed { &mut self.relay } else { &mut self.direct };
         if link.since.elapsed() < MIN_STABLE_AGE {
@@ -486,7 +504,8 @@ impl Peer {
 
     async fn publish(&mut self) {
         let Target::Node(node) = self.target else { return };
-        let (links, addresses) = (self.links.by_preference(), self.candidates());
+        let links = self.links.by_preference();
+        let addresses = self.candidates();
         self.notify_router(Event::LinksChanged { node, links, addresses }).await;
     }
 
@@ -512,6 +531,7 @@ impl Peer {
     async fn stop(mut self) {
         self.direct.cancel();
         self.relay.cancel();
+
         let connected = !self.links.is_empty();
         let sent = async {
             while connected && !(self.queue.is_empty() && self.writers.is_empty()) {
@@ -523,6 +543,7 @@ impl Peer {
                 }
             }
         };
+
         // Messages still unsent at the timeout are dropped, which the transport contract allows.
         let _ = time::timeout(FLUSH_TIMEOUT, sent).await;
         if let Some(link) = self.links.preferred().cloned() {

@@ -11,7 +11,7 @@ use super::{
     acceptor::Context,
     enrolment::{self, Request, Response, read_json, write_json},
     link::Link,
-    refusal::{Failure, FailureReason, Refusal},
+    refusal::{Failure, FailureReason, PeerRefusal},
     rename,
     session::Session,
 };
@@ -44,8 +44,10 @@ pub(super) async fn serve(
         Ok(Ok(MemberRequest::Renewal(request))) => enrolment::renew(context, link, &request),
         Ok(Ok(MemberRequest::Read { read })) => serve_read(context, read).await,
         Ok(Ok(MemberRequest::Rename { rename })) => rename::serve(context, &rename).await,
-        Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
-        Err(_) => Response::refused(&Refusal::Request("timed out reading the request".to_owned())),
+        Ok(Err(why)) => Response::refused(&PeerRefusal::Request(why)),
+        Err(_) => {
+            Response::refused(&PeerRefusal::Request("timed out reading the request".to_owned()))
+        }
     };
     // If the response is lost, the member retries the request.
     let _ = write_json(&mut send, &response).await;
@@ -53,14 +55,14 @@ pub(super) async fn serve(
 
 async fn serve_read(context: &Context, what: String) -> Response {
     let Some(read) = &context.read else {
-        return Response::refused(&Refusal::Request(
+        return Response::refused(&PeerRefusal::Request(
             "remote reads are disabled on this agent".to_owned(),
         ));
     };
     match tokio::time::timeout(read_timeout(&what), read(what)).await {
         Ok(Ok(text)) => Response::Told(text),
-        Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
-        Err(_) => Response::refused(&Refusal::Busy),
+        Ok(Err(why)) => Response::refused(&PeerRefusal::Request(why)),
+        Err(_) => Response::refused(&PeerRefusal::Busy),
     }
 }
 

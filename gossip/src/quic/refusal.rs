@@ -15,7 +15,7 @@ use crate::identity::{InvalidCertificate, TokenRefusal, Validity, format_time};
 /// - `Copied` contains [`OTHER_HOST`], followed by the address and a space.
 /// - `Revoked` contains the full node ID.
 #[derive(Debug)]
-pub(crate) enum Refusal {
+pub(crate) enum PeerRefusal {
     WrongCluster {
         theirs: ClusterId,
         ours: ClusterId,
@@ -66,7 +66,7 @@ pub(crate) enum Refusal {
     Internal(String),
 }
 
-impl Refusal {
+impl PeerRefusal {
     pub(crate) fn reason(&self) -> FailureReason {
         match self {
             Self::WrongCluster { .. } => FailureReason::WrongCluster,
@@ -92,7 +92,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PeerRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.reason())?;
         match self {
@@ -177,15 +177,15 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl std::error::Error for Refusal {}
+impl std::error::Error for PeerRefusal {}
 
-impl From<TokenRefusal> for Refusal {
+impl From<TokenRefusal> for PeerRefusal {
     fn from(refusal: TokenRefusal) -> Self {
         Self::Token(refusal)
     }
 }
 
-impl From<InvalidCertificate> for Refusal {
+impl From<InvalidCertificate> for PeerRefusal {
     fn from(error: InvalidCertificate) -> Self {
         Self::Certificate(error)
     }
@@ -249,7 +249,7 @@ reasons! {
 }
 
 impl FailureReason {
-    /// Parses the reason code at the start of a [`Refusal`] message. Unknown codes map to
+    /// Parses the reason code at the start of a [`PeerRefusal`] message. Unknown codes map to
     /// `Protocol`.
     fn of_text(text: &str) -> Self {
         let code = text.split(':').next().unwrap_or_default();
@@ -356,8 +356,8 @@ impl From<quinn::ConnectionError> for Failure {
     }
 }
 
-impl From<&Refusal> for Failure {
-    fn from(refusal: &Refusal) -> Self {
+impl From<&PeerRefusal> for Failure {
+    fn from(refusal: &PeerRefusal) -> Self {
         Self::new(refusal.reason(), refusal.to_string())
     }
 }
@@ -398,7 +398,7 @@ mod tests {
 
     #[test]
     fn reason_is_parsed_from_tls_error() {
-        let refusal = Refusal::WrongCluster {
+        let refusal = PeerRefusal::WrongCluster {
             theirs: ClusterId::from([1; 16]),
             ours: ClusterId::from([2; 16]),
         };
@@ -411,7 +411,7 @@ mod tests {
     #[test]
     fn cloned_node_learns_address_of_original() {
         let other = "192.0.2.7:6790".parse().unwrap();
-        let refusal = Refusal::Copied { node: NodeId::from([1; 16]), other };
+        let refusal = PeerRefusal::Copied { node: NodeId::from([1; 16]), other };
         assert_eq!(Failure::by_peer(&refusal.to_string()).copied_from(), Some(other));
         assert_eq!(
             Failure::from(&refusal).copied_from(),

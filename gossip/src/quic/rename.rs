@@ -17,7 +17,7 @@ use super::{
     acceptor::Context,
     enrolment::Response,
     query::MemberRequest,
-    refusal::{Failure, Refusal},
+    refusal::{Failure, PeerRefusal},
     tls,
     trust::credential,
 };
@@ -85,12 +85,13 @@ impl QuicCarrier {
 pub(super) async fn serve(context: &Context, pem: &str) -> Response {
     let known = context.gate.as_ref().map(|gate| gate.roster.statements()).unwrap_or_default();
     let identity = context.identity.borrow().clone();
-    let (local, now) = (context.local.clone(), context.clock.now());
+    let local = context.local.clone();
+    let now = context.clock.now();
     let verified = verify(&identity, &known, pem, now);
     let renamed = off_worker(move || {
         let (name, proof) = verified?;
         let stored = local.change(|own| own.renamed(name, proof));
-        stored.map_err(|error| Refusal::Internal(Chain(&error).to_string()))
+        stored.map_err(|error| PeerRefusal::Internal(Chain(&error).to_string()))
     })
     .await;
     renamed.map_or_else(|refusal| Response::refused(&refusal), |()| Response::Told(String::new()))
@@ -101,7 +102,7 @@ fn verify(
     known: &Statements,
     pem: &str,
     now: OffsetDateTime,
-) -> Result<(Label, Certificate), Refusal> {
+) -> Result<(Label, Certificate), PeerRefusal> {
     let certificate = Certificate::from_pem(pem.as_bytes())?;
     let strict = Rules { strict_expiry: true, ..Rules::default() };
     let is_valid = strict.admit(known, &credential(identity, known, &certificate, now)).is_ok();
@@ -110,9 +111,9 @@ fn verify(
     let is_own = certificate.public_key() == identity.key().public_key();
     match certificate.name().and_then(|name| name.parse().ok()) {
         Some(name) if is_valid && is_recent && is_own => Ok((name, certificate)),
-        Some(_) | None => {
-            Err(Refusal::Request("certificate is outdated or untrusted; check the clocks".into()))
-        }
+        Some(_) | None => Err(PeerRefusal::Request(
+            "certificate is outdated or untrusted; check the clocks".into(),
+        )),
     }
 }
 

@@ -19,7 +19,7 @@ use super::{
     failure_log::FailureLog,
     link::Link,
     peer::{Command, Peer, Target},
-    refusal::{Failure, FailureReason, Refusal},
+    refusal::{Failure, FailureReason, PeerRefusal},
     relay::node_behind,
     traffic::Meter,
 };
@@ -133,6 +133,7 @@ impl Router {
                 _ = ticker.tick() => Wake::Keep,
                 Some((to, message)) = self.sends.recv() => Wake::Send(to, message),
             };
+
             match wake {
                 Wake::Event(event) => self.take(event),
                 Wake::Send(to, message) => self.send(to, message),
@@ -140,7 +141,7 @@ impl Router {
                 Wake::Keep => self.maintain(),
                 Wake::Revoked => self.close_where(|link, revoked| {
                     let node = link.peer.node;
-                    revoked.contains(&node).then_some(Refusal::Revoked(node))
+                    revoked.contains(&node).then_some(PeerRefusal::Revoked(node))
                 }),
                 Wake::Stop => return self.stop(),
             }
@@ -167,9 +168,10 @@ impl Router {
             Event::LinksChanged { node, links, addresses } => {
                 // The node may have been removed while its handshake was in progress.
                 if self.revoked.borrow().contains(&node) {
-                    let refusal = Refusal::Revoked(node).to_string();
+                    let refusal = PeerRefusal::Revoked(node).to_string();
                     links.iter().for_each(|link| link.close(&refusal));
                 }
+
                 self.edit(|view| {
                     if links.iter().any(|link| !link.relayed) {
                         addresses.iter().for_each(|address| drop(view.last.remove(address)));
@@ -277,7 +279,8 @@ impl Router {
 
     /// Closes connections that are no longer authorised, and keeps the requested members connected.
     fn maintain(&mut self) {
-        let (own, now) = (self.context.own, self.context.clock.now());
+        let own = self.context.own;
+        let now = self.context.clock.now();
         match self.context.gate.clone() {
             Some(gate) => self.close_where(|link, _| gate.review(link, now)),
             None => self.close_where(|link, _| link.expired(own, now)),
@@ -298,7 +301,7 @@ impl Router {
     }
 
     /// Closes every connection for which the callback returns a refusal.
-    fn close_where(&mut self, check: impl Fn(&Link, &BTreeSet<NodeId>) -> Option<Refusal>) {
+    fn close_where(&mut self, check: impl Fn(&Link, &BTreeSet<NodeId>) -> Option<PeerRefusal>) {
         let revoked = self.revoked.borrow_and_update().clone();
         let view = self.published.borrow().clone();
         for link in view.peers.values().flat_map(|known| &known.links) {

@@ -132,6 +132,7 @@ pub(super) fn direct(timing: &Timing) -> TransportConfig {
     // wake-up on both sides.
     let mut at_once = AckFrequencyConfig::default();
     at_once.ack_eliciting_threshold(VarInt::from_u32(0));
+
     let mut config = TransportConfig::default();
     config
         .ack_frequency_config(Some(at_once))

@@ -21,7 +21,7 @@ use tokio::sync::watch;
 use weft_model::{ClusterId, NodeId};
 use weft_replication::membership::{Credential, Signers};
 
-use super::{clock::Clock, refusal::Refusal};
+use super::{clock::Clock, refusal::PeerRefusal};
 use crate::{
     Roster, Statements,
     identity::{Certificate, Identity, PublicKey, Subject, Token, TokenId, Validity},
@@ -61,12 +61,12 @@ pub(crate) fn refuse_dismissed(
     certificate: &Certificate,
     node: NodeId,
     dismissed: &Dismissed,
-) -> Result<(), Refusal> {
+) -> Result<(), PeerRefusal> {
     match certificate.issuer().map(Certificate::subject) {
         Some(Subject::Issuer { node: issuer, .. })
             if dismissed.get(issuer).is_some_and(|certified| !certified.contains(&node)) =>
         {
-            Err(Refusal::Dismissed(*issuer))
+            Err(PeerRefusal::Dismissed(*issuer))
         }
         Some(_) | None => Ok(()),
     }
@@ -88,9 +88,9 @@ impl Trust {
     }
 
     /// Verifies a member's client certificate and rejects the local node's own identity.
-    pub(super) fn verify_member(&self, certificate: &Certificate) -> Result<(), Refusal> {
+    pub(super) fn verify_member(&self, certificate: &Certificate) -> Result<(), PeerRefusal> {
         match self.verify_node(certificate)? {
-            node if node == self.node => Err(Refusal::OwnIdentity(node)),
+            node if node == self.node => Err(PeerRefusal::OwnIdentity(node)),
             _ => Ok(()),
         }
     }
@@ -98,12 +98,12 @@ impl Trust {
     /// Verifies a member's certificate and returns its node ID. Accepts the local node's own
     /// certificate, so that a suspected clone must first prove in the handshake that it holds the
     /// key.
-    fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, Refusal> {
+    fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, PeerRefusal> {
         if let Some(roster) = &self.roster {
             let node = claimed_node(self.cluster, certificate)?;
             self.refuse_revoked(node)?;
             let is_blocked = roster.rules().blocked.contains(&node);
-            return if is_blocked { Err(Refusal::Blocked(node)) } else { Ok(node) };
+            return if is_blocked { Err(PeerRefusal::Blocked(node)) } else { Ok(node) };
         }
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let node = anchor.verify(self.cluster, certificate, self.clock.now())?;
@@ -117,21 +117,21 @@ impl Trust {
         token: TokenId,
         proof: &[u8; 32],
         key: &PublicKey,
-    ) -> Result<(), Refusal> {
-        let issuer = self.identity.borrow().issuer().cloned().ok_or(Refusal::NotIssuer)?;
+    ) -> Result<(), PeerRefusal> {
+        let issuer = self.identity.borrow().issuer().cloned().ok_or(PeerRefusal::NotIssuer)?;
         issuer.tokens.tokens().judge(token, key, proof, self.clock.now())?;
         self.refuse_revoked(key.node_id())
     }
 
-    fn refuse_revoked(&self, node: NodeId) -> Result<(), Refusal> {
-        if self.revoked.borrow().contains(&node) { Err(Refusal::Revoked(node)) } else { Ok(()) }
+    fn refuse_revoked(&self, node: NodeId) -> Result<(), PeerRefusal> {
+        if self.revoked.borrow().contains(&node) { Err(PeerRefusal::Revoked(node)) } else { Ok(()) }
     }
 
     fn verify_client(
         &self,
         end_entity: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRefusal> {
         let certificate = Certificate::from_tls(end_entity, others)?;
         match certificate.subject() {
             Subject::Joiner { token, proof } => {
@@ -156,19 +156,19 @@ impl TokenTrust {
         &self,
         leaf: &CertificateDer<'_>,
         others: &[CertificateDer<'_>],
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PeerRefusal> {
         let leaf = Certificate::from_tls(leaf, others)?;
         // Check the cluster ID before the CA, because a cluster mismatch is the clearer error.
         if let Subject::Node { cluster, .. } = *leaf.subject()
             && cluster != self.token.cluster
         {
-            return Err(Refusal::WrongCluster { theirs: cluster, ours: self.token.cluster });
+            return Err(PeerRefusal::WrongCluster { theirs: cluster, ours: self.token.cluster });
         }
         let authority = others
             .iter()
             .filter_map(|der| Certificate::from_der(der).ok())
             .find(|ca| self.accepts(ca))
-            .ok_or(Refusal::WrongAuthority { ours: self.token.authority })?;
+            .ok_or(PeerRefusal::WrongAuthority { ours: self.token.authority })?;
         Anchor::new([&authority]).verify(self.token.cluster, &leaf, self.now).map(drop)
     }
 
@@ -189,7 +189,8 @@ pub(crate) struct Anchor {
 impl Anchor {
     /// Trusts certificates signed by any of `authorities`, directly or through an issuer.
     pub(crate) fn new<'a>(authorities: impl IntoIterator<Item = &'a Certificate>) -> Self {
-        let (mut roots, mut fingerprint) = (RootCertStore::empty(), None);
+        let mut roots = RootCertStore::empty();
+        let mut fingerprint = None;
         for ca in authorities {
             // Skip a certificate that is not a valid trust anchor. Certificates that it signed are
             // then rejected.
@@ -205,22 +206,22 @@ impl Anchor {
         cluster: ClusterId,
         certificate: &Certificate,
         now: OffsetDateTime,
-    ) -> Result<NodeId, Refusal> {
+    ) -> Result<NodeId, PeerRefusal> {
         let node = claimed_node(cluster, certificate)?;
         self.verify_signature(certificate)?;
         let validity = certificate.validity();
         if validity.contains(now) {
             Ok(node)
         } else {
-            Err(Refusal::Clock { holder: node, validity, now })
+            Err(PeerRefusal::Clock { holder: node, validity, now })
         }
     }
 
     /// Verifies the chain and key usages as of the start of the certificate's validity. Expiry is
     /// checked separately, to produce an error that shows the validity period and the local time.
-    fn verify_signature(&self, certificate: &Certificate) -> Result<(), Refusal> {
+    fn verify_signature(&self, certificate: &Certificate) -> Result<(), PeerRefusal> {
         let begin = u64::try_from(certificate.validity().from.unix_timestamp()).unwrap_or(0);
-        let refusal = || Refusal::WrongAuthority { ours: self.fingerprint };
+        let refusal = || PeerRefusal::WrongAuthority { ours: self.fingerprint };
         let parsed = ParsedCertificate::try_from(certificate.der()).map_err(|_| refusal())?;
         let issuer: Vec<_> =
             certificate.issuer().map(|issuer| issuer.der().clone()).into_iter().collect();
@@ -237,19 +238,19 @@ impl Anchor {
 
 /// Returns the node ID in `certificate` if it is a node certificate of `cluster` for that node's
 /// key. Does not verify the signature.
-fn claimed_node(cluster: ClusterId, certificate: &Certificate) -> Result<NodeId, Refusal> {
+fn claimed_node(cluster: ClusterId, certificate: &Certificate) -> Result<NodeId, PeerRefusal> {
     let node = match *certificate.subject() {
         Subject::Node { cluster: theirs, .. } if theirs != cluster => {
-            return Err(Refusal::WrongCluster { theirs, ours: cluster });
+            return Err(PeerRefusal::WrongCluster { theirs, ours: cluster });
         }
         Subject::Node { node, .. } => node,
         Subject::Joiner { .. } | Subject::Issuer { .. } | Subject::Authority => {
-            return Err(Refusal::NotOfThisKind);
+            return Err(PeerRefusal::NotOfThisKind);
         }
     };
     let actual = certificate.public_key().node_id();
     if node != actual {
-        return Err(Refusal::ForeignKey { claimed: node, actual });
+        return Err(PeerRefusal::ForeignKey { claimed: node, actual });
     }
     Ok(node)
 }
@@ -358,12 +359,12 @@ macro_rules! server_verifier {
 
 server_verifier!(Trust, |self, end_entity, others| {
     Certificate::from_tls(end_entity, others)
-        .map_err(Refusal::from)
+        .map_err(PeerRefusal::from)
         .and_then(|certificate| self.verify_node(&certificate))
 });
 server_verifier!(TokenTrust, |self, end_entity, others| self.verify(end_entity, others));
 
-fn tls_error(refusal: Refusal) -> Error {
+fn tls_error(refusal: PeerRefusal) -> Error {
     Error::Other(OtherError(Arc::new(refusal)))
 }
 

@@ -27,14 +27,18 @@ pub const MAX_ADMITTED: usize = 4096;
 /// evenly between the names, so a name with rotating addresses cannot displace a stable one.
 #[doc(hidden)]
 pub fn surplus<K, N: Ord, T: Ord>(mut entries: Vec<(K, N, T)>, keep: usize) -> Vec<K> {
-    entries.sort_by(|a, b| b.2.cmp(&a.2));
-    let mut counts = BTreeMap::new();
-    let rank = |(position, (key, name, _)): (usize, (K, N, T))| {
-        let count: &mut usize = counts.entry(name).or_default();
+    entries.sort_by(|(_, _, time), (_, _, other_time)| other_time.cmp(time));
+
+    // The newest entries rank first. Any other ranks by its position among those of its name.
+    let mut counts: BTreeMap<N, usize> = BTreeMap::new();
+    let mut ranked = Vec::with_capacity(entries.len());
+    for (position, (key, name, _)) in entries.into_iter().enumerate() {
+        let count = counts.entry(name).or_default();
         *count += 1;
-        (if position < keep / 2 { 0 } else { *count }, key)
-    };
-    let mut ranked: Vec<_> = entries.into_iter().enumerate().map(rank).collect();
+        let rank = if position < keep / 2 { 0 } else { *count };
+        ranked.push((rank, key));
+    }
+
     ranked.sort_by_key(|(rank, _)| *rank);
     ranked.into_iter().skip(keep).map(|(_, key)| key).collect()
 }

@@ -77,7 +77,8 @@ impl AliasBlock {
     /// Iterates over the block's addresses, starting with the one that has the low bits of `ip`.
     /// The first address is therefore the alias of a container with the address `ip`.
     pub fn starting_at(self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
-        let (first, mask) = (bits(self.net.network()), bits(self.net.hostmask()));
+        let first = bits(self.net.network());
+        let mask = bits(self.net.hostmask());
         (0..=mask)
             .map(move |step| with_bits(self.via, first | (bits(ip).wrapping_add(step) & mask)))
     }

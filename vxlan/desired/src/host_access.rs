@@ -29,7 +29,10 @@ impl NetworkPolicy {
 
     /// Returns whether the host may connect to any address.
     pub fn admits_host(&self) -> bool {
-        self.allowed.range(Self::HOST_ACCESS..).nth(1).is_some_and(|it| it.group == Self::GATEWAY)
+        self.allowed
+            .range(Self::HOST_ACCESS..)
+            .nth(1)
+            .is_some_and(|entry| entry.group == Self::GATEWAY)
     }
 
     /// Returns whether anything other than the host's access is set.
@@ -38,8 +41,8 @@ impl NetworkPolicy {
             self;
         let mut ends = allowed.first().into_iter().chain(allowed.last());
         *record
-            || ends.any(|it| it.group != Self::GATEWAY)
-            || [denied, audited, allowed_by].iter().any(|it| !it.is_empty())
+            || ends.any(|entry| entry.group != Self::GATEWAY)
+            || [denied, audited, allowed_by].iter().any(|entries| !entries.is_empty())
             || !(groups.is_empty() && verdicts.is_empty() && owners.is_empty())
             || *egress != EgressPolicy::default()
     }

@@ -173,8 +173,8 @@ impl PortBlock {
         let mut next = Some(first.port);
         iter::from_fn(move || {
             let port = next.filter(|port| *port <= last.port)?;
-            let fits = |it: &Self| {
-                port.get() % it.size == 0 && last.port.get() - port.get() >= it.size - 1
+            let fits = |block: &Self| {
+                port.get() % block.size == 0 && last.port.get() - port.get() >= block.size - 1
             };
             let block = Self::ALL.into_iter().rfind(fits)?;
             next = port.checked_add(block.size);

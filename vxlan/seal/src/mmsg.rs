@@ -102,6 +102,7 @@ impl SendBatch {
             }
             count += 1;
         }
+
         let fd = socket.as_fd().as_raw_fd();
         // SAFETY: the first `count` headers were just initialised. The packets, addresses, iovecs
         // and control messages that they point to outlive the call, and have not been mutably
@@ -201,6 +202,7 @@ impl ReceiveBatch {
             header.msg_controllen = size_of::<Control>();
             header.msg_flags = 0;
         }
+
         let fd = socket.as_fd().as_raw_fd();
         // SAFETY: the arena has exactly `count` slots and `count <= SLOTS`, so the first `count`
         // headers were just initialised. Each points to disjoint buffers of the stated lengths,

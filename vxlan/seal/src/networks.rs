@@ -135,7 +135,8 @@ impl Networks {
 
 impl NetworkState {
     fn with_forwarding(&self, forwarding: Arc<Forwarding>) -> Self {
-        let (tap, traffic) = (Arc::clone(&self.tap), Arc::clone(&self.traffic));
+        let tap = Arc::clone(&self.tap);
+        let traffic = Arc::clone(&self.traffic);
         Self { number: self.number, tap, forwarding, traffic, fault: self.fault.clone() }
     }
 

@@ -76,6 +76,7 @@ impl Shared {
                 warnings.insert(warning);
             }
         }
+
         let queues = sockets.len();
         let (control, inbox, relay_path) = inbox::channels();
         let (steered, ends) = (0..queues)
@@ -169,7 +170,8 @@ impl Shared {
 
     /// Marks a network as broken after a permanent read or write error on its TAP.
     pub(crate) fn tap_failed(&self, network: &NetworkState, error: &io::Error) {
-        let (id, tap) = (network.forwarding.network, &network.tap.name);
+        let id = network.forwarding.network;
+        let tap = &network.tap.name;
         let is_new = self.broken.send_if_modified(|broken| broken.insert(id));
         if is_new {
             tracing::warn!(network = %id, %tap, %error, "TAP device failed; the network is down until the device is recreated");

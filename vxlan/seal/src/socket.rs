@@ -171,6 +171,7 @@ fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String
         let _ = socket.set_recv_buffer_size(BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(BUFFER_BYTES);
     }
+
     // The kernel reports twice the requested size, to account for its own overhead.
     let granted = |size: io::Result<usize>| size.unwrap_or_default() / 2;
     let receive = granted(socket.recv_buffer_size());

@@ -50,6 +50,7 @@ impl Tunnel {
         if config.port == 0 || config.port.checked_add(u16::from(config.queues) - 1).is_none() {
             return Err(StartError::Port { port: config.port, queues: config.queues });
         }
+
         let (shared, ends) = Shared::open(config)?;
         let started = ends
             .steered
@@ -61,6 +62,7 @@ impl Tunnel {
             .and_then(|()| {
                 control::spawn(&shared, ends.control, members, tracker.token(), stop.clone())
             });
+
         match started {
             Ok(()) => Ok(Self { shared }),
             Err(error) => {

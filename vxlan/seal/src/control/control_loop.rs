@@ -90,7 +90,9 @@ impl ControlLoop {
         self.members = members;
         self.shared.sessions.store(Arc::clone(self.keys.sessions()));
         self.update_records(now);
-        (self.roots_changed, self.routes_changed, self.members_changed) = (true, true, true);
+        self.roots_changed = true;
+        self.routes_changed = true;
+        self.members_changed = true;
     }
 
     /// Applies an event from a worker thread.
@@ -103,7 +105,7 @@ impl ControlLoop {
             Event::PeerSeen { peer, socket, from } => {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
-                // A sender tolerates lost probes only while it hears this host's.
+                // Probe the sender often, because it tolerates lost probes only while it receives ours.
                 self.path_table.used(now, peer);
             }
             Event::PeerUsed { peer } => self.path_table.used(now, peer),
@@ -134,7 +136,8 @@ impl ControlLoop {
     /// Polls the state that changes without an event: networks, session expiry and counters.
     pub(super) fn refresh(&mut self, now: Instant) {
         self.update_records(now);
-        (self.roots_changed, self.routes_changed) = (true, true);
+        self.roots_changed = true;
+        self.routes_changed = true;
     }
 
     /// Executes the path table's actions and publishes routes and status if they changed.
@@ -161,7 +164,7 @@ impl ControlLoop {
 
     fn execute(&mut self, now: Instant, action: Action) {
         match action {
-            // A peer at another site may have the same private address as this node.
+            // Do not probe this node's own address, which a peer at another site may have too.
             Action::Probe { via: Via::Udp(path), .. }
                 if self.shared.sockets.iter().any(|own| own.local() == path.remote) => {}
             Action::Probe { peer, via, id, size, root } => {
@@ -203,9 +206,11 @@ impl ControlLoop {
             return self.opened_counters().dropped(DropReason::Malformed, 1);
         };
         self.opened_counters().carried(1, body.len() as u64);
+
         let peer = session.peer;
         let unconfirmed = self.unconfirmed.get(&peer);
         self.roots_changed |= unconfirmed.is_some_and(|roots| roots.contains(&session.root.id()));
+
         let valid = match meta.content {
             Content::Probe => self.reply_to_probe(now, &session, via, body, packet.len()),
             Content::ProbeReply => Reply::decode(body).is_ok_and(|reply| {
@@ -283,6 +288,7 @@ impl ControlLoop {
         if matches!(via, Via::Relay(_)) {
             return false;
         }
+
         match kind {
             Payload::Datagram => {
                 let datagram = Bytes::copy_from_slice(payload);
@@ -356,6 +362,7 @@ impl ControlLoop {
         if let Err(reason) = self.keys.seal(now, peer, root, &mut packet) {
             return self.sealed_counters().dropped(reason, 1);
         }
+
         match via {
             Via::Relay(relay) => self.send_relayed(now, relay, peer, Payload::Packet, &packet),
             Via::Udp(path) => match self.send_datagram(path, &packet) {
@@ -392,6 +399,7 @@ impl ControlLoop {
             busy.extend(carried.forwarding.remotes.values().map(|endpoint| endpoint.node));
             busy.extend(&carried.forwarding.flood);
         }
+
         let mut records = BTreeMap::new();
         for (&id, peer) in &self.members.peers {
             if let Some(offer) = &peer.offer {
@@ -405,6 +413,7 @@ impl ControlLoop {
                 records.insert(id, record);
             }
         }
+
         if records != self.records {
             self.path_table.set_peers(now, &records);
             self.records = records;
@@ -443,6 +452,7 @@ impl ControlLoop {
 
         let is_direct = |route: &Route| route.up && route.relay.is_none();
         self.observed.retain(|peer| self.path_table.route(peer).is_some_and(is_direct));
+
         let shared = &self.shared;
         shared.loss.store(Arc::new(self.path_table.loss()));
         let status = TunnelStatus {

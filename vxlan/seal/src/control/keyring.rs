@@ -136,6 +136,7 @@ impl Keyring {
             },
         };
         let root = Arc::clone(root);
+
         if self.sealers.get(&root.id()).is_some_and(|sealer| sealer.suite() != suite) {
             self.sealers.remove(&root.id());
         }
@@ -146,6 +147,7 @@ impl Keyring {
                 place.insert(sealer.map_err(|_| DropReason::NoKey)?)
             }
         };
+
         sealer.seal(now, packet).map_err(|error| match error {
             Unsealed::Expired => DropReason::Expired,
             Unsealed::Exhausted => DropReason::NoKey,

@@ -68,6 +68,7 @@ async fn run(
                 None => std::future::pending().await,
             }
         };
+
         // Every arm is cancel-safe and none awaits in its body.
         let wake = tokio::select! {
             () = stop.cancelled() => Wake::Stop,
@@ -81,6 +82,7 @@ async fn run(
             () = shared.networks.changed.notified() => Wake::Report,
             () = time::sleep_until(refresh) => Wake::Report,
         };
+
         let now = time::Instant::now().into();
         match wake {
             Wake::Stop => return shared.stop.set(),

@@ -66,22 +66,24 @@ pub(super) fn status(
 ) -> BTreeMap<NodeId, PeerStatus> {
     let names = |id: NodeId| members.peers.get(&id).map(|peer| &peer.name);
     let peer_status = |(&id, peer): (&NodeId, &Peer)| {
-        let found = path_table.route(id);
+        let route = path_table.route(id);
         let root = keys.sending_root(now, id).ok();
-        let epochs = || QueueId::all().filter(|queue| *queue != QueueId::CONTROL);
+        let data_queues = || QueueId::all().filter(|queue| *queue != QueueId::CONTROL);
         let status = PeerStatus {
             name: peer.name.clone(),
             address: peer.address,
-            path: found.map_or(PathStatus::Down, path_status),
+            path: route.map_or(PathStatus::Down, path_status),
             confirmed: root.is_some(),
             suite: keys.suite(id),
-            rtt: found.and_then(|route| route.rtt),
-            path_mtu: found.map(|route| route.path_mtu(peer.address)),
-            epoch: root
-                .map_or(0, |root| epochs().map(|l| root.sending_epoch(l)).max().unwrap_or(0)),
-            rekeys: root
-                .map_or(0, |root| epochs().map(|queue| u64::from(root.sending_epoch(queue))).sum()),
-            fault: fault(now, id, peer, keys, found, &names),
+            rtt: route.and_then(|route| route.rtt),
+            path_mtu: route.map(|route| route.path_mtu(peer.address)),
+            epoch: root.map_or(0, |root| {
+                data_queues().map(|queue| root.sending_epoch(queue)).max().unwrap_or(0)
+            }),
+            rekeys: root.map_or(0, |root| {
+                data_queues().map(|queue| u64::from(root.sending_epoch(queue))).sum()
+            }),
+            fault: fault(now, id, peer, keys, route, &names),
         };
         (id, status)
     };
@@ -105,7 +107,7 @@ fn fault<'a>(
     id: NodeId,
     peer: &Peer,
     keys: &Keyring,
-    found: Option<&path::Route>,
+    route: Option<&path::Route>,
     names: &impl Fn(NodeId) -> Option<&'a Label>,
 ) -> Option<String> {
     let name = &peer.name;
@@ -121,6 +123,7 @@ fn fault<'a>(
              suites in the configuration"
         ));
     }
+
     match keys.sending_root(now, id) {
         Err(DropReason::Expired) => {
             return Some(format!(
@@ -143,7 +146,8 @@ fn fault<'a>(
         }
         Ok(_) => {}
     }
-    match found {
+
+    match route {
         Some(route) if route.up => None,
         Some(path::Route { relay: Some(via), .. }) => {
             let via = names(*via).map_or_else(|| via.short(), Label::to_string);

@@ -30,6 +30,7 @@ pub(super) fn sum(bytes: &[u8]) -> u16 {
                 u64::from(u32::from_ne_bytes(word.try_into().expect("each chunk has four bytes")));
         }
     }
+
     let mut total = sums.iter().sum::<u64>();
     let mut words = blocks.remainder().chunks_exact(2);
     for word in &mut words {

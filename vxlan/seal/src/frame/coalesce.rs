@@ -97,6 +97,7 @@ impl<K: Copy + Eq> Coalescer<K> {
         if bytes.len() > MAX_FRAME {
             return Err(Malformed::TooLong { len: bytes.len(), most: MAX_FRAME });
         }
+
         let Some(l4) = headers.l4() else {
             if part.partial || part.segment {
                 return Err(Malformed::Unusual);
@@ -126,6 +127,7 @@ impl<K: Copy + Eq> Coalescer<K> {
                 return Ok(());
             }
         }
+
         if fit && candidate.may_begin() && !part.last {
             self.begin(arena, &candidate, &mut emit);
         } else {

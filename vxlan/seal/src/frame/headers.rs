@@ -167,6 +167,7 @@ impl Ip {
             (0, _) => Fragment::First,
             _ => Fragment::Later,
         };
+
         let [.., a, b, c, d, e, f, g, h] = *header;
         let mut ip = Self {
             source: Ipv4Addr::new(a, b, c, d).into(),
@@ -224,8 +225,10 @@ impl Ip {
                 AUTHENTICATION => 4,
                 _ => return Ok(()),
             };
+
             let extension = at::<8>(packet, self.payload, "IPv6 extension")?;
-            let (next, more) = (extension[0], usize::from(extension[1]));
+            let next = extension[0];
+            let more = usize::from(extension[1]);
             let len = match self.protocol {
                 FRAGMENT => {
                     let position = u16::from_be_bytes([extension[2], extension[3]]);
@@ -242,6 +245,7 @@ impl Ip {
             if self.payload + len > self.end {
                 return Err(Malformed::Truncated { header: "IPv6 extension", len: frame.len() });
             }
+
             self.payload += len;
             self.protocol = next;
             self.extended = true;

@@ -65,12 +65,14 @@ fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacA
     if request.operation != ArpOperation::REQUEST || request.sender_ipv4 == request.target_ipv4 {
         return Answer::Quiet;
     }
+
     let Some(owner) = lookup(request.target_ipv4_addr().into()) else {
         return unknown(request.sender_ipv4_addr().is_unspecified());
     };
     if owner == source || owner == sender {
         return Answer::Quiet;
     }
+
     let reply = ArpEthIpv4Packet {
         operation: ArpOperation::REPLY,
         sender_mac: owner.octets(),

@@ -265,6 +265,7 @@ impl<K: Copy + Eq> Slot<K> {
         if let Some(tcp) = tcp {
             headers[offset + 13] = tcp.flags | self.closing;
         }
+
         let alone = self.packets == 1;
         let vnet = match (alone, self.part.partial) {
             (true, false) => VnetHeader { checksum: Checksum::Valid, ..VnetHeader::default() },
@@ -280,6 +281,7 @@ impl<K: Copy + Eq> Slot<K> {
                 partial(&self.l4, Some(super_frame(&self.l4, size)))
             }
         };
+
         self.head[..VNET_LEN].copy_from_slice(&vnet.to_bytes());
         Some(Built {
             key,

@@ -175,7 +175,8 @@ impl Form {
         let Checksum::Partial { start, offset } = checksum else {
             return Ok(Self::Whole { partial: false });
         };
-        let (start, offset) = (usize::from(start), usize::from(offset));
+        let start = usize::from(start);
+        let offset = usize::from(offset);
         let earliest = match headers.network {
             Network::Ip(ip) => ip.payload,
             Network::Arp { .. } | Network::Other(_) => ETHERNET_LEN + 4 * usize::from(headers.tags),
@@ -244,6 +245,7 @@ impl Sums {
             let pseudo = pseudo_header(&frame[l4.addresses()], protocol, 0);
             return Ok(if absent { Self::Absent } else { Self::Partial { pseudo } });
         }
+
         // A routing header changes the pseudo-header's destination (RFC 8200 §8.1), so reuse the
         // kernel's sum and subtract the length.
         match checksum {

@@ -56,6 +56,7 @@ impl VnetHeader {
         else {
             return Err(InvalidVnet::Short { len: bytes.len() });
         };
+
         let word = |a, b| u16::from_ne_bytes([a, b]);
         let checksum = match flags {
             flags if flags & NEEDS_CSUM != 0 => {
@@ -64,6 +65,7 @@ impl VnetHeader {
             flags if flags & DATA_VALID != 0 => Checksum::Valid,
             _ => Checksum::Unchecked,
         };
+
         let gso = match kind & !GSO_ECN {
             GSO_NONE => None,
             known => {

@@ -286,7 +286,8 @@ impl ReceiveState {
         if let Some(Generation { chain, .. }) = self.generations.pop_back() {
             let chain = (last..epoch).fold(chain, |chain, _| chain.next());
             self.generations = VecDeque::from([Generation::new(chain)]);
-            (self.first, self.current) = (epoch, epoch);
+            self.first = epoch;
+            self.current = epoch;
         }
     }
 }

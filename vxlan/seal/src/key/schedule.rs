@@ -92,7 +92,8 @@ impl Key {
     pub(super) fn seal_from(&self, counter: u64, text: &[u8], packet: &mut [u8]) {
         let (header, rest) = packet.split_at_mut(HEADER);
         let (sealed, tag) = rest.split_at_mut(rest.len() - TAG);
-        let (nonce, aad) = (self.nonce(counter), Aad::from(&*header));
+        let nonce = self.nonce(counter);
+        let aad = Aad::from(&*header);
         self.aead
             .seal_out_of_place_scatter(nonce, aad, text, sealed, &[], tag)
             .expect("the packet exactly fits the header, plaintext and tag");

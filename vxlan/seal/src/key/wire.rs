@@ -93,7 +93,7 @@ impl Header {
     /// queue.
     #[inline]
     pub fn decode(packet: &[u8]) -> Result<Self, Malformed> {
-        let (Some(header), true) = (packet.first_chunk::<HEADER>(), packet.len() >= OVERHEAD)
+        let Some(header) = packet.first_chunk::<HEADER>().filter(|_| packet.len() >= OVERHEAD)
         else {
             return Err(Malformed::Short { len: packet.len() });
         };

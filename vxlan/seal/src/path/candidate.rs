@@ -207,10 +207,14 @@ impl PathCandidate {
             None => self.rtt = Some(Rtt { smooth: sample, deviation: sample / 2 }),
         }
         if !self.live {
-            (self.live, self.since) = (true, now);
+            self.live = true;
+            self.since = now;
         }
-        (self.waiting, self.lost, self.tries) = (false, 0, 0);
-        (self.last_seen, self.answered) = (Some(now), Some(now));
+        self.waiting = false;
+        self.lost = 0;
+        self.tries = 0;
+        self.last_seen = Some(now);
+        self.answered = Some(now);
         self.next = now + cadence;
         true
     }
@@ -252,7 +256,9 @@ impl PathCandidate {
     }
 
     fn fail(&mut self, now: Instant) {
-        (self.live, self.since, self.tries) = (false, now, 0);
+        self.live = false;
+        self.since = now;
+        self.tries = 0;
     }
 }
 

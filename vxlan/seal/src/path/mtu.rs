@@ -309,7 +309,9 @@ impl Mtu {
 
     fn begin(&mut self, now: Instant, low: u16, high: u16) {
         self.search = Some(Search { low, high, top: true });
-        (self.probe, self.lost, self.next) = (None, 0, now);
+        self.probe = None;
+        self.lost = 0;
+        self.next = now;
     }
 
     /// Returns to `size`, even if the search for a smaller one has already ended.
@@ -362,7 +364,8 @@ impl Mtu {
                 self.doubt();
             }
             self.packet = low;
-            (self.search, self.black_hole) = (None, false);
+            self.search = None;
+            self.black_hole = false;
             self.next_raise = now + self.pause;
         }
     }

@@ -196,6 +196,7 @@ impl Peer {
         if record == self.record {
             return;
         }
+
         let before = std::mem::replace(&mut self.record, record);
         let paths = |record: PeerRecord| (record.address, record.public, record.queues);
         if paths(before) != paths(record) {
@@ -208,6 +209,7 @@ impl Peer {
             }
             self.add_record(now, sockets);
         }
+
         if record.busy && !before.busy {
             self.limit_intervals(now, ACTIVE_PROBE_INTERVAL);
             // Frames are cut at the minimum until a probe proves the size again.
@@ -267,7 +269,8 @@ impl Peer {
 
     /// Applies a probe reply. Returns whether `id` matches a recent probe to this peer.
     pub(super) fn replied(&mut self, now: Instant, id: u32) -> bool {
-        let (cadence, slowdown) = (self.cadence(), self.slowdown.small);
+        let cadence = self.cadence();
+        let slowdown = self.slowdown.small;
         let mut known = false;
         for candidate in &mut self.candidates {
             // Any other path may cross a NAT, whose mapping the probes keep open.
@@ -321,7 +324,7 @@ impl Peer {
         let is_active = self.used.is_some_and(|at| context.now < at + ACTIVE_WINDOW);
         let slowdown = if is_active { Rotation::NONE } else { context.rotation };
         if slowdown == Rotation::NONE && self.slowdown != slowdown {
-            // The paths were last checked long ago.
+            // Probe at once, because an idle peer's paths were last checked long ago.
             self.limit_intervals(context.now, Duration::ZERO);
         }
         self.slowdown = slowdown;
@@ -367,15 +370,20 @@ impl Peer {
             Via::Udp(known) => known.socket == path.socket,
             Via::Relay(_) => false,
         };
-        let mut here: Vec<_> = self.candidates.iter_mut().filter(|t| same_socket(t)).collect();
-        if here.iter().any(|candidate| candidate.source.is_advertised() && candidate.is_live()) {
+        let mut on_socket: Vec<_> =
+            self.candidates.iter_mut().filter(|candidate| same_socket(candidate)).collect();
+        if on_socket.iter().any(|candidate| candidate.source.is_advertised() && candidate.is_live())
+        {
             return;
         }
+
         // The peer's address may have changed, so revalidate the socket's live paths.
-        here.iter_mut()
+        on_socket
+            .iter_mut()
             .filter(|candidate| candidate.is_live())
             .for_each(|candidate| candidate.reprobe(now));
-        let observed = here.iter().filter(|candidate| candidate.source == Source::Observed);
+
+        let observed = on_socket.iter().filter(|candidate| candidate.source == Source::Observed);
         if observed.clone().count() >= MAX_OBSERVED {
             let silent = observed.filter(|candidate| !candidate.is_live());
             let Some(oldest) =
@@ -385,6 +393,7 @@ impl Peer {
             };
             self.candidates.retain(|candidate| candidate.via != oldest);
         }
+
         let mut candidate = PathCandidate::new(now, Via::Udp(path), Source::Observed);
         candidate.mark_seen(now);
         self.candidates.push(candidate);
@@ -438,6 +447,7 @@ impl Peer {
         self.no_direct_since =
             if self.has_direct() { None } else { self.no_direct_since.or(Some(now)) };
         let wanted = self.no_direct_since.is_some_and(|since| now - since >= RELAY_AFTER);
+
         let relays = &mut self.relays;
         self.candidates.retain(|candidate| {
             let Via::Relay(relay) = candidate.via else { return true };
@@ -451,6 +461,7 @@ impl Peer {
             }
             !failed
         });
+
         if !wanted || self.candidates.iter().any(|candidate| !Self::is_direct(candidate)) {
             return;
         }
@@ -522,6 +533,7 @@ impl Peer {
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|candidate| candidate.via);
         let first = candidates.first()?;
+
         let path = |candidate: &&PathCandidate| match candidate.via {
             Via::Udp(path) => Some(path),
             Via::Relay(_) => None,
@@ -530,6 +542,7 @@ impl Peer {
             Via::Udp(_) => None,
             Via::Relay(relay) => Some(relay),
         };
+
         let by_record = candidates.iter().all(|candidate| candidate.source.is_advertised());
         let kind = match relay {
             Some(_) => Kind::Relay,
@@ -556,7 +569,8 @@ impl Peer {
         route: Option<Route>,
         out: &mut ProbeRequests<'_>,
     ) -> Option<Route> {
-        let (route, now) = (route?, context.now);
+        let route = route?;
+        let now = context.now;
         let overhead = datagram_overhead(context.config.underlay);
         let ceiling = context.config.underlay_mtu.saturating_sub(overhead);
         let floor = MIN_MTU.saturating_sub(overhead);
@@ -617,6 +631,7 @@ impl Peer {
                 backoff.next = now + RELAY_AFTER;
                 continue;
             };
+
             let id = out.probe(via, SMALL, Some(root));
             if let Some(candidate) =
                 self.candidates.iter_mut().find(|candidate| candidate.via == via)

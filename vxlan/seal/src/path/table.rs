@@ -47,6 +47,7 @@ impl PathTable {
         for id in gone {
             self.remove_peer(now, id);
         }
+
         for (&id, &record) in records {
             if id == self.config.own {
                 continue;

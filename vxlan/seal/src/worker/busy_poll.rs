@@ -52,11 +52,13 @@ impl BusyPoll {
                     break;
                 }
             }
+
             let spent = start.elapsed();
             let pause =
                 if spent < CONTENTION_THRESHOLD { spent * PAUSE_FACTOR } else { BUSY_PAUSE };
             self.resume = start + spent + pause;
         }
+
         ready(Block::Yes)?;
         self.is_sparse = start.elapsed() > SPARSE_GAP;
         Ok(())

@@ -31,8 +31,9 @@ pub(super) struct Encap {
     sealers: Sealers,
     outbox: Outbox,
     reports: TokenBucket,
-    /// The peers that were reported to the control thread as used since the given time.
-    used: (Instant, BTreeSet<NodeId>),
+    /// The peers that were reported to the control thread as used since `used_since`.
+    used: BTreeSet<NodeId>,
+    used_since: Instant,
 }
 
 /// A frame read from a TAP. Sealing overwrites its contents.
@@ -62,7 +63,8 @@ impl Encap {
             sealers: Sealers::new(queue, shared.config.limits),
             outbox: Outbox::new(Arc::clone(&shared), queue),
             reports: TokenBucket::new(REPORT_BURST, REPORT_INTERVAL, now),
-            used: (now, BTreeSet::new()),
+            used: BTreeSet::new(),
+            used_since: now,
             shared,
         }
     }
@@ -70,8 +72,9 @@ impl Encap {
     /// Starts a batch by loading the time and routes that all its frames use.
     pub(super) fn begin(&mut self) {
         self.now = Instant::now();
-        if self.now - self.used.0 >= USED_REPORT_INTERVAL {
-            self.used = (self.now, BTreeSet::new());
+        if self.now - self.used_since >= USED_REPORT_INTERVAL {
+            self.used.clear();
+            self.used_since = self.now;
         }
         let newest = self.shared.routes.load();
         if !Arc::ptr_eq(&newest, &self.routes) {
@@ -146,6 +149,7 @@ impl Encap {
                 return Ok(());
             }
         }
+
         // The vnet header has been parsed, so reuse its bytes for the packet metadata.
         let buffer = &mut read[VNET_LEN - META..];
         let mut frame = Frame { network, vnet, headers, buffer };
@@ -155,9 +159,9 @@ impl Encap {
                 let endpoint = forwarding
                     .remotes
                     .get(&mac)
-                    .filter(|own| may_receive(&headers, own, forwarding));
+                    .filter(|endpoint| may_receive(&headers, endpoint, forwarding));
                 let node = endpoint.ok_or(DropReason::UnknownDestination)?.node;
-                if self.used.1.insert(node) {
+                if self.used.insert(node) {
                     self.shared.notify_control(Event::PeerUsed { peer: node });
                 }
                 self.seal(Target { network, node, route: routes.to(node)? }, &mut frame)
@@ -265,6 +269,7 @@ impl Packets<'_> {
     fn seal(&mut self, meta: Meta, text: &mut [u8]) -> Result<(), DropReason> {
         let Target { network, node, route } = self.target;
         write_meta(meta, text);
+
         let before = self.sealer.rekeys();
         let len = HEADER + text.len() + TAG;
         let packet = self.outbox.reserve(len, &self.shared.syscalls.sealing[self.queue]);
@@ -272,6 +277,7 @@ impl Packets<'_> {
         if self.sealer.rekeys() > before {
             self.shared.rekeys.sealing[self.queue].add(1);
         }
+
         match &route.next_hop {
             NextHop::Direct(hops) => self.outbox.push(len, &hops[self.queue % hops.len()]),
             NextHop::Relay => {

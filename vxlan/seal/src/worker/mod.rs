@@ -63,7 +63,8 @@ pub(crate) fn start(
             // Shutdown waits for this token. Declare it first, so that it is dropped after the
             // sockets are closed.
             let _token = token;
-            let (shared, mut work) = (shared, work);
+            let shared = shared;
+            let mut work = work;
             while !shared.stop.is_set() {
                 priority::raise();
                 let why = match weft_model::recover(&mut work) {

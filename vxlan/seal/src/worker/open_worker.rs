@@ -360,6 +360,7 @@ impl Openers {
         // Decrypting with the wrong key overwrites the packet, so keep a copy if several sessions
         // match.
         let copy = (candidates.len() > 1).then(|| packet.to_vec());
+
         let mut refused = DropReason::UnknownPeer;
         for (index, session) in candidates.iter().enumerate() {
             if let Some(copy) = &copy {
@@ -378,6 +379,7 @@ impl Openers {
                     }
                 }
             };
+
             let mut result = opener.open(now, packet).map(drop);
             if result == Err(Refused::Epoch) {
                 // Whole epochs may have been lost. Catch up to the epoch from the peer's latest
@@ -385,6 +387,7 @@ impl Openers {
                 opener.catch_up(session.epoch(header.queue));
                 result = opener.open(now, packet).map(drop);
             }
+
             match result {
                 Ok(()) => {
                     let report_seen = last_reported.is_none_or(|last_reported| {

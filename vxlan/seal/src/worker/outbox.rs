@@ -120,6 +120,7 @@ impl Outbox {
         let shared = Arc::clone(&self.shared);
         let socket = &shared.sockets[socket];
         let used = &shared.used(Offload::UdpSegment).sealing[self.queue];
+
         while !runs.is_empty() {
             let waiting = self.runs[runs.clone()]
                 .iter()
@@ -128,8 +129,9 @@ impl Outbox {
             match self.sends.send(socket, &self.buffer, waiting) {
                 Ok(sent) => {
                     let sent = runs.start..runs.start + sent;
-                    let cut = self.runs[sent.clone()].iter().filter(|p| p.run.packets() > 1);
-                    used.add(cut.count() as u64);
+                    let segmented =
+                        self.runs[sent.clone()].iter().filter(|pending| pending.run.packets() > 1);
+                    used.add(segmented.count() as u64);
                     runs.start = sent.end;
                 }
                 Err(Errno::EAGAIN) if wait_writable(socket) => {}
@@ -180,6 +182,7 @@ impl Outbox {
         let Pending { ref run, hop, .. } = self.runs[index];
         let singles: Vec<_> = run.singles().collect();
         let to: SockAddr = self.hops[hop].to.clone();
+
         let mut next = 0;
         let mut all_sent = true;
         while next < singles.len() {

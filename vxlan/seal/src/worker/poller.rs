@@ -60,7 +60,8 @@ impl Poller {
     }
 
     pub(super) fn has_same_taps(&self, newest: &Snapshot) -> bool {
-        let (old, new) = (&self.snapshot.all, &newest.all);
+        let old = &self.snapshot.all;
+        let new = &newest.all;
         old.len() == new.len()
             && old.iter().zip(new).all(|(old, new)| Arc::ptr_eq(&old.tap, &new.tap))
     }

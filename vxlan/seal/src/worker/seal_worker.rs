@@ -31,7 +31,8 @@ impl SealWorker {
 
     pub(super) fn run(mut self) {
         let mut ready = Vec::with_capacity(MAX_READY);
-        let (mut busy, mut priority) = (BusyPoll::new(), Priority::new());
+        let mut busy = BusyPoll::new();
+        let mut priority = Priority::new();
         while !self.shared.stop.is_set() {
             if let Err(error) = busy.wait(|block| self.poller.poll(block, &mut ready)) {
                 self.shared.worker_failed("seal-out", &format!("epoll: {error}"));
@@ -79,6 +80,7 @@ impl SealWorker {
         let network = Arc::clone(&self.poller.snapshot.all[network]);
         let routes = Arc::clone(self.encap.routes());
         let counters = &network.traffic.sealing[self.queue];
+
         for frames in 0..BUDGET {
             self.encap.syscall();
             match (&network.tap.queues[tap_queue]).read(&mut self.read) {

@@ -81,8 +81,10 @@ impl Writer {
         let (Ok(vnet), Some(frame)) = (VnetHeader::parse(&whole), whole.get_mut(VNET_LEN..)) else {
             return lost(built.packets as u64);
         };
-        let splitter = Headers::parse(frame).and_then(|h| Splitter::new(frame, &h, vnet));
+        let splitter =
+            Headers::parse(frame).and_then(|headers| Splitter::new(frame, &headers, vnet));
         let Ok(splitter) = splitter else { return lost(built.packets as u64) };
+
         for index in 0..splitter.segments() {
             let segment = splitter.cut(index, frame);
             let checksum =

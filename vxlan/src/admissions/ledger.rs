@@ -81,16 +81,20 @@ impl Permissions {
     pub(super) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Self {
         let egress = &network.policy.egress;
         let mut marks = BTreeMap::new();
-        let grants = network.ports.iter().filter_map(|(endpoint, port)| {
-            let decisions = egress.domain_decisions(*egress.groups.get(&port.mac)?);
-            let grants = decisions.filter_map(|(port, decision)| {
+        let mut grants_by_sender = BTreeMap::new();
+        for (endpoint, port) in &network.ports {
+            let Some(&group) = egress.groups.get(&port.mac) else { continue };
+            let mut grants = Vec::new();
+            for (port, decision) in egress.domain_decisions(group) {
+                let Some(policy) = decision.policy.clone() else { continue };
                 let mark = *marks.entry(decision).or_insert_with(|| verdict::mark(decision));
-                Some(Grant { policy: decision.policy.clone()?, mark, port })
-            });
-            Some((admitted::sender(*endpoint), grants.collect()))
-        });
+                grants.push(Grant { policy, mark, port });
+            }
+            grants_by_sender.insert(admitted::sender(*endpoint), grants);
+        }
+
         let reserved = Reserved { hosts: egress.hosts().collect_tree(), pools: pools.to_vec() };
-        Self { grants: grants.collect_tree(), reserved }
+        Self { grants: grants_by_sender, reserved }
     }
 }
 
@@ -120,13 +124,13 @@ impl Ledger {
 
     /// Returns whether `count` more addresses could exceed the sender's limit.
     pub(super) fn lacks_room(&self, sender: u32, count: usize) -> bool {
-        self.senders.get(&sender).is_some_and(|own| own.entries.len() + count > MAX_ADMITTED)
+        self.senders.get(&sender).is_some_and(|state| state.entries.len() + count > MAX_ADMITTED)
     }
 
     /// Records the time of the sender's last connection to `address`.
     pub(super) fn note_use(&mut self, sender: u32, address: IpAddr, time: Instant) {
         if let Some(entry) =
-            self.senders.get_mut(&sender).and_then(|it| it.entries.get_mut(&address))
+            self.senders.get_mut(&sender).and_then(|state| state.entries.get_mut(&address))
         {
             entry.used = entry.used.max(time);
         }
@@ -140,44 +144,54 @@ impl Ledger {
         missing: &[Admission],
         now: Instant,
     ) -> (Change, Additions) {
-        let (mut change, mut added) = (Change::default(), BTreeMap::new());
+        let mut change = Change::default();
+        let mut added = BTreeMap::new();
         let Some(Sender { grants, entries }) = self.senders.get_mut(&sender) else {
             return (change, Additions(added));
         };
+
         for admission @ Admission { address, policy, .. } in missing {
             if added.len() < MAX_ADMITTED || added.contains_key(address) {
                 let known = || entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
                 let entry = added.entry(*address).or_insert_with(known);
                 entry.note(admission, now);
-                entry.marks.extend(mark_of(grants, policy).filter(|it| !entry.marks.contains(it)));
+                if let Some(mark) = mark_of(grants, policy)
+                    && !entry.marks.contains(&mark)
+                {
+                    entry.marks.push(mark);
+                }
             }
         }
+
         if entries.len() + added.len() > MAX_ADMITTED {
             let others = entries.iter().filter(|(address, _)| !added.contains_key(address));
             let others = others.map(|(address, entry)| (*address, entry.name, entry.used));
             let evicted = surplus(others.collect(), KEPT.min(MAX_ADMITTED - added.len()));
-            for (address, entry) in evicted.iter().filter_map(|it| entries.remove_entry(it)) {
-                entry.expand((sender, address), grants, &mut change.before);
+            for address in evicted {
+                if let Some(entry) = entries.remove(&address) {
+                    entry.expand(sender, address, grants, &mut change.before);
+                }
             }
         }
+
         for (address, entry) in &added {
             if let Some(known) = entries.get(address) {
-                known.expand((sender, *address), grants, &mut change.before);
+                known.expand(sender, *address, grants, &mut change.before);
             }
-            entry.expand((sender, *address), grants, &mut change.after);
+            entry.expand(sender, *address, grants, &mut change.after);
         }
         (change, Additions(added))
     }
 
     pub(super) fn confirm(&mut self, sender: u32, Additions(added): Additions) {
-        if let Some(own) = self.senders.get_mut(&sender) {
-            own.entries.extend(added);
+        if let Some(state) = self.senders.get_mut(&sender) {
+            state.entries.extend(added);
         }
     }
 
     /// Takes over the elements that a previous agent has left.
-    pub(super) fn adopt(&mut self, found: &Elements, now: Instant) {
-        for ((sender, address, _), mark) in found {
+    pub(super) fn adopt(&mut self, installed: &Elements, now: Instant) {
+        for ((sender, address, _), mark) in installed {
             let entries = &mut self.senders.entry(*sender).or_default().entries;
             let marks = &mut entries.entry(*address).or_insert_with(|| Entry::new(now)).marks;
             if !marks.contains(mark) {
@@ -187,32 +201,39 @@ impl Ledger {
     }
 
     /// Drops the admissions that `permissions` no longer covers. If the kernel's elements were read,
-    /// `found` has them, and the change also repairs them.
-    pub(super) fn restrict(&mut self, permissions: Permissions, found: Option<Elements>) -> Change {
+    /// `installed` has them, and the change also repairs them.
+    pub(super) fn restrict(
+        &mut self,
+        permissions: Permissions,
+        installed: Option<Elements>,
+    ) -> Change {
         let Permissions { mut grants, reserved } = permissions;
-        let (is_read, mut change) = (found.is_some(), Change::default());
+        let is_read = installed.is_some();
+        let mut change = Change::default();
         let checks_all = is_read || reserved != self.reserved;
+
         for sender in grants.keys() {
             self.senders.entry(*sender).or_default();
         }
-        self.senders.retain(|sender, own| {
+        self.senders.retain(|sender, state| {
             let granted = grants.remove(sender).unwrap_or_default();
-            if checks_all || granted != own.grants {
-                own.entries.retain(|address, entry| {
+            if checks_all || granted != state.grants {
+                state.entries.retain(|address, entry| {
                     if !is_read {
-                        entry.expand((*sender, *address), &own.grants, &mut change.before);
+                        entry.expand(*sender, *address, &state.grants, &mut change.before);
                     }
                     let is_granted = |mark: &u32| granted.iter().any(|grant| grant.mark == *mark);
                     entry.marks.retain(|mark| is_granted(mark) && !reserved.contains(*address));
-                    entry.expand((*sender, *address), &granted, &mut change.after);
+                    entry.expand(*sender, *address, &granted, &mut change.after);
                     !entry.marks.is_empty()
                 });
-                own.grants = granted;
+                state.grants = granted;
             }
-            !own.grants.is_empty()
+            !state.grants.is_empty()
         });
+
         self.reserved = reserved;
-        Change { before: found.unwrap_or(change.before), after: change.after }
+        Change { before: installed.unwrap_or(change.before), after: change.after }
     }
 }
 
@@ -228,10 +249,10 @@ impl Entry {
         }
     }
 
-    /// Adds the entry's elements to `all`. The first policy that opens a port is responsible for it.
-    fn expand(&self, (sender, address): (u32, IpAddr), grants: &[Grant], all: &mut Elements) {
+    /// Adds the entry to `elements`. The first policy that opens a port is responsible for it.
+    fn expand(&self, sender: u32, address: IpAddr, grants: &[Grant], elements: &mut Elements) {
         for grant in grants.iter().filter(|grant| self.marks.contains(&grant.mark)) {
-            all.entry((sender, address, grant.port)).or_insert(grant.mark);
+            elements.entry((sender, address, grant.port)).or_insert(grant.mark);
         }
     }
 }

@@ -14,15 +14,15 @@ use crate::{
 };
 
 pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
-    let mut all = Elements::new();
+    let mut elements = Elements::new();
     for (maps, width) in MAPS.into_iter().zip([4, 16]) {
         for map in maps {
-            all.extend(nft.contents(map)?.iter().filter_map(|(key, mark)| {
+            elements.extend(nft.contents(map)?.iter().filter_map(|(key, mark)| {
                 Some((decode(key, width)?, u32::from_ne_bytes(*mark.data().first_chunk()?)))
             }));
         }
     }
-    Ok(all)
+    Ok(elements)
 }
 
 /// Applies `change` in one transaction.
@@ -39,15 +39,19 @@ pub(super) fn apply(nft: &mut Nft, Change { before, after }: &Change) -> Result<
 
 /// Returns the time of the sender's last connection to each address that it has used recently.
 pub(super) fn uses(nft: &mut Nft, sender: u32) -> Result<BTreeMap<IpAddr, Instant>, KernelError> {
-    let (now, mut all) = (Instant::now(), BTreeMap::new());
-    let used = |element: Dumped<'_>| {
+    let now = Instant::now();
+    let mut last_uses = BTreeMap::new();
+    let last_use = |element: Dumped<'_>| {
         let address = address_of(element.key.strip_prefix(&sender.to_ne_bytes())?)?;
-        Some((address, now.checked_sub(USE_TIMEOUT.saturating_sub(element.expires_in()?))?))
+        // Each connection renews the element's timeout, so the time left shows its age.
+        let age = USE_TIMEOUT.saturating_sub(element.expires_in()?);
+        Some((address, now.checked_sub(age)?))
     };
     for set in USED {
-        all.extend(nft.gather(set, |found: &mut Vec<_>, element| found.extend(used(element)))?);
+        last_uses
+            .extend(nft.gather(set, |uses: &mut Vec<_>, element| uses.extend(last_use(element)))?);
     }
-    Ok(all)
+    Ok(last_uses)
 }
 
 pub(super) fn clear_uses(
@@ -56,8 +60,14 @@ pub(super) fn clear_uses(
     addresses: impl Iterator<Item = IpAddr>,
 ) -> Result<(), KernelError> {
     let mut keys = [Vec::new(), Vec::new()];
-    addresses.for_each(|it| keys[usize::from(it.is_ipv6())].push(encode(sender, it, None)));
-    Ok(USED.into_iter().zip(keys).try_for_each(|(set, keys)| nft.delete_expiring(set, keys))?)
+    for address in addresses {
+        keys[usize::from(address.is_ipv6())].push(encode(sender, address, None));
+    }
+
+    for (set, keys) in USED.into_iter().zip(keys) {
+        nft.delete_expiring(set, keys)?;
+    }
+    Ok(())
 }
 
 fn encode(sender: u32, address: IpAddr, port: Option<PolicyPort>) -> Vec<u8> {

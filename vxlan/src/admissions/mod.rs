@@ -35,9 +35,9 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(crate) fn set(&self, network: NetworkId, admissions: &Arc<Admissions>) {
-        let mut all = lock(&self.networks);
-        all.retain(|_, other| other.strong_count() > 0);
-        let before = all.insert(network, Arc::downgrade(admissions));
+        let mut networks = lock(&self.networks);
+        networks.retain(|_, other| other.strong_count() > 0);
+        let before = networks.insert(network, Arc::downgrade(admissions));
         if before.is_none_or(|before| before.as_ptr() != Arc::as_ptr(admissions)) {
             self.renewed.send_replace(());
         }
@@ -70,7 +70,8 @@ struct Writer {
 impl Admissions {
     /// Opens the sockets. `nft` is the connection of the network's task.
     pub(crate) fn open(nft: &Nft, host: &Namespace) -> Result<Self, KernelError> {
-        let (nft, host) = (nft.sibling()?, Netlink::open(host)?);
+        let nft = nft.sibling()?;
+        let host = Netlink::open(host)?;
         let port = nft.socket.port();
         let writer = Writer { nft, host, is_adopted: false, matched: None };
         Ok(Self { ledger: Mutex::default(), writer: Arc::new(writer.into()), port })
@@ -86,15 +87,17 @@ impl Admissions {
         let permissions = Permissions::of(network, pools);
         // The preflight check runs on an async thread, where only an attempt to lock is allowed.
         let mut writer = self.writer.try_lock().unwrap_or_else(|_| self.writer.blocking_lock());
+
         let matched = writer.matched.take();
         let foreign = writer.nft.foreign_transactions()?;
         let is_current = matched == Some(foreign) && !is_reloaded;
-        let found = (!is_current).then(|| maps::read(&mut writer.nft)).transpose()?;
-        if let Some(found) = found.as_ref().filter(|_| !writer.is_adopted) {
-            lock(&self.ledger).adopt(found, Instant::now());
+        let installed = (!is_current).then(|| maps::read(&mut writer.nft)).transpose()?;
+        if let Some(installed) = installed.as_ref().filter(|_| !writer.is_adopted) {
+            lock(&self.ledger).adopt(installed, Instant::now());
             writer.is_adopted = true;
         }
-        let change = lock(&self.ledger).restrict(permissions, found);
+
+        let change = lock(&self.ledger).restrict(permissions, installed);
         maps::apply(&mut writer.nft, &change)?;
         writer.matched = Some(foreign);
         Ok(())
@@ -117,8 +120,12 @@ impl Admissions {
         written.await.unwrap_or(Err(AdmitError::NotApplied))
     }
 
-    fn missing(&self, sender: u32, all: Vec<Admission>) -> Result<Vec<Admission>, AdmitError> {
-        lock(&self.ledger).refresh(sender, all, Instant::now()).ok_or(AdmitError::NotApplied)
+    fn missing(
+        &self,
+        sender: u32,
+        admissions: Vec<Admission>,
+    ) -> Result<Vec<Admission>, AdmitError> {
+        lock(&self.ledger).refresh(sender, admissions, Instant::now()).ok_or(AdmitError::NotApplied)
     }
 
     fn write(
@@ -129,9 +136,11 @@ impl Admissions {
     ) -> Result<(), AdmitError> {
         // An earlier writer may have admitted the addresses, or revoked the policy.
         let mut missing = self.missing(sender, admissions)?;
-        // The desired state lists only some of this host's addresses.
-        let own = writer.host.all_addresses().map_err(KernelError::from)?;
-        missing.retain(|it| own.iter().all(|(_, prefix)| prefix.ip != it.address));
+        // Never admit this host's addresses. Read them here, because the desired state lists only some.
+        let host_addresses = writer.host.all_addresses().map_err(KernelError::from)?;
+        missing.retain(|admission| {
+            host_addresses.iter().all(|(_, prefix)| prefix.ip != admission.address)
+        });
 
         let lacks_room = lock(&self.ledger).lacks_room(sender, missing.len());
         let uses = if lacks_room { maps::uses(&mut writer.nft, sender)? } else { BTreeMap::new() };
@@ -140,12 +149,14 @@ impl Admissions {
             uses.iter().for_each(|(address, time)| ledger.note_use(sender, *address, *time));
             ledger.plan(sender, &missing, Instant::now())
         };
-        // After a failure, the maps may still have the evicted addresses.
+
+        // Leave `matched` unset after a failure, so that the next pass removes the evicted addresses.
         let matched = writer.matched.take();
         maps::apply(&mut writer.nft, &change)?;
         writer.matched = matched;
         lock(&self.ledger).confirm(sender, additions);
-        // The ledger has the times now. This bounds the sender's share of the set.
+
+        // Delete the times that the ledger has copied, so that one sender cannot fill the kernel's set.
         Ok(maps::clear_uses(&mut writer.nft, sender, uses.into_keys())?)
     }
 }

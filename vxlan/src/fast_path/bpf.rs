@@ -94,7 +94,8 @@ impl Program {
                 load.insn_cnt = instructions.len() as u32;
                 load.license = c"Apache-2.0".as_ptr() as u64;
                 if !log.is_empty() {
-                    (load.log_level, load.log_size) = (1, log.len() as u32);
+                    load.log_level = 1;
+                    load.log_size = log.len() as u32;
                     load.log_buf = log.as_mut_ptr() as u64;
                 }
             })?;
@@ -110,8 +111,11 @@ impl Map {
         let fd = unsafe {
             open(bpf_cmd::BPF_MAP_CREATE, |attr| {
                 let map = &mut attr.__bindgen_anon_1;
-                (map.map_name, map.map_type, map.map_flags) = (spec.name, spec.kind, spec.flags);
-                (map.key_size, map.value_size) = (spec.key_bytes, spec.value_bytes);
+                map.map_name = spec.name;
+                map.map_type = spec.kind;
+                map.map_flags = spec.flags;
+                map.key_size = spec.key_bytes;
+                map.value_size = spec.value_bytes;
                 map.max_entries = spec.entries;
             })
         }?;
@@ -125,7 +129,8 @@ impl Map {
         // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
         // of both info structs.
         unsafe {
-            let (nr_map_ids, map_ids) = (ids.len() as u32, ids.as_mut_ptr() as u64);
+            let nr_map_ids = ids.len() as u32;
+            let map_ids = ids.as_mut_ptr() as u64;
             let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program).ok()?;
             describe(&program, bpf_prog_info { nr_map_ids, map_ids, ..zeroed() }).ok()?;
             ids.into_iter().find_map(|id| {
@@ -181,7 +186,7 @@ impl Map {
                 let element = &mut attr.__bindgen_anon_2;
                 element.map_fd = self.fd.as_raw_fd().cast_unsigned();
                 element.key = std::ptr::from_ref(key) as u64;
-                element.__bindgen_anon_1.value = value.map_or(0, |it| &raw mut *it as u64);
+                element.__bindgen_anon_1.value = value.map_or(0, |value| &raw mut *value as u64);
             })
         }
         .map(drop)

@@ -10,7 +10,7 @@ use std::{
 use weft_model::{CollectTree as _, NetworkId, VtepAddr};
 
 use super::{
-    bpf::{LoadError, Tcx},
+    bpf::{LoadError, Program, Tcx},
     object::{Loaded, OBJECT},
     tables::{Tables, vtep},
     tc::{Hook, Qdisc},
@@ -65,8 +65,14 @@ pub(crate) enum UnderlayError {
 
 impl SharedPrograms {
     pub(crate) fn new(is_enabled: bool) -> Self {
-        let (shared, tcx) = Default::default();
-        Self { is_enabled, object: OBJECT, shared, attached: None, tcx, links: None }
+        Self {
+            is_enabled,
+            object: OBJECT,
+            shared: Arc::default(),
+            attached: None,
+            tcx: Attachments::new(),
+            links: None,
+        }
     }
 
     pub(super) fn load(&self) -> Result<Arc<Loaded>, LoadError> {
@@ -75,7 +81,9 @@ impl SharedPrograms {
             return Ok(loaded);
         }
         let new = Arc::new(Loaded::load(self.object)?);
-        shared.checksummed.iter().try_for_each(|it| new.checksummed.put(&vtep(it.ip()), &0u8))?;
+        for peer in &shared.checksummed {
+            new.checksummed.put(&vtep(peer.ip()), &0u8)?;
+        }
         shared.loaded = Arc::downgrade(&new);
         Ok(new)
     }
@@ -117,6 +125,7 @@ impl SharedPrograms {
             wanted.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
         }
         let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect_tree();
+
         self.tcx.retain(|hook, _| indexes.contains(&hook.link));
         let before = match self.links.take() {
             Some(links) => links,
@@ -124,24 +133,34 @@ impl SharedPrograms {
         };
         let qdiscs = netlink.ingress_qdiscs()?;
         for &index in before.difference(&indexes) {
-            let (egress, ingress) = (Hook::Egress(index), Hook::Ingress(index));
-            if qdiscs.contains_key(&index) && has_filter(netlink, ingress, "weft_received")? {
-                netlink.remove_filter(ingress)?;
-            }
-            if qdiscs.contains_key(&index) && has_filter(netlink, egress, "weft_sent")? {
-                netlink.remove_filter(egress)?;
-                // Adding or deleting the qdisc pauses the interface, so it stays for the next attach.
-                if !self.is_enabled {
-                    netlink.remove_unused_qdisc(index)?;
-                }
+            if qdiscs.contains_key(&index) {
+                self.remove_filters(netlink, index)?;
             }
         }
         self.links = Some(indexes);
-        self.attached.take_if(|_| wanted.is_empty());
+
+        if wanted.is_empty() {
+            self.attached = None;
+        }
         for link in wanted {
             let loaded = self.load().map_err(|error| UnderlayError::Load(error.source))?;
             self.attached = Some(Arc::clone(&loaded));
             attach_to(netlink, &mut self.tcx, &loaded, &link, qdiscs.get(&link.index).copied())?;
+        }
+        Ok(())
+    }
+
+    /// Removes weft's tc filters from an interface that has a qdisc.
+    fn remove_filters(&self, netlink: &mut Netlink, index: u32) -> Result<(), NetlinkError> {
+        if has_filter(netlink, Hook::Ingress(index), "weft_received")? {
+            netlink.remove_filter(Hook::Ingress(index))?;
+        }
+        if has_filter(netlink, Hook::Egress(index), "weft_sent")? {
+            netlink.remove_filter(Hook::Egress(index))?;
+            // Adding or deleting the qdisc pauses the interface, so it stays for the next attach.
+            if !self.is_enabled {
+                netlink.remove_unused_qdisc(index)?;
+            }
         }
         Ok(())
     }
@@ -161,35 +180,45 @@ fn attach_to(
     qdisc: Option<Qdisc>,
 ) -> Result<(), UnderlayError> {
     let [ingress, egress] = Tcx::both(*index);
-    let mut filters = vec![(Hook::Ingress(*index), &loaded.received)];
+    let mut filters = Vec::new();
+
     if egress.is_supported() {
-        // Release 0.3.0 has added this filter. Its qdisc stays, because a deletion loses packets.
+        // Remove the filter of release 0.3.0. Keep its qdisc, because deleting that loses packets.
         if qdisc.is_some() && has_filter(netlink, Hook::Egress(*index), "weft_sent")? {
             netlink.remove_filter(Hook::Egress(*index))?;
         }
-        let received = qdisc.is_none().then_some(&loaded.received);
-        for (hook, program) in [(ingress, received), (egress, Some(&loaded.sent))] {
-            if !program.is_some_and(|it| hook.ends_with(it)) {
-                tcx.remove(&hook);
-                if let Some(program) = program {
-                    tcx.insert(hook, Arc::new(hook.attach(program)?));
-                }
-            }
+
+        if qdisc.is_some() {
+            tcx.remove(&ingress);
+            filters.push((Hook::Ingress(*index), &loaded.received));
+        } else {
+            attach_last(tcx, ingress, &loaded.received)?;
         }
-        filters.retain(|_| qdisc.is_some());
+        attach_last(tcx, egress, &loaded.sent)?;
     } else {
         match qdisc {
             Some(qdisc) if qdisc.is_clsact => {}
             Some(_) => return Err(UnderlayError::IngressQdisc { name: name.clone() }),
             None => netlink.add_qdisc(*index, &[])?,
         }
-        filters.insert(0, (Hook::Egress(*index), &loaded.sent));
+        filters.push((Hook::Egress(*index), &loaded.sent));
+        filters.push((Hook::Ingress(*index), &loaded.received));
     }
+
     for (hook, program) in filters {
         if netlink.filter(hook)?.is_some_and(|filter| filter.name.is_none()) {
             return Err(UnderlayError::Taken { name: name.clone() });
         }
         netlink.set_filter(hook, program, 0)?;
+    }
+    Ok(())
+}
+
+/// Makes `program` the last one on `hook`.
+fn attach_last(tcx: &mut Attachments, hook: Tcx, program: &Program) -> io::Result<()> {
+    if !hook.ends_with(program) {
+        tcx.remove(&hook);
+        tcx.insert(hook, Arc::new(hook.attach(program)?));
     }
     Ok(())
 }

@@ -29,7 +29,7 @@ const TRANSIT: &str = "tr0";
 static COUNTS_PEER_REDIRECTS: LazyLock<bool> = LazyLock::new(|| {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     let numbers =
-        release.split(|c: char| !c.is_ascii_digit()).map_while(|it| it.parse::<u32>().ok());
+        release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
     numbers.take(2).ge([6, 7])
 });
 
@@ -61,19 +61,26 @@ impl Links {
         inside: &mut Netlink,
         host: &mut Netlink,
     ) -> Result<Self, NetlinkError> {
-        let mut index =
-            |name| Ok::<_, NetlinkError>(inside.find_link(name)?.map(|link| link.index));
-        let trunk = device(network.transport).map(&mut index).transpose()?.flatten();
-        let uplink = index(UPLINK)?;
+        let trunk = match device(network.transport) {
+            Some(name) => inside.find_link(name)?.map(|link| link.index),
+            None => None,
+        };
+        let uplink = inside.find_link(UPLINK)?.map(|link| link.index);
+
         if network.transport == Transport::Sealed {
-            // The network may have been plain.
+            // A network that was switched to encryption may still have its pair.
             delete_transit(inside)?;
         }
-        let transit = has_tunnel_shortcut(network) && trunk.is_some();
-        let transit = transit.then(|| Transit::ensure(network.id, namespace, inside, host));
-        let (transit, shaped) = (transit.transpose()?, inside.shaped_links()?);
+        let transit = if has_tunnel_shortcut(network) && trunk.is_some() {
+            Some(Transit::ensure(network.id, namespace, inside, host)?)
+        } else {
+            None
+        };
+
+        let shaped = inside.shaped_links()?;
         let may_enter = *COUNTS_PEER_REDIRECTS && shaped.is_empty();
-        let may_encapsulate = transit.is_some() && trunk.is_some_and(|it| !shaped.contains(&it));
+        let may_encapsulate =
+            transit.is_some() && trunk.is_some_and(|trunk| !shaped.contains(&trunk));
         Ok(Self { trunk, uplink, transit, may_enter, may_encapsulate })
     }
 }
@@ -99,6 +106,7 @@ impl Transit {
             peer.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
             host.create_link(link::veth(&name, peer))?;
         }
+
         let bring_up = |netlink: &mut Netlink, name: &str| {
             let link = netlink.link(name)?;
             if !link.up {

@@ -157,6 +157,7 @@ impl FastPath {
         if has_failed && !full_resync {
             return;
         }
+
         if full_resync {
             self.attached.clear();
         }
@@ -179,6 +180,7 @@ impl FastPath {
         let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
         self.services = Some(services.cloned());
         let services = services.map(|services| &**services);
+
         let mut prepare = || {
             tables.set_frontends(services)?;
             // Replies must stop bypassing the gateway before it translates the first request.
@@ -210,7 +212,7 @@ impl FastPath {
     }
 
     /// Makes the next packet of each cached flow take the slow path. Must follow any change to the
-    /// state that decided its way, such as a conntrack entry.
+    /// state that decided its path, such as a conntrack entry.
     pub(crate) fn invalidate(&mut self, kernel: Kernel<'_>) {
         let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
         let outcome = tables.write_settings();
@@ -257,16 +259,18 @@ impl FastPath {
     ) -> Result<(), Failure> {
         let Kernel { namespace, inside, host, nft, own_tables } = kernel;
         if !self.shared.is_enabled {
-            // The previous agent's permits still lead to the link during the first pass.
+            // Keep the link during the first pass, while the previous agent's permits still lead to it.
             if self.off.is_some() {
                 delete_transit(inside)?;
             }
             return Err(Failure::Disabled);
         }
+
         let tables = match &mut self.tables {
             Some(tables) => tables,
             none => {
-                let predecessor = inside.filter(INGRESS)?.map(|it| (it.program, it.network));
+                let predecessor =
+                    inside.filter(INGRESS)?.map(|filter| (filter.program, filter.network));
                 let loaded = self.shared.load();
                 let loaded =
                     loaded.map_err(|LoadError { source, log }| Failure::Load { source, log })?;
@@ -278,21 +282,9 @@ impl FastPath {
             None => (Links::ensure(network, namespace, inside, host)?, true),
         };
 
-        // The kernel deletes a shared block and its filters together with the block's last link.
+        // Add the blocks even if the programs stay off. Adding them later would interrupt live traffic.
         let wanted = ports.values().map(|port| port.index).chain(links.trunk).chain(links.uplink);
-        let wanted: BTreeSet<_> = wanted.collect_tree();
-        let is_unknown = self.attached.is_disjoint(&wanted);
-        if is_unknown {
-            let qdiscs = inside.ingress_qdiscs()?.into_iter();
-            self.attached =
-                qdiscs.filter_map(|(link, it)| it.has_blocks.then_some(link)).collect_tree();
-        }
-        // Add the blocks even if the programs stay off. Adding them later would interrupt live
-        // traffic.
-        for link in wanted.difference(&self.attached) {
-            inside.add_qdisc(*link, &[Block::Ingress, Block::Egress])?;
-        }
-        self.attached = wanted;
+        let may_lack_filters = add_blocks(inside, &mut self.attached, wanted.collect_tree())?;
 
         let transactions = nft.foreign_transactions()?;
         if self.foreign.as_ref().is_none_or(|(seen, _)| *seen != transactions) {
@@ -303,24 +295,21 @@ impl FastPath {
         }
 
         tables.set_network(network, changed, links, self.refused.as_deref())?;
-        let (programs, number) = (&tables.loaded, tables.number);
+        let programs = &tables.loaded;
+        let number = tables.number;
         // The transit link has its own filter. After a rollback, that one still delivers the packets
         // that the host's programs decapsulate until their permits expire.
-        if let Some(transit) = links.transit.filter(|_| is_read || is_unknown) {
-            for (netlink, link, program) in [
-                (&mut *host, transit.host, &programs.transit),
-                (&mut *inside, transit.inside, &programs.forward),
-            ] {
-                if netlink.filter(Hook::Ingress(link))?.is_none() {
-                    ignore_existing(netlink.add_qdisc(link, &[]))?;
-                }
-                netlink.set_filter(Hook::Ingress(link), program, number)?;
-            }
+        if let Some(transit) = links.transit
+            && (is_read || may_lack_filters)
+        {
+            set_ingress_filter(host, transit.host, &programs.transit, number)?;
+            set_ingress_filter(inside, transit.inside, &programs.forward, number)?;
         }
-        if is_unknown && !self.attached.is_empty() {
+        if may_lack_filters && !self.attached.is_empty() {
             inside.set_filter(Hook::Block(Block::Egress), &programs.learn, number)?;
             inside.set_filter(INGRESS, &programs.forward, number)?;
         }
+
         self.links = Some(links);
         Ok(())
     }
@@ -342,11 +331,13 @@ impl FastPath {
         let network = self.network;
         if self.off.is_some() {
             self.attached.clear();
-            (self.services, self.backends) = (None, None);
+            self.services = None;
+            self.backends = None;
             if let Err(error) = self.turn_off(kernel.inside) {
                 self.off = Some(error);
             }
         }
+
         let verifier_log = match &self.off {
             Some(Failure::Load { log, .. }) => log.as_deref(),
             _ => None,
@@ -369,6 +360,42 @@ impl Drop for FastPath {
             self.shared.park(self.network, tables);
         }
     }
+}
+
+/// Adds the shared filter blocks to the `wanted` links, and records those as `attached`.
+///
+/// Returns whether the blocks may lack their filters. That is so if no known link remains, because
+/// the kernel deletes a block and its filters together with the block's last link.
+fn add_blocks(
+    inside: &mut Netlink,
+    attached: &mut BTreeSet<u32>,
+    wanted: BTreeSet<u32>,
+) -> Result<bool, NetlinkError> {
+    let may_lack_filters = attached.is_disjoint(&wanted);
+    if may_lack_filters {
+        let qdiscs = inside.ingress_qdiscs()?.into_iter();
+        *attached =
+            qdiscs.filter_map(|(link, qdisc)| qdisc.has_blocks.then_some(link)).collect_tree();
+    }
+
+    for link in wanted.difference(attached) {
+        inside.add_qdisc(*link, &[Block::Ingress, Block::Egress])?;
+    }
+    *attached = wanted;
+    Ok(may_lack_filters)
+}
+
+/// Installs `program` on a link that does not use the shared blocks.
+fn set_ingress_filter(
+    netlink: &mut Netlink,
+    link: u32,
+    program: &bpf::Program,
+    network: u16,
+) -> Result<(), NetlinkError> {
+    if netlink.filter(Hook::Ingress(link))?.is_none() {
+        ignore_existing(netlink.add_qdisc(link, &[]))?;
+    }
+    netlink.set_filter(Hook::Ingress(link), program, network)
 }
 
 fn detach(inside: &mut Netlink) -> Result<(), NetlinkError> {

@@ -39,6 +39,7 @@ impl Loaded {
     pub(super) fn load(object: &[u8]) -> Result<Self, LoadError> {
         // Copy to the heap, because the ELF parser needs aligned data.
         let mut parsed = aya_obj::Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
+
         let definitions: BTreeMap<_, _> = parsed.maps.drain().collect_tree();
         let mut maps = BTreeMap::new();
         for (name, definition) in &definitions {
@@ -46,6 +47,7 @@ impl Loaded {
         }
         let opened = maps.iter().map(|(name, map)| (*name, map.as_raw_fd(), &definitions[*name]));
         parsed.relocate_maps(opened, &HashSet::new()).map_err(io::Error::other)?;
+
         let load = |name| {
             let function = &parsed.functions[&parsed.programs[name].function_key()];
             Program::load(name, &function.instructions)

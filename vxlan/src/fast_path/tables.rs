@@ -76,13 +76,14 @@ impl Tables {
         links: Links,
         refused: Option<&BTreeSet<IpAddr>>,
     ) -> io::Result<()> {
-        let part = (&self.loaded.endpoints, self.number);
+        let map = &self.loaded.endpoints;
         let mut endpoints = endpoints(changed, links.trunk);
         if let Some(refused) = refused {
             endpoints.retain(|ip, _| !refused.contains(ip));
         }
-        set(part, &mut self.endpoints, changed.scope, endpoints)?;
-        set(part, &mut self.routers, &Scope::All, routers(network))?;
+        set(map, self.number, &mut self.endpoints, changed.scope, endpoints)?;
+        set(map, self.number, &mut self.routers, &Scope::All, routers(network))?;
+
         let (vni, vtep, port) = match network.transport {
             Transport::Vxlan { vni, local, port, .. } => (vni.into(), vtep(local.ip()), port),
             Transport::Sealed | Transport::Local | Transport::Macvlan { .. } => (0, 0, 0),
@@ -105,22 +106,24 @@ impl Tables {
         self.write_settings()
     }
 
-    pub(super) fn set_backends(&mut self, all: &Backends) -> io::Result<()> {
-        set((&self.loaded.backends, self.number), &mut self.backends, &Scope::All, backends(all))
+    pub(super) fn set_backends(&mut self, desired: &Backends) -> io::Result<()> {
+        set(&self.loaded.backends, self.number, &mut self.backends, &Scope::All, backends(desired))
     }
 
     /// Makes the map count exactly the frontends of `services`. Counters keep their values.
     pub(super) fn set_frontends(&mut self, services: Option<&NetworkBalance>) -> io::Result<()> {
-        let all = services.into_iter().flat_map(|services| services.frontends.keys());
-        let (desired, map): (BTreeSet<_>, _) =
-            (all.copied().collect_tree(), &self.loaded.frontends);
+        let frontends = services.into_iter().flat_map(|services| services.frontends.keys());
+        let desired: BTreeSet<_> = frontends.copied().collect_tree();
+        let map = &self.loaded.frontends;
         if desired.len() > MAX_FRONTENDS {
             return Err(io::Error::other(format!("more than {MAX_FRONTENDS} frontends")));
         }
+
         for frontend in &self.frontends - &desired {
             map.remove(&key(&frontend, self.number))?;
             self.frontends.remove(&frontend);
         }
+
         let inherited = self.inherited.take();
         for frontend in &desired - &self.frontends {
             let read = |(map, number): &(Map, u16)| map.get(&key(&frontend, *number)).ok();
@@ -152,7 +155,7 @@ impl Tables {
         self.set_frontends(None)?;
         self.set_backends(&Backends::new())?;
         for known in [&mut self.endpoints, &mut self.routers] {
-            set((&self.loaded.endpoints, self.number), known, &Scope::All, BTreeMap::new())?;
+            set(&self.loaded.endpoints, self.number, known, &Scope::All, BTreeMap::new())?;
         }
         self.loaded.release(self.number);
         Ok(())
@@ -161,7 +164,8 @@ impl Tables {
 
 /// Makes a network's part of `map`, which contains `known`, contain exactly `desired` within `scope`.
 fn set<V: Plain + Eq>(
-    (map, number): (&Map, u16),
+    map: &Map,
+    number: u16,
     known: &mut BTreeMap<IpAddr, V>,
     scope: &Scope,
     desired: BTreeMap<IpAddr, V>,
@@ -171,6 +175,7 @@ fn set<V: Plain + Eq>(
         map.remove(&key(ip))?;
         known.remove(&ip);
     }
+
     for (ip, value) in desired {
         match known.get(&ip) {
             Some(before) if *before == value => continue,
@@ -199,6 +204,7 @@ fn endpoints(
             entries.insert(*ip, Endpoint { link, vtep, mac: mac(address), kind });
         }
     };
+
     let local: BTreeSet<_> = ports.values().map(|port| port.identity.mac).collect_tree();
     for (mac, remote) in network.remotes.iter().filter(|(mac, _)| !local.contains(mac)) {
         let Some(trunk) = trunk else { break };
@@ -212,13 +218,13 @@ fn endpoints(
 
 /// Returns the other hosts' ingress routers. The key is a multicast address, which no endpoint has.
 fn routers(network: &OverlayNetwork) -> BTreeMap<IpAddr, Endpoint> {
-    let all = network.ingress.iter().flat_map(|routes| &routes.routers).map(|(node, host)| {
+    let routers = network.ingress.iter().flat_map(|routes| &routes.routers).map(|(node, host)| {
         let mac = mac(MacAddr::for_router(network.id, *node));
         let [_, high, low] = mac.words.map(u16::from_be);
         let key = Ipv6Addr::new(0xffff, 0xffff, 0, 0, high, 0, low, 0);
         (key.into(), Endpoint { link: 0, vtep: vtep(host.ip()), mac, kind: ROUTER })
     });
-    all.collect_tree()
+    routers.collect_tree()
 }
 
 fn backends(backends: &Backends) -> BTreeMap<IpAddr, Backend> {
@@ -226,8 +232,10 @@ fn backends(backends: &Backends) -> BTreeMap<IpAddr, Backend> {
     for (ip, port) in backends {
         ports.entry(*ip).or_default().push(*port);
     }
+
     let encode = |(ip, ports): (IpAddr, Vec<u16>)| {
         let mut backend = Backend::default();
+        // Repeat the ports to fill the array. With too many, its zeros stand for all ports.
         if ports.len() <= backend.ports.len() {
             backend.ports = std::array::from_fn(|at| ports[at % ports.len()].to_be());
         }

@@ -99,8 +99,9 @@ impl Netlink {
     /// Returns the links that have a root qdisc other than their default, which has no handle.
     pub(super) fn shaped_links(&mut self) -> Result<Vec<u32>, NetlinkError> {
         let headers = self.qdiscs()?.into_iter().map(|qdisc| qdisc.header);
-        let added = headers.filter(|it| it.parent == TcHandle::ROOT && it.handle.major != 0);
-        Ok(added.map(|it| it.index.cast_unsigned()).collect())
+        let added =
+            headers.filter(|header| header.parent == TcHandle::ROOT && header.handle.major != 0);
+        Ok(added.map(|header| header.index.cast_unsigned()).collect())
     }
 
     fn qdiscs(&mut self) -> Result<Vec<TcMessage>, NetlinkError> {
@@ -138,24 +139,29 @@ impl Netlink {
     pub(super) fn filter(&mut self, hook: Hook) -> Result<Option<Filter>, NetlinkError> {
         let mut selector = hook.filters();
         selector.header.info = PRIORITY << 16;
-        let found = self.filters(selector)?;
-        let mut filter = (!found.is_empty()).then(Filter::default);
-        let attributes = found.into_iter().flat_map(|message| message.attributes);
+        let messages = self.filters(selector)?;
+        if messages.is_empty() {
+            return Ok(None);
+        }
+
+        let attributes = messages.into_iter().flat_map(|message| message.attributes);
         let options = attributes.flat_map(|attribute| match attribute {
             TcAttribute::Options(options) => options,
             _ => Vec::new(),
         });
+
+        let mut filter = Filter::default();
         for option in options {
-            match (option, &mut filter) {
-                (TcOption::Bpf(TcFilterBpfOption::ProgId(id)), Some(it)) => it.program = id,
-                (TcOption::Bpf(TcFilterBpfOption::ClassId(id)), Some(it)) => it.network = id.minor,
-                (TcOption::Bpf(TcFilterBpfOption::ProgName(name)), Some(it)) => {
-                    it.name = name.starts_with("weft_").then_some(name);
+            match option {
+                TcOption::Bpf(TcFilterBpfOption::ProgId(id)) => filter.program = id,
+                TcOption::Bpf(TcFilterBpfOption::ClassId(id)) => filter.network = id.minor,
+                TcOption::Bpf(TcFilterBpfOption::ProgName(name)) => {
+                    filter.name = name.starts_with("weft_").then_some(name);
                 }
                 _ => {}
             }
         }
-        Ok(filter)
+        Ok(Some(filter))
     }
 
     fn filters(&mut self, selector: TcMessage) -> Result<Vec<TcMessage>, NetlinkError> {
@@ -174,9 +180,13 @@ impl Netlink {
         program: &Program,
         network: u16,
     ) -> Result<(), NetlinkError> {
-        if self.filter(hook)?.is_some_and(|it| (it.program, it.network) == (program.id, network)) {
+        if let Some(filter) = self.filter(hook)?
+            && filter.program == program.id
+            && filter.network == network
+        {
             return Ok(());
         }
+
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(program.name.into()),

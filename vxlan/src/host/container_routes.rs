@@ -51,12 +51,15 @@ impl ContainerRoutes {
         if self.is_idle && self.subnets.is_empty() {
             return Pass::default();
         }
+
         let vips = desired.networks.values().flat_map(|network| &network.vips).copied();
         let peers = desired.host.vteps.iter().map(|vtep| vtep.ip());
         self.spared = peers.chain(vips).map(IpNet::from).collect();
-        let pass = reconcile(&mut KernelRoutes(netlink), |found| {
-            self.awaits_uplink = self.subnets.iter().any(|(_, via)| found.link_to(*via).is_none());
-            self.plan(found)
+
+        let pass = reconcile(&mut KernelRoutes(netlink), |routing| {
+            self.awaits_uplink =
+                self.subnets.iter().any(|(_, via)| routing.link_to(*via).is_none());
+            self.plan(routing)
         });
         self.is_idle = self.subnets.is_empty() && pass.errors.is_empty();
         pass
@@ -64,7 +67,8 @@ impl ContainerRoutes {
 
     /// Returns whether a change of the host's routes needs a pass.
     pub(crate) fn poll(&self, netlink: &mut Netlink) -> bool {
-        !self.is_idle && KernelRoutes(netlink).read().is_ok_and(|it| !self.plan(&it).is_empty())
+        !self.is_idle
+            && KernelRoutes(netlink).read().is_ok_and(|routing| !self.plan(&routing).is_empty())
     }
 
     /// Returns the rules that select the routes, without a priority.
@@ -73,10 +77,13 @@ impl ContainerRoutes {
     /// aliases. The site may use an IPv4 subnet too, so replies from the host's other addresses
     /// match no rule.
     pub(crate) fn rules(&self, pools: UplinkPools<'_>) -> BTreeSet<Rule> {
-        let (aliases, links, mut rules) = (pools.aliases(), pools.links(), BTreeSet::new());
+        let aliases = pools.aliases();
+        let links = pools.links();
+        let mut rules = BTreeSet::new();
         for (subnet, via) in &self.subnets {
             let is_usable = |net: &IpNet| is_specific(net) && !overlaps_any(net, &aliases);
             let to = iter::successors(Some(*subnet), |net| net.supernet().filter(is_usable)).last();
+
             let rule =
                 |from| Rule { from, to, is_local: true, table: ALIAS_TABLE, ..Rule::default() };
             if via.is_ipv4() {
@@ -89,11 +96,14 @@ impl ContainerRoutes {
         rules
     }
 
-    fn plan(&self, found: &Routing) -> Vec<RouteOp> {
-        let taken = Vec::from_iter(found.specific().chain(self.spared.iter().copied()));
-        let (installed, mut wanted, mut ops) = (found.installed(), BTreeSet::new(), Vec::new());
+    fn plan(&self, routing: &Routing) -> Vec<RouteOp> {
+        let taken = Vec::from_iter(routing.specific().chain(self.spared.iter().copied()));
+        let installed = routing.installed();
+        let mut wanted = BTreeSet::new();
+        let mut ops = Vec::new();
+
         for &(subnet, via) in &self.subnets {
-            let Some(link) = found.link_to(via) else { continue };
+            let Some(link) = routing.link_to(via) else { continue };
             for to in without(subnet, &taken) {
                 wanted.insert(to);
                 if !installed.contains(&(to, link, via)) {
@@ -101,6 +111,7 @@ impl ContainerRoutes {
                 }
             }
         }
+
         let stale = installed.into_iter().map(|(to, ..)| to).filter(|to| !wanted.contains(to));
         ops.extend(stale.map(RouteOp::Remove));
         ops
@@ -109,16 +120,21 @@ impl ContainerRoutes {
 
 /// Returns the subnets that admit the host, unless an address in one would be ambiguous.
 fn subnets(desired: &Desired) -> Vec<(IpNet, IpAddr)> {
-    let mut all = Vec::new();
-    for network in desired.networks.values().filter(|it| it.policy.admits_host()) {
+    let mut routed = Vec::new();
+    for network in desired.networks.values().filter(|network| network.policy.admits_host()) {
         let others = desired.networks.values().filter(|other| other.id != network.id);
         let mut taken = desired.host.uplink_pools.clone();
         taken.extend(others.flat_map(|other| other.subnets()));
-        let own = subnet_ends(network).map(|(subnet, ends)| (subnet.trunc(), ends.network));
-        let own = own.filter(|(_, via)| via.is_ipv4() || has_ipv6());
-        all.extend(own.filter(|(subnet, _)| !overlaps_any(subnet, &taken)));
+
+        for (subnet, ends) in subnet_ends(network) {
+            let subnet = subnet.trunc();
+            let has_family = ends.network.is_ipv4() || has_ipv6();
+            if has_family && !overlaps_any(&subnet, &taken) {
+                routed.push((subnet, ends.network));
+            }
+        }
     }
-    all
+    routed
 }
 
 /// Returns the fewest prefixes that cover `net` apart from `taken`.
@@ -126,7 +142,7 @@ fn without(net: IpNet, taken: &[IpNet]) -> Vec<IpNet> {
     if !overlaps_any(&net, taken) {
         return vec![net];
     }
-    if taken.iter().any(|it| it.contains(&net)) {
+    if taken.iter().any(|range| range.contains(&net)) {
         return Vec::new();
     }
     let halves = net.subnets(net.prefix_len() + 1).into_iter().flatten();
@@ -155,15 +171,17 @@ impl Routing {
         let routes = self.routes.iter().map(|route| (route.table, route.destination));
         // A rule for the main table only exempts its destination from a VPN.
         let rules = self.rules.iter().filter(|rule| rule.table != u32::from(libc::RT_TABLE_MAIN));
-        let all = routes.chain(rules.map(|rule| (rule.table, rule.to)));
-        all.filter_map(|(table, to)| to.filter(|to| table != ALIAS_TABLE && is_specific(to)))
+        let destinations = routes.chain(rules.map(|rule| (rule.table, rule.to)));
+        destinations
+            .filter_map(|(table, to)| to.filter(|to| table != ALIAS_TABLE && is_specific(to)))
     }
 
     /// Returns the destination, link and next hop of each route to containers.
     fn installed(&self) -> BTreeSet<(IpNet, u32, IpAddr)> {
-        let own = self.routes.iter().filter(|it| it.table == ALIAS_TABLE && it.link.is_none());
-        let paths = own.cloned().flat_map(Route::paths);
-        paths.filter_map(|it| Some((it.destination?, it.link?, it.gateway?))).collect_tree()
+        let multipath =
+            self.routes.iter().filter(|route| route.table == ALIAS_TABLE && route.link.is_none());
+        let paths = multipath.cloned().flat_map(Route::paths);
+        paths.filter_map(|path| Some((path.destination?, path.link?, path.gateway?))).collect_tree()
     }
 
     /// Returns the index of the uplink whose other end is `via`, once it is up and has its address.
@@ -187,14 +205,14 @@ impl KernelTable for KernelRoutes<'_> {
     type Op = RouteOp;
 
     fn read(&mut self) -> Result<Routing, KernelError> {
-        let mut found = Routing::default();
+        let mut routing = Routing::default();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
-            found.routes.extend(self.0.routes_of(family, None)?);
-            found.rules.extend(self.0.rules(family)?);
+            routing.routes.extend(self.0.routes_of(family, None)?);
+            routing.rules.extend(self.0.rules(family)?);
         }
-        // The dump includes cached path MTUs, as routes to single addresses.
-        found.routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
-        Ok(found)
+        // Skip cached path MTUs, which the dump lists as routes to single addresses.
+        routing.routes.retain(|route| !route.header.flags.contains(RouteFlags::Cloned));
+        Ok(routing)
     }
 
     fn apply(&mut self, ops: &[RouteOp]) -> Vec<Result<(), KernelError>> {

@@ -75,10 +75,12 @@ fn raise_neighbour_limits(sysctls: &Path) {
     for family in ["ipv4", "ipv6"] {
         let path = |name: &str| sysctls.join(family).join("neigh/default").join(name);
         // These files exist only in the initial network namespace.
-        let is = |name, value| fs::read_to_string(path(name)).is_ok_and(|it| it.trim() == value);
-        if !NEIGHBOUR_LIMITS.into_iter().all(|(name, default, _)| is(name, default)) {
+        let has_value =
+            |name, value| fs::read_to_string(path(name)).is_ok_and(|text| text.trim() == value);
+        if !NEIGHBOUR_LIMITS.into_iter().all(|(name, default, _)| has_value(name, default)) {
             continue;
         }
+
         let write = |(name, _, raised): (&str, &str, &str)| fs::write(path(name), raised);
         match NEIGHBOUR_LIMITS.into_iter().try_for_each(write) {
             Ok(()) => tracing::info!(family, "raised gc_thresh2 and gc_thresh3"),
@@ -119,6 +121,7 @@ pub fn neighbour_table(family: Family) -> Result<Option<NeighbourTable>, Netlink
     let Some(RouteNetlinkMessage::NewNeighbourTable(message)) = messages.first() else {
         return Ok(None);
     };
+
     let mut table = NeighbourTable::default();
     for attribute in &message.attributes {
         match attribute {

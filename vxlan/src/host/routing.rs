@@ -38,18 +38,24 @@ impl RouteQuery {
     /// Fails if a netlink request fails.
     pub fn routes(host: &Namespace, queries: &[Self]) -> Result<Vec<HostRoute>, NetlinkError> {
         let mut netlink = Netlink::open(host)?;
-        let (links, addresses) = (netlink.links()?, netlink.all_addresses()?);
-        let name = |index| links.values().find(|it| it.index == index).map(|it| it.name.clone());
-        let mut main = None;
+        let links = netlink.links()?;
+        let addresses = netlink.all_addresses()?;
+        let name_of =
+            |index| links.values().find(|link| link.index == index).map(|link| link.name.clone());
+
+        let mut main_routes = None;
         let mut routes = Vec::new();
         for query in queries {
             let (mut request, to) = query.request();
             // The interface that has the source address is the expected one, whatever the table.
-            let mut own = None;
+            let mut source_link = None;
             match *query {
                 Self::Udp { from, .. } => {
-                    own = addresses.iter().find(|(_, it)| it.ip == from).map(|(index, _)| *index);
-                    if own.is_none() {
+                    source_link = addresses
+                        .iter()
+                        .find(|(_, prefix)| prefix.ip == from)
+                        .map(|(index, _)| *index);
+                    if source_link.is_none() {
                         routes.push(HostRoute::default());
                         continue;
                     }
@@ -60,21 +66,27 @@ impl RouteQuery {
                 }
                 Self::ToNetwork { .. } => {}
             }
-            let found = netlink.look_up(request)?;
-            let (link, table) = (found.as_ref().and_then(|it| it.link), found.map(|it| it.table));
+
+            let route = netlink.look_up(request)?;
+            let link = route.as_ref().and_then(|route| route.link);
+            let table = route.map(|route| route.table);
+
+            // Report a detour if an added rule keeps the packet from the main table's interface.
+            let is_standard_table = table.is_some_and(|table| STANDARD_TABLES.contains(&table));
+            let is_expected_link = link.is_some() && link == source_link;
             let mut detour = None;
-            if !table.is_some_and(|it| STANDARD_TABLES.contains(&it))
-                && (link.is_none() || link != own)
+            if !is_standard_table
+                && !is_expected_link
                 && let Some(priority) = first_rule(&mut netlink, to)?
             {
-                if main.is_none() {
-                    main = Some(netlink.routes()?);
+                if main_routes.is_none() {
+                    main_routes = Some(netlink.routes()?);
                 }
-                let usual = main_link(main.as_deref().unwrap_or_default(), to);
-                let usual = usual.filter(|usual| Some(*usual) != link).and_then(name);
+                let usual = main_link(main_routes.as_deref().unwrap_or_default(), to);
+                let usual = usual.filter(|usual| Some(*usual) != link).and_then(name_of);
                 detour = usual.map(|usual| Detour { table, usual, priority });
             }
-            routes.push(HostRoute { interface: link.and_then(name), detour });
+            routes.push(HostRoute { interface: link.and_then(name_of), detour });
         }
         Ok(routes)
     }
@@ -85,9 +97,11 @@ impl RouteQuery {
             Self::Udp { from, to, .. } | Self::FromNetwork { from, to, .. } => (Some(from), to),
             Self::ToNetwork { to } => (None, to),
         };
+
         let mut message = towards(RouteMessage::default(), to.into(), None);
         // Without this flag, IPv4 always reports the main table.
         message.header.flags = RouteFlags::LookupTable;
+
         if let Some(from) = from {
             message.header.source_prefix_length = message.header.destination_prefix_length;
             message.attributes.push(RouteAttribute::Source(from.into()));
@@ -109,7 +123,7 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
             && route.header.address_family == family(to)
             && route.destination.is_none_or(|net| net.contains(&to))
     };
-    // The kernel lists the route with the lowest metric first.
+    // Reverse the list, so that a tie goes to the lowest metric, which the kernel lists first.
     let routes = routes.iter().filter(covers).rev();
     routes.max_by_key(|route| route.header.destination_prefix_length)?.link
 }
@@ -117,7 +131,10 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
 /// Returns the priority of the first added rule that precedes the main table, in the family of `ip`.
 fn first_rule(netlink: &mut Netlink, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
     let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != ALIAS_TABLE);
-    Ok(others.map(|rule| rule.priority).filter(|it| (1..MAIN_PRIORITY).contains(it)).min())
+    Ok(others
+        .map(|rule| rule.priority)
+        .filter(|priority| (1..MAIN_PRIORITY).contains(priority))
+        .min())
 }
 
 /// The main table, the local table and weft's own.

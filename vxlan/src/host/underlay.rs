@@ -56,27 +56,31 @@ impl Underlay {
         let mut netlink = Netlink::open(host)?;
         let links = netlink.links()?;
         let addresses = netlink.all_addresses()?;
-        let found = addresses.iter().find(|(_, prefix)| prefix.ip == vtep.ip());
-        let (index, prefix) = found.ok_or(UnderlayError::NoSuchAddress { vtep })?;
-        let own = links.values().find(|link| link.index == *index);
-        let own = own.ok_or(UnderlayError::NoSuchAddress { vtep })?;
+
+        let address = addresses.iter().find(|(_, prefix)| prefix.ip == vtep.ip());
+        let (index, prefix) = address.ok_or(UnderlayError::NoSuchAddress { vtep })?;
+        let vtep_link = links.values().find(|link| link.index == *index);
+        let vtep_link = vtep_link.ok_or(UnderlayError::NoSuchAddress { vtep })?;
+
+        // Without a route to a peer, assume the VTEP's interface, or for `lo` the default routes.
         let routes = netlink.routes()?;
-        let mut used = BTreeSet::new();
+        let mut egress = BTreeSet::new();
         for peer in peers.iter().filter(|peer| **peer != vtep) {
-            used.extend(netlink.egress_link(peer.ip())?);
+            egress.extend(netlink.egress_link(peer.ip())?);
         }
-        if used.is_empty() {
-            used.insert(own.index);
+        if egress.is_empty() {
+            egress.insert(vtep_link.index);
         }
-        if used.iter().all(|index| is_loopback(&links, *index)) {
-            used =
+        if egress.iter().all(|index| is_loopback(&links, *index)) {
+            egress =
                 default_routes(&routes).into_iter().filter_map(|route| route.link).collect_tree();
         }
-        let used = links.values().filter(|link| used.contains(&link.index));
+
+        let egress = links.values().filter(|link| egress.contains(&link.index));
         Ok(Self {
-            ifname: own.name.clone(),
+            ifname: vtep_link.name.clone(),
             subnet: subnet(*prefix),
-            mtu: used.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
+            mtu: egress.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
             routes: destinations(&routes, &links),
             addresses: reachable(&addresses, &links),
         })
@@ -107,8 +111,8 @@ fn reachable(addresses: &[(u32, Prefix)], links: &BTreeMap<String, Link>) -> Vec
         IpAddr::V6(ip) => !ip.is_loopback() && !ip.is_unicast_link_local(),
     };
     let links = links.values().filter(|link| !is_ours(link));
-    let all = links.flat_map(|link| on(link.index, addresses)).map(|prefix| prefix.ip);
-    all.filter(is_routed).collect_tree::<BTreeSet<_>>().into_iter().collect()
+    let ips = links.flat_map(|link| addresses_on(link.index, addresses)).map(|prefix| prefix.ip);
+    ips.filter(is_routed).collect_tree::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// A subscription to changes of the host's interfaces, addresses and routes.
@@ -159,8 +163,9 @@ pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
     if let Some(ip) = by_default_route(&netlink.routes()?, &addresses, |_| true) {
         return Ok(ip.into());
     }
+
     for link in links.values().filter(|link| link.up && !is_ours(link)) {
-        let global = on(link.index, &addresses).filter(|prefix| is_global(prefix.ip));
+        let global = addresses_on(link.index, &addresses).filter(|prefix| is_global(prefix.ip));
         if let Some(prefix) = global.min_by_key(|prefix| prefix.ip.is_ipv6()) {
             return Ok(prefix.ip.into());
         }
@@ -173,19 +178,26 @@ pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
 #[doc(hidden)]
 pub fn route_source(host: &Namespace) -> Result<Option<IpAddr>, UnderlayError> {
     let mut netlink = Netlink::open(host)?;
-    let (routes, addresses) = (netlink.routes()?, addresses::candidates(&mut netlink)?);
+    let routes = netlink.routes()?;
+    let addresses = addresses::candidates(&mut netlink)?;
     let best = default_routes(&routes).first().copied();
     let Some(route @ Route { link: Some(link), source: None, .. }) = best else { return Ok(None) };
-    let own = || on(*link, &addresses).filter(|it| is_global(it.ip));
-    let external =
-        EXTERNAL.into_iter().filter(|(family, _)| *family == route.header.address_family);
-    // An IPv6 gateway is usually link-local, which says nothing about the source.
-    for to in route.gateway.filter(|ip| is_global(*ip)).into_iter().chain(external.map(|it| it.1)) {
-        let Some(source) = netlink.route_to(to)?.and_then(|it| it.source) else { continue };
-        // The kernel may prefer a temporary address.
-        let similar = own().filter(|it| subnet(*it).contains(&source));
-        if let Some(found) = similar.min_by_key(|it| it.ip != source) {
-            return Ok(Some(found.ip));
+
+    // Skip a link-local gateway, which is usual in IPv6, because it gets a link-local source.
+    let gateway = route.gateway.filter(|ip| is_global(*ip));
+    let external = EXTERNAL
+        .into_iter()
+        .filter(|(family, _)| *family == route.header.address_family)
+        .map(|(_, ip)| ip);
+
+    for to in gateway.into_iter().chain(external) {
+        let Some(source) = netlink.route_to(to)?.and_then(|route| route.source) else { continue };
+        // If the kernel prefers a temporary address, take a stable one from the same subnet.
+        let stable = addresses_on(*link, &addresses)
+            .filter(|prefix| is_global(prefix.ip) && subnet(*prefix).contains(&source))
+            .min_by_key(|prefix| prefix.ip != source);
+        if let Some(prefix) = stable {
+            return Ok(Some(prefix.ip));
         }
     }
     Ok(None)
@@ -209,13 +221,15 @@ pub fn successor(
     let addresses = addresses::candidates(&mut netlink)?;
     let v4 = subnet.addr().is_ipv4();
     let fits = |ip: IpAddr| ip.is_ipv4() == v4 && is_global(ip);
+
     let in_subnet = addresses.iter().find(|(_, prefix)| self::subnet(*prefix) == subnet);
     let in_subnet = in_subnet.map(|(_, prefix)| prefix.ip).filter(|_| subnet.prefix_len() > 0);
-    let link = links.get(ifname).map(|link| link.index);
-    let on_link = || link.and_then(|link| on(link, &addresses).find(|prefix| fits(prefix.ip)));
-    let found = in_subnet.or_else(|| Some(on_link()?.ip));
-    let routes = netlink.routes()?;
-    Ok(found.or_else(|| by_default_route(&routes, &addresses, fits)).map(VtepAddr::from))
+    let on_link = links.get(ifname).and_then(|link| {
+        addresses_on(link.index, &addresses).map(|prefix| prefix.ip).find(|ip| fits(*ip))
+    });
+    let by_default = by_default_route(&netlink.routes()?, &addresses, fits);
+
+    Ok(in_subnet.or(on_link).or(by_default).map(VtepAddr::from))
 }
 
 /// Returns the source address of the best default route whose source satisfies `fits`.
@@ -228,23 +242,28 @@ fn by_default_route(
         let global = |prefix: &Prefix| {
             family(prefix.ip) == route.header.address_family && is_global(prefix.ip)
         };
-        let source = route.source.filter(|ip| addresses.iter().any(|(_, it)| it.ip == *ip));
-        let ip = source.or_else(|| Some(on(route.link?, addresses).find(global)?.ip))?;
+        let source = route.source.filter(|ip| addresses.iter().any(|(_, prefix)| prefix.ip == *ip));
+        let ip = source.or_else(|| Some(addresses_on(route.link?, addresses).find(global)?.ip))?;
         fits(ip).then_some(ip)
     })
 }
 
 /// Returns the default routes that have an interface, with the preferred route first.
 fn default_routes(routes: &[Route]) -> Vec<&Route> {
-    let mut found: Vec<_> =
-        routes.iter().filter(|it| it.is_default() && it.link.is_some()).collect();
-    found.sort_by_key(|it| {
-        (it.header.address_family == AddressFamily::Inet6, it.metric, it.link, it.source)
+    let mut defaults: Vec<_> =
+        routes.iter().filter(|route| route.is_default() && route.link.is_some()).collect();
+    defaults.sort_by_key(|route| {
+        (
+            route.header.address_family == AddressFamily::Inet6,
+            route.metric,
+            route.link,
+            route.source,
+        )
     });
-    found
+    defaults
 }
 
-fn on(link: u32, addresses: &[(u32, Prefix)]) -> impl Iterator<Item = Prefix> {
+fn addresses_on(link: u32, addresses: &[(u32, Prefix)]) -> impl Iterator<Item = Prefix> {
     addresses.iter().filter(move |(index, _)| *index == link).map(|(_, prefix)| *prefix)
 }
 
@@ -275,16 +294,17 @@ pub(crate) fn first_hops(
     let links = netlink.links()?;
     let mtus: BTreeMap<u32, u32> =
         links.into_values().map(|link| (link.index, link.mtu)).collect_tree();
-    let mut found = BTreeMap::new();
+
+    let mut hops = BTreeMap::new();
     for &vtep in vteps {
         if let Some(Route { link: Some(link), gateway, .. }) = netlink.route_to(vtep.ip())?
             && let Some(&mtu) = mtus.get(&link)
         {
             let mtu = u16::try_from(mtu).unwrap_or(u16::MAX);
-            found.insert(vtep, FirstHop { link, gateway, mtu });
+            hops.insert(vtep, FirstHop { link, gateway, mtu });
         }
     }
-    Ok(found)
+    Ok(hops)
 }
 
 /// Returns the indexes of the host's interfaces that do not connect to containers or virtual
@@ -315,7 +335,9 @@ fn leads_to_workloads(
     let is_port = |link: &Link| {
         link.kind == Some(InfoKind::Veth) || link.kind == Some(InfoKind::Tun) && is_tap(link)
     };
-    let has_subnet = || on(link.index, addresses).any(|p| is_global(p.ip) && !p.is_host());
+    let has_subnet = || {
+        addresses_on(link.index, addresses).any(|prefix| is_global(prefix.ip) && !prefix.is_host())
+    };
     match &link.kind {
         _ if link.name == "lo" || is_ours(link) => true,
         Some(InfoKind::Bridge) => {
@@ -357,18 +379,26 @@ impl RoutedRanges {
         let links = netlink.links()?;
         let (main, other): (Vec<_>, Vec<_>) =
             netlink.unicast_routes()?.into_iter().partition(Route::is_main);
+
         let rules = netlink.rules(AddressFamily::Inet)?.into_iter();
         let ignored = [libc::RT_TABLE_UNSPEC.into(), libc::RT_TABLE_MAIN.into(), ALIAS_TABLE];
         let ruled = rules.filter(|rule| !ignored.contains(&rule.table)).filter_map(|rule| rule.to);
+
         let is_bridge = |link: &Link| {
             link.kind == Some(InfoKind::Bridge) && leads_to_workloads(link, &links, &[])
         };
-        let bridges = foreign_routes(&main, &links).filter(|(_, by)| by.is_some_and(is_bridge));
+        let bridges = foreign_routes(&main, &links).filter(|(_, link)| link.is_some_and(is_bridge));
+
         let is_external = |route: &&Route| {
-            links.values().any(|it| Some(it.index) == route.link && !is_ours(it) && it.name != "lo")
+            links
+                .values()
+                .any(|link| Some(link.index) == route.link && !is_ours(link) && link.name != "lo")
         };
-        let defaults = main.iter().chain(&other).filter(|it| it.is_default()).filter(is_external);
-        let has_default = |family| defaults.clone().any(|it| it.header.address_family == family);
+        let defaults =
+            main.iter().chain(&other).filter(|route| route.is_default()).filter(is_external);
+        let has_default =
+            |family| defaults.clone().any(|route| route.header.address_family == family);
+
         Ok(Self {
             is_ipv6_only: has_default(AddressFamily::Inet6) && !has_default(AddressFamily::Inet),
             policy: destinations(&other, &links).into_iter().chain(ruled).collect(),
@@ -383,11 +413,13 @@ pub(crate) fn foreign_routes<'a>(
     routes: &'a [Route],
     links: &'a BTreeMap<String, Link>,
 ) -> impl Iterator<Item = (IpNet, Option<&'a Link>)> {
-    let by = |index| links.values().find(|link| link.index == index);
-    let led = routes.iter().map(move |route| (route, route.link.and_then(by)));
-    let foreign = led.filter(|(_, by)| !by.is_some_and(is_ours));
-    let foreign = foreign.filter_map(|(route, by)| Some((route.destination?, by)));
-    foreign.filter(|(net, _)| net.prefix_len() > 0 && !is_link_local(net.addr()))
+    routes.iter().filter_map(move |route| {
+        let net = route.destination?;
+        let link = route.link.and_then(|index| links.values().find(|link| link.index == index));
+        let is_foreign =
+            !link.is_some_and(is_ours) && net.prefix_len() > 0 && !is_link_local(net.addr());
+        is_foreign.then_some((net, link))
+    })
 }
 
 /// Returns whether the interface connects the host to a weft network.

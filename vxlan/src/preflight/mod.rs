@@ -45,14 +45,14 @@ pub struct Preflight {
 impl Preflight {
     /// Tests the required and the optional features. Blocks for a fraction of a second.
     pub fn run() -> Self {
-        let mut found = Self::default();
-        found.test_required();
-        if found.required.is_empty()
+        let mut preflight = Self::default();
+        preflight.test_required();
+        if preflight.required.is_empty()
             && let Ok(namespace) = Namespace::temporary()
         {
-            found.optional.extend(namespace.run(optional).unwrap_or_default());
+            preflight.optional.extend(namespace.run(optional).unwrap_or_default());
         }
-        found
+        preflight
     }
 
     fn test_required(&mut self) {
@@ -64,9 +64,10 @@ impl Preflight {
             };
             self.required.push(missing(feature, Chain(&error)));
         }
-        let is_of_nftables = |it: &Missing| it.remedy == NFTABLES;
+
+        let is_of_nftables = |missing: &Missing| missing.remedy == NFTABLES;
         if self.required.iter().any(is_of_nftables) && user_namespace_forbids_rewriting() {
-            self.required.retain(|it| !is_of_nftables(it));
+            self.required.retain(|missing| !is_of_nftables(missing));
             self.required.push(missing(REWRITING, "this kernel forbids it in a user namespace"));
         }
     }
@@ -100,16 +101,23 @@ impl Preflight {
         if let Err(error) = nft::load(host, &ruleset.script_with(&elements)) {
             self.required.push(missing(HOST_RULES, Chain(&error)));
         }
-        let sockets = (&mut Nft::open(host)?, &mut Netlink::open(host)?);
-        let routing = AliasRouting::default().reconcile(sockets, &sample::host(), false);
+
+        let routing = AliasRouting::default().reconcile(
+            &mut Nft::open(host)?,
+            &mut Netlink::open(host)?,
+            &sample::host(),
+            false,
+        );
         self.required.extend(routing.errors.first().map(|error| match error {
             TableError::Apply { source: KernelError::Netlink(_), .. } => {
                 missing(feature_of(Table::Ingress), Chain(error))
             }
             _ => missing(HOST_RULES, Chain(error)),
         }));
+
         let mut ports = PublishedPorts::new(host.clone(), Claims::new(Duration::ZERO));
-        let (published, containers) = (sample::published(), Containers::new(&sample::host()));
+        let published = sample::published();
+        let containers = Containers::new(&sample::host());
         let outcome =
             ports.reconcile(&mut Nft::open(host)?, &published, &Ranges::new(), containers);
         self.required.extend(outcome.error.map(|error| missing(PUBLISHED, error)));
@@ -132,8 +140,10 @@ impl Preflight {
             reread: false,
             full_resync: false,
         };
+
         let no_tunnel = Err(missing(ENCRYPTION, "the sample network is not encrypted"));
-        let (namespace, programs) = (Namespace::temporary()?, SharedPrograms::new(true));
+        let namespace = Namespace::temporary()?;
+        let programs = SharedPrograms::new(true);
         let mut kernel =
             NetworkKernel::new(goal.network.id, namespace, host, no_tunnel, 0, programs)?;
 
@@ -147,6 +157,7 @@ impl Preflight {
             (None, Err(error)) => Some(missing(LINKS, Chain(&error))),
             (None, Ok(_)) => None,
         });
+
         let scope = RereadScope { connections: true, ..RereadScope::default() };
         let error = kernel.reconcile_services(&target, scope).0.and_then(|pass| pass.error);
         self.required.extend(error.map(|error| missing(SERVICES, error)));
@@ -158,9 +169,9 @@ impl Preflight {
 /// Tests every feature that the data plane requires, and returns the missing ones. Blocks for a
 /// fraction of a second.
 pub fn probe() -> Vec<Missing> {
-    let mut found = Preflight::default();
-    found.test_required();
-    found.required
+    let mut preflight = Preflight::default();
+    preflight.test_required();
+    preflight.required
 }
 
 /// Like [`probe`], but tests nothing if `host` still has the rules of an earlier agent. Containers
@@ -179,6 +190,7 @@ fn user_namespace_forbids_rewriting() -> bool {
     if fs::read_to_string("/proc/self/uid_map").ok().is_none_or(is_initial) {
         return false;
     }
+
     let Ok(scratch) = Namespace::temporary() else { return false };
     let loads = |rule: &str| {
         let script =
@@ -190,24 +202,26 @@ fn user_namespace_forbids_rewriting() -> bool {
 
 /// Tests the optional features that the sample does not use, in the calling thread's namespace.
 fn optional() -> Result<Vec<Missing>, NamespaceError> {
-    let mut found = Vec::new();
+    let mut lacking = Vec::new();
     match Tap::ensure("probe0", 1, OffloadSwitches::ALL_ON) {
         Ok(tap) => {
             let off = tap.offloads().iter().filter(|(_, state)| !state.is_on());
-            found.extend(off.map(|(name, state)| missing(OFFLOADS, format!("{name} is {state}"))));
+            lacking
+                .extend(off.map(|(name, state)| missing(OFFLOADS, format!("{name} is {state}"))));
         }
-        Err(error) => found.push(missing(ENCRYPTION, Chain(&error))),
+        Err(error) => lacking.push(missing(ENCRYPTION, Chain(&error))),
     }
+
     if !has_ipv6() {
-        found.push(missing(IPV6, "the kernel runs without IPv6"));
+        lacking.push(missing(IPV6, "the kernel runs without IPv6"));
     } else if !Path::new("/proc/sys/net/ipv6/conf/all/accept_untracked_na").exists() {
-        found.push(missing(FLOATING_IPV6, "the kernel has no accept_untracked_na setting"));
+        lacking.push(missing(FLOATING_IPV6, "the kernel has no accept_untracked_na setting"));
     }
-    Ok(found)
+    Ok(lacking)
 }
 
 fn missing((feature, remedy): Feature, reason: impl Display) -> Missing {
-    // `nft` prints up to ten errors, each followed by an excerpt of the script.
+    // Keep one line. `nft` prints up to ten errors, each followed by an excerpt of the script.
     let reason = reason.to_string().lines().next().unwrap_or_default().to_owned();
     Missing { feature, remedy, reason }
 }

@@ -106,6 +106,7 @@ pub(super) fn services() -> NetworkBalance {
         let backend = Backend { ip: ipv4(host), port: None, weight: 1, node: node(host), local };
         (EndpointId::from([host; 16]), backend)
     };
+
     let frontend = |(protocol, affinity)| {
         let pool = Pool {
             service: name(),
@@ -116,6 +117,7 @@ pub(super) fn services() -> NetworkBalance {
         };
         (Frontend { ip: ipv4(VIP), protocol, port: Some(PORT) }, Arc::new(pool))
     };
+
     let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_secs(60)))];
     NetworkBalance {
         gateway_mac: MacAddr::for_gateway(id()),
@@ -128,18 +130,22 @@ pub(super) fn services() -> NetworkBalance {
 /// Returns an inbound and an egress deny policy, with flow recording and the rules for domains,
 /// learning and access from the host.
 fn policy() -> NetworkPolicy {
-    let (group, class) = (2, EgressPolicy::HOST_CLASS);
+    let group = 2;
+    let class = EgressPolicy::HOST_CLASS;
     let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
+
     policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));
     let port = NonZeroU16::new(96).map(|port| PolicyPort { protocol: Protocol::Tcp, port });
     let tagged = group | PortBlock::ALL[1].tag;
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group: tagged, to, port }, name())));
     policy.verdicts.insert(Label::standing_for("learn-0-until-1700000000"), Verdict::Denied);
+
     policy.egress.groups.insert(mac(LOCAL), group);
     policy.egress.classes.insert(IpNet::from(vtep(2).ip()), class);
     let decision = Decision { verdict: Verdict::Denied, policy: Some(name()) };
     policy.egress.decisions.insert(EgressConnection { group, class, port: None }, decision);
+
     policy.admit_host(ips(LOCAL));
     policy
 }

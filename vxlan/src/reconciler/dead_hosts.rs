@@ -17,7 +17,7 @@ pub struct DeadHosts {
 
 /// The addresses that one network refuses.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Refusal {
+pub(crate) struct RefusedAddresses {
     /// Never empty.
     pub(crate) addresses: Arc<BTreeSet<IpAddr>>,
     /// A counter. Each new value restarts the kernel's timeout.
@@ -26,7 +26,11 @@ pub(crate) struct Refusal {
 
 impl DeadHosts {
     /// Returns `None` if no container of `network` is on a dead host.
-    pub(crate) fn refusal(&self, network: &OverlayNetwork, renewal: u64) -> Option<Refusal> {
+    pub(crate) fn refusal(
+        &self,
+        network: &OverlayNetwork,
+        renewal: u64,
+    ) -> Option<RefusedAddresses> {
         let hosts = match network.transport {
             Transport::Vxlan { .. } => &self.plain,
             Transport::Sealed => &self.encrypted,
@@ -35,16 +39,19 @@ impl DeadHosts {
         if hosts.is_empty() || network.id == PROBE_NETWORK {
             return None;
         }
+
         let (dead, live): (Vec<_>, Vec<_>) =
             network.remotes.values().partition(|remote| hosts.contains(&remote.node));
         let mut addresses = BTreeSet::<IpAddr>::new();
         addresses.extend(dead.iter().flat_map(|remote| &remote.ips));
-        // A dead host cannot withdraw its record of an address that another container has taken.
+
+        // Spare an address that another container has taken, whose record a dead host cannot withdraw.
         let local = network.ports.values().flat_map(|port| &port.ips);
         for ip in live.iter().flat_map(|remote| &remote.ips).chain(local) {
             addresses.remove(ip);
         }
-        (!addresses.is_empty()).then(|| Refusal { addresses: Arc::new(addresses), renewal })
+        (!addresses.is_empty())
+            .then(|| RefusedAddresses { addresses: Arc::new(addresses), renewal })
     }
 }
 

@@ -135,13 +135,13 @@ fn route_change(
             let entry: Neighbour = decode(message)?;
             return floating.contains(&entry.mac().and(entry.ip)?).then_some(Change::Suspects);
         }
-        // A bridge recomputes its offloads whenever it gains or loses a port.
+        // Ignore a bridge's offloads, which it recomputes whenever it gains or loses a port.
         libc::RTM_NEWLINK if link::is_offload_change(message.payload()) => return None,
         libc::RTM_NEWLINK | libc::RTM_DELLINK => suspects.note_link(message).is_some(),
         libc::RTM_DELNEIGH => suspects.note_entry(message).is_some(),
         libc::RTM_DELNSID => true,
         libc::RTM_DELRULE => false,
-        // The fast path must not bypass a port's bandwidth limit.
+        // A root qdisc may be a bandwidth limit. Reread the links, so that the fast path respects it.
         libc::RTM_NEWQDISC | libc::RTM_DELQDISC
             if message.payload().get(TCM_PARENT) == Some(&[0xff; 4]) =>
         {
@@ -156,7 +156,9 @@ impl Suspects {
     /// Records a link notification. Returns `None` unless it concerns a port.
     fn note_link(&mut self, message: Message<'_>) -> Option<()> {
         let Link { name, .. } = decode(message)?;
-        (ports::is_host_name(&name) && self.has_room()).then_some(())?;
+        if !ports::is_host_name(&name) || !self.has_room() {
+            return None;
+        }
         self.ports.insert(name);
         Some(())
     }
@@ -164,7 +166,9 @@ impl Suspects {
     /// Records a deleted FDB or neighbour entry. Returns `None` if it cannot be checked singly.
     fn note_entry(&mut self, message: Message<'_>) -> Option<()> {
         let entry: Neighbour = decode(message)?;
-        self.has_room().then_some(())?;
+        if !self.has_room() {
+            return None;
+        }
         if entry.header.family == AddressFamily::Bridge {
             self.fdb.insert(entry.mac()?);
         } else {

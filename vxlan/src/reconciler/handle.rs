@@ -21,7 +21,7 @@ use weft_model::{AgentLiveness, EndpointId, Label, NetworkId, NodeId};
 use weft_seal::Tunnel;
 
 use crate::{
-    AttachError, AttachSpec, Attached, Desired, DesiredPlane, Flows, Missing, PlaneStatus, Status,
+    AttachError, AttachSpec, Attached, Desired, DesiredPlane, Missing, PlaneStatus, Status,
     VxlanPaths,
     admissions::{AdmitError, Registry},
     fast_path::SharedPrograms,
@@ -112,6 +112,7 @@ impl DataPlane {
     ///
     /// The reconcilers apply `desired`, and change nothing while it is `None`. Networks left by an
     /// earlier agent are deleted if they are not in the first desired state and have no ports.
+    /// Without `fast_path`, all packets pass the nftables rules.
     ///
     /// # Errors
     ///
@@ -120,16 +121,6 @@ impl DataPlane {
     /// # Panics
     ///
     /// Panics if called outside a tokio runtime.
-    pub fn start(
-        config: Config,
-        desired: watch::Receiver<Option<Arc<Desired>>>,
-        tracker: &TaskTracker,
-        stop: &CancellationToken,
-    ) -> Result<Self, StartError> {
-        Self::start_with_fast_path(config, true, desired, tracker, stop)
-    }
-
-    /// Like [`start`](Self::start). Without `fast_path`, all packets pass the nftables rules.
     #[doc(hidden)]
     pub fn start_with_fast_path(
         config: Config,
@@ -142,12 +133,9 @@ impl DataPlane {
         let host = config.host.map_or_else(Namespace::current, Ok)?;
         let directory = Directory::new(config.runtime_dir);
         let status = StatusWriter::default();
-        let (lost, _) = broadcast::channel(LOST_CAPACITY);
-        let last_flows = watch::Sender::new(Vec::new());
-        let (lookups, lookup_queue) = mpsc::channel(QUEUE);
-        let (idle, idle_queue) = mpsc::channel(QUEUE);
         let (guard, guarded) = watch::channel(Guard::default());
 
+        // The host's task applies its firewall rules and the published ports.
         let claims = Claims::new(config.claims_last);
         let ports = HostPorts::new(host.clone(), status.clone(), &claims);
         let kernel = HostKernel::open(
@@ -170,6 +158,8 @@ impl DataPlane {
             claims,
         };
         tracker.spawn(host_task.run(events, stop.child_token()));
+
+        // The probe task measures the paths to the peers.
         let liveness = watch::Sender::default();
         let (host_checks, requested_checks) = mpsc::channel(MAX_HOST_CHECKS);
         let checked_hosts = broadcast::Sender::new(MAX_HOST_CHECKS);
@@ -184,8 +174,15 @@ impl DataPlane {
             programs: programs.clone(),
         };
         tracker.spawn(probes.run(stop.child_token()));
+
+        // The supervisor runs one task for each network.
+        let (lost, _) = broadcast::channel(LOST_CAPACITY);
+        let last_flows = watch::Sender::new(Vec::new());
+        let (lookups, lookup_queue) = mpsc::channel(QUEUE);
+        let (idle, idle_queue) = mpsc::channel(QUEUE);
         let admissions = Registry::default();
         let dead_hosts = watch::Sender::default();
+
         let supervisor = Supervisor {
             context: Context {
                 resources: HostResources {
@@ -215,6 +212,7 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
+
         Ok(Self {
             desired,
             directory,
@@ -307,17 +305,12 @@ impl DataPlane {
     }
 
     /// Returns the flows that this host has recorded on a network. Dumps up to eight kernel sets of
-    /// [`Flows::CAPACITY`] elements.
+    /// [`Flows::CAPACITY`](crate::Flows::CAPACITY) elements. With `lists_open`, also dumps the network's
+    /// conntrack table and UDP flows.
     ///
     /// # Errors
     ///
-    /// Fails if the kernel cannot be read.
-    pub async fn flows(&self, network: NetworkId) -> Result<Flows, QueryError> {
-        empty_if_absent(self.read_flows(network, false).await.map(|reading| reading.recorded))
-    }
-
-    /// Like [`flows`](Self::flows). With `lists_open`, also dumps the network's conntrack table and
-    /// UDP flows. Fails if the network does not exist on this host.
+    /// Fails if the network does not exist on this host or the kernel cannot be read.
     #[doc(hidden)]
     pub async fn read_flows(
         &self,
@@ -404,11 +397,11 @@ impl DataPlane {
     ) -> Result<BTreeMap<NetworkId, BTreeSet<EndpointId>>, KernelError> {
         let directory = self.directory.clone();
         tokio::task::spawn_blocking(move || {
-            let mut found = BTreeMap::new();
+            let mut ports = BTreeMap::new();
             for (id, mut inside) in network::present_networks(&directory)? {
-                found.insert(id, network::present_endpoints(&mut inside)?);
+                ports.insert(id, network::present_endpoints(&mut inside)?);
             }
-            Ok(found)
+            Ok(ports)
         })
         .await
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
@@ -425,11 +418,11 @@ impl DataPlane {
         tokio::task::spawn_blocking(move || {
             let networks = network::present_networks(&directory)?;
             let visible: Vec<_> = if networks.is_empty() { vec![] } else { visible().collect() };
-            let mut found = Vec::new();
+            let mut ports = Vec::new();
             for (id, mut inside) in networks {
-                found.extend(network::found_ports(id, &mut inside, &visible)?);
+                ports.extend(network::found_ports(id, &mut inside, &visible)?);
             }
-            Ok(found)
+            Ok(ports)
         })
         .await
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
@@ -496,7 +489,10 @@ impl DataPlane {
     /// The kernel lifts the refusal if that call does not come within 9 s.
     #[doc(hidden)]
     pub fn refuse(&self, hosts: DeadHosts) {
-        self.dead_hosts.send_modify(|known| *known = (hosts, known.1 + 1));
+        self.dead_hosts.send_modify(|(dead, renewal)| {
+            *dead = hosts;
+            *renewal += 1;
+        });
     }
 
     /// Subscribes to the peers whose VXLAN path works. A peer that became unreachable counts only
@@ -572,7 +568,9 @@ impl DataPlane {
     }
 }
 
-fn empty_if_absent<T: Default>(response: Result<T, QueryError>) -> Result<T, QueryError> {
+pub(crate) fn empty_if_absent<T: Default>(
+    response: Result<T, QueryError>,
+) -> Result<T, QueryError> {
     match response {
         Err(QueryError::NotServed { .. }) => Ok(T::default()),
         response => response,

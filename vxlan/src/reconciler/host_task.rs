@@ -80,33 +80,38 @@ impl HostTask {
         let namespace = kernel.namespace.clone();
         let mut proxies =
             Proxies::new(namespace, claims, status.clone(), tracker, stop.child_token());
+
         let mut schedule = Schedule::new(resync);
-        let (mut wake, mut full_resync) = (Wake::Start, true);
+        let mut wake = Wake::Start;
+        let mut full_resync = true;
         let mut link_changes = LinkChanges::open(&kernel.namespace);
         let shortcut_changes = ShortcutChanges::open(&kernel.namespace);
         let mut poll = time::interval_at(Instant::now() + POLL, POLL);
         poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+
         loop {
             if desired.has_changed().unwrap_or(false) {
                 schedule.record_desired_change();
             }
             let applied = desired.borrow_and_update().clone();
             kernel.state.egress_sources.clone_from(&applied.egress_sources);
+
             if let Some(desired) = applied.core.clone() {
                 let publish = Arc::clone(&desired.services.host);
                 let full_resync = mem::take(&mut full_resync);
                 let HostState { underlay, towards, .. } = kernel.state.clone();
                 let pass = task::spawn_blocking(move || {
-                    let made = kernel.reconcile(&desired, full_resync);
+                    let tables = kernel.reconcile(&desired, full_resync);
                     let published = kernel.reconcile_published(&desired);
-                    (kernel, made, published)
+                    (kernel, tables, published)
                 });
                 let Ok((returned, (passes, sysctls), mut published)) = pass.await else {
                     tracing::error!("host reconcile pass panicked");
                     return;
                 };
                 kernel = returned;
-                if (&underlay, &towards) != (&kernel.state.underlay, &kernel.state.towards) {
+
+                if underlay != kernel.state.underlay || towards != kernel.state.towards {
                     schedule.expect_changes();
                 }
                 let settled = passes.values().all(|pass| pass.errors.is_empty());
@@ -120,6 +125,7 @@ impl HostTask {
                     wake = Wake::DesiredChanged;
                     continue;
                 }
+
                 if published.pending || published.error.is_some() || published.held.is_incomplete()
                 {
                     schedule.retry_soon();
@@ -131,6 +137,7 @@ impl HostTask {
                 write_published(&status, &publish, published);
             }
 
+            // Wait for a reason to run the next pass.
             wake = loop {
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
@@ -148,6 +155,7 @@ impl HostTask {
                     _ = poll.tick() => Event::Poll,
                     () = time::sleep_until(schedule.next()) => Event::Due,
                 };
+
                 match event {
                     Event::Stopped => return,
                     Event::Desired => {
@@ -193,12 +201,14 @@ fn affects_host(old: &DesiredPlane, new: &DesiredPlane) -> bool {
     let Some((old, new)) = cores.filter(|_| old.egress_sources == new.egress_sources) else {
         return true;
     };
+
     let looks_alike = |old: &OverlayNetwork, new: &OverlayNetwork| {
         (old.transport, old.internal, &old.gateways, &old.uplink)
             == (new.transport, new.internal, &new.gateways, &new.uplink)
             && old.policy.admits_host() == new.policy.admits_host()
             && (!new.policy.admits_host() || old.vips == new.vips)
     };
+
     let mut networks = old.networks.values().zip(new.networks.values());
     old.host != new.host
         || old.services.host != new.services.host
@@ -290,41 +300,69 @@ impl HostKernel {
         let v4 = uplinks.iter().any(|uplink| uplink.v4.is_some());
         let v6 = uplinks.iter().any(|uplink| uplink.v6.is_some());
         self.families = [v4, v6];
+
         let read = self.read_host(&desired.host, full_resync);
-        // A recreated interface has lost its filters.
+        // Attach the programs again, because a recreated interface has lost its filters.
         if full_resync || self.links_changed {
             self.shortcut.forget();
         }
+
         let routes = self.containers.reconcile(&mut self.netlink, desired);
         self.aliases.container_rules =
             self.containers.rules(UplinkPools(&desired.host.uplink_pools));
-        // The networks wait for the firewall rules, and then expect this routing.
+        // Route the aliases first, because the networks start as soon as the firewall rules exist.
         let is_mark_defeated = self.firewalls.defeats_alias_mark();
-        let sockets = (&mut self.nft, &mut self.netlink);
-        let routing = self.aliases.reconcile(sockets, &desired.host, is_mark_defeated);
+        let routing = self.aliases.reconcile(
+            &mut self.nft,
+            &mut self.netlink,
+            &desired.host,
+            is_mark_defeated,
+        );
+
         let mut rules = self.reconcile_rules(desired, full_resync);
         let firewalls = read.is_ok().then_some(&self.firewalls);
         self.shortcut.reconcile(
-            (&self.namespace, &mut self.netlink),
+            &self.namespace,
+            &mut self.netlink,
             desired,
             &self.state,
             firewalls,
         );
+
         // Forwarding is safe only once the rules are in place.
         let is_protected = read.is_ok() && rules.errors.is_empty();
         rules.join(routing);
         rules.join(routes);
-        let (hidden, pools) = (Hidden::of(desired), &desired.host.uplink_pools);
+
+        let firewall = self.reconcile_firewalls(desired, read);
+        let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
+
+        let mut sysctls = Vec::new();
+        if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
+            sysctls = self.enable_forwarding(uplinks, &mut passes);
+        }
+        let resets = self.resets.recent(self.families, &self.state.forwarding);
+        self.status.update(|status| status.forwarding_resets = resets);
+        (passes, sysctls)
+    }
+
+    /// Updates weft's exceptions in the other firewalls if those could be `read`, and reports their
+    /// effect on weft's traffic.
+    fn reconcile_firewalls(&mut self, desired: &Desired, read: Result<(), KernelError>) -> Pass {
+        let has_uplinks = self.families.contains(&true);
+        let hidden = Hidden::of(desired);
+        let pools = &desired.host.uplink_pools;
         let aliases = UplinkPools(pools).aliases();
         // Name only the ranges that egress uses, because firewalld adds rules for each pair.
         let sources = if hidden.addresses || aliases.is_empty() { pools } else { &aliases };
         let firewall = match read {
-            Ok(()) => self.firewalls.reconcile(&mut self.nft, v4 || v6, sources),
+            Ok(()) => self.firewalls.reconcile(&mut self.nft, has_uplinks, sources),
             Err(source) => {
                 let error = TableError::Read { table: Table::Firewall.as_str(), source };
                 Pass { applied: 0, errors: vec![error] }
             }
         };
+
         let traffic = Traffic::of(desired, &self.outside);
         let blocks = self.firewalls.blocks(traffic, &firewall);
         let aliases = AliasStatus {
@@ -341,31 +379,32 @@ impl HostKernel {
             status.aliases = aliases;
             status.tunnel_shortcut_off.clone_from(&self.shortcut.off);
         });
-        let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
-        let mut sysctls = Vec::new();
-        if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
-            let egress_links = self.egress_links();
-            let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
-            let mut assigned = Vec::new();
-            let pass = reconcile(&mut kernel, |found| {
-                let mut ops = sysctl::plan_forwarding(v4, v6, found);
-                if !ops.is_empty() {
-                    ops.extend(self.state.forwarding.restore());
-                }
-                assigned.clone_from(&ops);
-                ops
-            });
-            self.resets.record(&assigned, self.families.map(|it| it && pass.errors.is_empty()));
-            sysctls = assigned.iter().map(ToString::to_string).collect();
-            if !sysctls.is_empty() {
-                tracing::info!(settings = ?sysctls, "changed sysctls to enable egress from networks");
+        firewall
+    }
+
+    /// Turns IP forwarding on for `uplinks`, and returns the sysctls that this has changed.
+    fn enable_forwarding(&mut self, uplinks: Vec<Uplink>, passes: &mut Passes) -> Vec<String> {
+        let [v4, v6] = self.families;
+        let egress_links = self.egress_links();
+        let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
+        let mut assigned = Vec::new();
+        let pass = reconcile(&mut kernel, |found| {
+            let mut ops = sysctl::plan_forwarding(v4, v6, found);
+            if !ops.is_empty() {
+                ops.extend(self.state.forwarding.restore());
             }
-            self.forwarded = if pass.errors.is_empty() { uplinks } else { Vec::new() };
-            passes.insert(Table::Sysctls, pass);
+            assigned.clone_from(&ops);
+            ops
+        });
+
+        self.resets.record(&assigned, self.families.map(|wanted| wanted && pass.errors.is_empty()));
+        let sysctls: Vec<_> = assigned.iter().map(ToString::to_string).collect();
+        if !sysctls.is_empty() {
+            tracing::info!(settings = ?sysctls, "changed sysctls to enable egress from networks");
         }
-        let resets = self.resets.recent(self.families, &self.state.forwarding);
-        self.status.update(|status| status.forwarding_resets = resets);
-        (passes, sysctls)
+        self.forwarded = if pass.errors.is_empty() { uplinks } else { Vec::new() };
+        passes.insert(Table::Sysctls, pass);
+        sysctls
     }
 
     /// Reads the forwarding sysctls and the other firewalls, on which the host's rules depend.
@@ -429,6 +468,7 @@ impl HostKernel {
         }
         self.vnis.extend(wanted);
         self.resolve_underlay_links(&desired.host, full_resync);
+
         let (ruleset, elements) = rules::of_host(&desired.host, &self.vnis, &self.state);
         let wanted = Some((&ruleset, &elements));
         let mut kernel = KernelRules {
@@ -438,21 +478,23 @@ impl HostKernel {
             desired: wanted,
         };
         let mut pass = reconcile(&mut kernel, |held| nft::plan(wanted, held, &[]));
+
         self.publish_guard(pass.errors.first().map(|error| Chain(error).to_string()));
         pass.errors.extend(unread);
         pass
     }
 
-    /// Looks up the egress interface of new peers, or of all peers if `all` is set. A missing or
+    /// Looks up the egress interface of new peers, or of all peers if `full_resync` is set. A missing or
     /// stale entry only makes the peer's packets traverse a few more rules.
-    fn resolve_underlay_links(&mut self, host: &HostRules, all: bool) {
+    fn resolve_underlay_links(&mut self, host: &HostRules, full_resync: bool) {
         let HostState { towards, underlay, .. } = &mut self.state;
-        towards.retain(|vtep, _| !all && host.vteps.contains(vtep));
+        towards.retain(|vtep, _| !full_resync && host.vteps.contains(vtep));
         let unknown = host.vteps.iter().filter(|vtep| !towards.contains_key(vtep));
         let unknown: Vec<_> = unknown.copied().collect();
-        if !all && !self.links_changed && unknown.is_empty() {
+        if !full_resync && !self.links_changed && unknown.is_empty() {
             return;
         }
+
         let netlink = &mut self.netlink;
         let read = underlay::links(netlink)
             .and_then(|outer| Ok((outer, underlay::addressed_links(netlink)?, netlink.links()?)));
@@ -463,14 +505,16 @@ impl HostKernel {
                 return;
             }
         };
+
         self.links_changed = false;
-        let used = links
-            .values()
-            .filter(|it| it.up && outer.contains(&it.index) && addressed.contains(&it.index));
+        let used = links.values().filter(|link| {
+            link.up && outer.contains(&link.index) && addressed.contains(&link.index)
+        });
         self.outside = used.map(|link| link.name.clone()).collect_tree();
         let names: BTreeMap<_, _> =
-            links.into_values().map(|it| (it.index, it.name)).collect_tree();
+            links.into_values().map(|link| (link.index, link.name)).collect_tree();
         *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect_tree();
+
         for vtep in unknown {
             let index = netlink.egress_link(vtep.ip()).ok().flatten();
             towards.extend(index.and_then(|index| Some((vtep, names.get(&index)?.clone()))));
@@ -485,18 +529,19 @@ impl HostKernel {
 /// Returns the subnets of the networks that published ports forward to.
 fn ranges(desired: &Desired) -> Ranges {
     let ports = &desired.services.host.ports;
-    let ends: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect_tree();
-    let is_open = |network: &OverlayNetwork| {
-        let own = |uplink: &Uplink| {
+    let targets: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect_tree();
+    let has_target = |network: &OverlayNetwork| {
+        let network_ends = |uplink: &Uplink| {
             let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
             v4.into_iter().chain(uplink.v6.map(|pair| IpAddr::V6(pair.network)))
         };
         let blocks = UplinkPools(&desired.host.uplink_pools).blocks_of(network);
         let aliases = blocks.into_iter().map(|block| block.net);
-        let mut nets = network.uplink.iter().flat_map(own).map(IpNet::from).chain(aliases);
-        nets.any(|net| ends.range(net.network()..=net.broadcast()).next().is_some())
+        let mut nets = network.uplink.iter().flat_map(network_ends).map(IpNet::from).chain(aliases);
+        nets.any(|net| targets.range(net.network()..=net.broadcast()).next().is_some())
     };
-    let open = desired.networks.values().filter(|network| is_open(network));
+
+    let open = desired.networks.values().filter(|network| has_target(network));
     let of_network = |network: &Arc<OverlayNetwork>| {
         (uplink::host_name(network.id), network.subnets().map(|subnet| subnet.trunc()).collect())
     };

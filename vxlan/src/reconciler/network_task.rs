@@ -103,10 +103,16 @@ impl Timers {
         let now = Instant::now();
         let (wake, mut scope) = self.passes.take_due(resync);
         if self.orphans <= now {
-            (self.orphans, scope.orphans) = (now + resync, true);
+            self.orphans = now + resync;
+            scope.orphans = true;
         }
         scope.connections = self.sweep <= now;
         (wake, scope)
+    }
+
+    /// Brings the next conntrack sweep forward to at most `delay` from now.
+    fn sweep_within(&mut self, delay: Duration) {
+        self.sweep = self.sweep.min(Instant::now() + delay);
     }
 }
 
@@ -117,11 +123,13 @@ impl NetworkTask {
         let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
         let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
         let mut broken = self.context.resources.tunnel.as_ref().ok().map(Tunnel::broken);
+
         loop {
             // Every pass applies the newest desired state.
             if self.target.has_changed().unwrap_or(false) {
                 timers.passes.record_desired_change();
             }
+
             // Wait until the host's firewall rules protect the network's VNI before bringing it up.
             let target = loop {
                 let target = self.target.borrow_and_update().clone();
@@ -140,10 +148,11 @@ impl NetworkTask {
                     },
                 }
             };
+
             opened = Box::pin(self.pass(opened.take(), target, input, &mut timers)).await;
             timers.passes.postpone();
 
-            let (wake, command) = loop {
+            let (wake, scope, command) = loop {
                 let due = timers.next();
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
@@ -166,11 +175,13 @@ impl NetworkTask {
                 match event {
                     Event::Stopped => return,
                     Event::Kernel(change) => timers.passes.record_event(change),
-                    Event::Pass(wake, command) => break ((wake, RereadScope::default()), command),
-                    Event::Due => break (timers.take_due(self.context.resync_interval()), None),
+                    Event::Pass(wake, command) => break (wake, RereadScope::default(), command),
+                    Event::Due => {
+                        let (wake, scope) = timers.take_due(self.context.resync_interval());
+                        break (wake, scope, None);
+                    }
                 }
             };
-            let (wake, scope) = wake;
             input = PassInput { command, firewall_error: None, wake, scope };
         }
     }
@@ -187,6 +198,7 @@ impl NetworkTask {
         let desired = target.network.is_some();
         let needs_sweep = timers.applied.take().is_none_or(|old| target.needs_sweep_after(&old));
         let applied = target.clone();
+
         let opened = match self.opened(opened, desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
@@ -206,26 +218,14 @@ impl NetworkTask {
                 return None;
             }
         };
-        let Opened { mut kernel, mut events } = opened;
-        let (network, services) = (target.network.clone(), target.services.clone());
+
+        let Opened { kernel, mut events } = opened;
+        let network = target.network.clone();
+        let services = target.services.clone();
         let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
         let connection_limit = self.context.resources.connection_limit;
-        let ends_recording =
-            kernel.is_recording() && network.as_ref().is_some_and(|it| !it.policy.record);
-        let last_flows = ends_recording.then(|| self.context.last_flows.clone());
-        let work = move || {
-            last_flows.iter().for_each(|queue| keep_flows(&mut kernel, queue));
-            PassJob { kernel, target, input, suspects, connection_limit }.run()
-        };
-        let turn = match wake {
-            Wake::Start => self.context.first_passes.acquire().await.ok(),
-            _ => None,
-        };
-        // The pass blocks only on the kernel, and never changes the pool thread's namespace.
-        // A panic discards this network's cached state, and does not affect other networks.
-        let done = task::spawn_blocking(move || recover(work)).await;
-        drop(turn);
-        let done = match done.unwrap_or_else(|cancelled| Err(cancelled.to_string())) {
+        let job = PassJob { kernel, target, input, suspects, connection_limit };
+        let done = match self.run_blocking(job).await {
             Ok(done) => done,
             Err(panic) => {
                 tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
@@ -233,42 +233,34 @@ impl NetworkTask {
                 return None;
             }
         };
-        let PassOutput { mut kernel, found, lost, passes, purge, services: made, next_sweep } =
+
+        let PassOutput { kernel, found, lost, passes, purge, services: services_pass, next_sweep } =
             done;
-        events.follow_floating(network.iter().flat_map(|network| network.floating.keys()));
-        if kernel.is_macvlan_network()
-            && let Err(error) = events.follow_parents(&self.context.resources.host)
-        {
-            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
-        }
-        if let Some(admissions) = &kernel.admissions {
-            self.context.admissions.set(self.id, admissions);
-            if let Err(error) = events.ignore_sibling(admissions.port) {
-                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to filter the notifications of admitted addresses");
-            }
-        }
+        self.update_subscriptions(&mut events, &kernel, network.as_deref());
         for (endpoint, sandbox) in lost {
             self.report_lost(endpoint, sandbox);
         }
 
+        // Schedule the next conntrack sweep.
         let since = timers.passes.lag();
         let now = Instant::now();
         let swept = scope.connections && services.is_some();
-        match &made {
+        match &services_pass {
             _ if services.is_none() => timers.sweep = now + SWEEP_DISABLED,
             Some(pass) if pass.error.is_some() => timers.sweep = now + SWEEP_AFTER_FAILURE,
             _ if swept => timers.sweep = now + next_sweep.unwrap_or(self.context.resync),
             Some(pass) if needs_sweep || pass.repaired => {
-                timers.sweep = timers.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE);
+                timers.sweep_within(SWEEP_AFTER_SERVICE_CHANGE);
             }
             // A drained backend may have been removed while it still had open connections.
             None if needs_sweep && since.is_some() => {
-                timers.sweep = timers.sweep.min(now + SWEEP_AFTER_NETWORK_CHANGE)
+                timers.sweep_within(SWEEP_AFTER_NETWORK_CHANGE)
             }
             Some(_) | None => {}
         }
+
         let mut served = true;
-        if let Some(pass) = made {
+        if let Some(pass) = services_pass {
             if pass.repaired && pass.applied > 0 && since.is_none() {
                 tracing::warn!(network = %self.id, "restored service tables that another program changed");
             }
@@ -285,23 +277,8 @@ impl NetworkTask {
         self.context.status.network(self.id, network, found, &passes, pass_context);
 
         if (!desired && ports.is_empty()) || purge {
-            let directory = self.context.resources.directory.clone();
             drop(events);
-            let last_flows = self.context.last_flows.clone();
-            let destroyed = task::spawn_blocking(move || {
-                keep_flows(&mut kernel, &last_flows);
-                kernel.destroy(&directory)
-            })
-            .await;
-            match destroyed {
-                Ok(Ok(())) => {
-                    tracing::info!(network = %self.id, "removed the network from this host")
-                }
-                Ok(Err(error)) => {
-                    tracing::warn!(network = %self.id, error = %Chain(&error), "failed to remove the network's namespace");
-                }
-                Err(_) => tracing::error!(network = %self.id, "network removal panicked"),
-            }
+            self.destroy(kernel).await;
             for endpoint in ports {
                 self.report_lost(endpoint, SandboxState::Ended);
             }
@@ -310,6 +287,68 @@ impl NetworkTask {
         }
         timers.applied = (settled && served).then_some(applied);
         Some(Opened { kernel, events })
+    }
+
+    /// Runs `job` on a blocking thread. Returns the message if it panics, which discards this
+    /// network's cached state and does not affect other networks.
+    async fn run_blocking(&self, mut job: PassJob) -> Result<PassOutput, String> {
+        let ends_recording = job.kernel.is_recording()
+            && job.target.network.as_ref().is_some_and(|network| !network.policy.record);
+        let last_flows = ends_recording.then(|| self.context.last_flows.clone());
+        let _turn = match job.input.wake {
+            Wake::Start => self.context.first_passes.acquire().await.ok(),
+            _ => None,
+        };
+
+        // The pass blocks only on the kernel, and never changes the pool thread's namespace.
+        let work = move || {
+            if let Some(queue) = &last_flows {
+                keep_flows(&mut job.kernel, queue);
+            }
+            job.run()
+        };
+        let done = task::spawn_blocking(move || recover(work)).await;
+        done.unwrap_or_else(|cancelled| Err(cancelled.to_string()))
+    }
+
+    /// Adapts the kernel notifications to the state after a pass, and registers its admissions.
+    fn update_subscriptions(
+        &self,
+        events: &mut Events,
+        kernel: &NetworkKernel,
+        network: Option<&crate::OverlayNetwork>,
+    ) {
+        events.follow_floating(network.iter().flat_map(|network| network.floating.keys()));
+        if kernel.is_macvlan_network()
+            && let Err(error) = events.follow_parents(&self.context.resources.host)
+        {
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
+        }
+
+        if let Some(admissions) = &kernel.admissions {
+            self.context.admissions.set(self.id, admissions);
+            if let Err(error) = events.ignore_sibling(admissions.port) {
+                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to filter the notifications of admitted addresses");
+            }
+        }
+    }
+
+    /// Deletes the network's namespace, after a last reading of its flows.
+    async fn destroy(&self, mut kernel: NetworkKernel) {
+        let directory = self.context.resources.directory.clone();
+        let last_flows = self.context.last_flows.clone();
+        let destroyed = task::spawn_blocking(move || {
+            keep_flows(&mut kernel, &last_flows);
+            kernel.destroy(&directory)
+        });
+
+        match destroyed.await {
+            Ok(Ok(())) => tracing::info!(network = %self.id, "removed the network from this host"),
+            Ok(Err(error)) => {
+                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to remove the network's namespace");
+            }
+            Err(_) => tracing::error!(network = %self.id, "network removal panicked"),
+        }
     }
 
     /// Opens the network's namespace, creating it if `wanted`. Returns `None` if it is unwanted and
@@ -333,6 +372,7 @@ impl NetworkTask {
                 self.report_lost(endpoint, SandboxState::Running);
             }
         }
+
         let kernel = match NetworkKernel::open(self.id, &self.context.resources, wanted) {
             Ok(kernel) => kernel,
             Err(KernelError::Namespace(
@@ -346,7 +386,8 @@ impl NetworkTask {
 
     async fn leave(&self, timers: &mut Timers) {
         timers.passes.reset();
-        (timers.orphans, timers.sweep) = (timers.passes.next(), timers.passes.next());
+        timers.orphans = timers.passes.next();
+        timers.sweep = timers.passes.next();
         self.context.status.remove(self.id);
         // The send fails only during shutdown.
         let _ = self.context.idle.send(self.id).await;

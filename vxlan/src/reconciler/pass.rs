@@ -88,6 +88,7 @@ impl PassJob {
             reread: !is_current || scope.links || scope.all,
             full_resync: scope.all,
         });
+
         let mut passes = Passes::new();
         let purge = matches!(command, Some(Command::Purge(_))) && goal.is_none();
         match command {
@@ -97,8 +98,8 @@ impl PassJob {
                         Err(AttachError::NotReady { network: kernel.id, reason })
                     }
                     (Some(goal), None) => {
-                        let (result, made) = kernel.attach(goal, &spec);
-                        passes = made;
+                        let (result, attach_passes) = kernel.attach(goal, &spec);
+                        passes = attach_passes;
                         result
                     }
                     (None, _) => Err(AttachError::UnknownNetwork { network: kernel.id }),
@@ -122,6 +123,7 @@ impl PassJob {
             Some(Command::Query(query)) => query(Ok((&mut kernel, target.network.as_deref()))),
             None => {}
         }
+
         // An attach has already run a pass.
         if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
             passes = kernel.reconcile_unless_applied(goal, &target);
@@ -132,6 +134,7 @@ impl PassJob {
             kernel.remove_orphans(target.network.as_deref());
         }
         let (services, next_sweep) = kernel.reconcile_services(&target, scope);
+
         let (ports, lost) = kernel.compare_ports();
         let carriage = kernel.carriage(target.network.as_deref());
         let seen = kernel.observe_ports(target.network.as_deref(), scope.all);

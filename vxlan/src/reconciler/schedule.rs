@@ -60,7 +60,8 @@ impl Schedule {
     }
 
     pub(crate) fn record_desired_change(&mut self) {
-        (self.changed, self.expects_changes) = (Some(Instant::now()), true);
+        self.changed = Some(Instant::now());
+        self.expects_changes = true;
     }
 
     /// Keeps the changes of the current pass from counting as repairs.
@@ -118,7 +119,8 @@ impl Schedule {
             since: self.lag(),
         };
         if settled && is_complete {
-            (self.changed, self.failures) = (None, 0);
+            self.changed = None;
+            self.failures = 0;
         } else {
             self.fail();
         }

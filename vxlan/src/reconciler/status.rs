@@ -91,9 +91,12 @@ impl StatusWriter {
                 ..NetworkStatus::default()
             });
             entry.desired = target.is_some();
+
             let ObservedState { carriage, ports, seen, flow_cache_off } = found;
             entry.flow_cache_off = flow_cache_off;
-            (entry.carriage, entry.ports, entry.seen) = (carriage, ports, seen);
+            entry.carriage = carriage;
+            entry.ports = ports;
+            entry.seen = seen;
             count(&mut entry.tables, passes, pass_context);
             record_applied(&mut entry.in_force, &entry.tables, target.as_ref());
         });
@@ -103,7 +106,8 @@ impl StatusWriter {
     pub(crate) fn network_failed(&self, id: NetworkId, desired: bool, error: String) {
         self.record(|status| {
             let entry = status.networks.entry(id).or_default();
-            (entry.namespace, entry.desired) = (namespace_name(id), desired);
+            entry.namespace = namespace_name(id);
+            entry.desired = desired;
             let links = entry.tables.entry(Table::Links).or_default();
             links.failed += 1;
             links.error = Some(error);
@@ -120,17 +124,17 @@ impl StatusWriter {
     ) {
         self.record(|status| {
             let networks = &mut status.services.networks;
-            let Some(target) = target.filter(|_| pass.error.is_none()) else {
-                match pass.error {
-                    None => drop(networks.remove(&id)),
-                    error => {
-                        let entry = networks.entry(id).or_default();
-                        entry.failures += 1;
-                        entry.error = error;
-                    }
-                }
+            if pass.error.is_some() {
+                let entry = networks.entry(id).or_default();
+                entry.failures += 1;
+                entry.error = pass.error;
+                return;
+            }
+            let Some(target) = target else {
+                networks.remove(&id);
                 return;
             };
+
             let entry: &mut NetworkServicesStatus = networks.entry(id).or_default();
             if entry.applied.as_ref() != Some(target) {
                 entry.applied = Some(Arc::clone(target));
@@ -152,28 +156,29 @@ impl StatusWriter {
         });
     }
 
-    /// Records a pass over the published ports. `now` holds the current port states; this method
+    /// Records a pass over the published ports. `current` holds the current port states; this method
     /// maintains the counters and the applied configuration.
     pub(crate) fn published(
         &self,
         desired: &Arc<HostPublish>,
-        now: HostServicesStatus,
+        current: HostServicesStatus,
         repaired: bool,
     ) {
         self.record(|status| {
             let entry = &mut status.services.host;
             for (port, owner) in
-                now.taken.iter().filter(|(port, _)| !entry.taken.contains_key(port))
+                current.taken.iter().filter(|(port, _)| !entry.taken.contains_key(port))
             {
                 tracing::warn!(%port, %owner, "cannot publish port because another process on this host is using it");
             }
-            let failed = now.error.is_some();
+
+            let failed = current.error.is_some();
             *entry = HostServicesStatus {
                 applied: if failed { entry.applied.take() } else { Some(Arc::clone(desired)) },
-                open: if failed { std::mem::take(&mut entry.open) } else { now.open },
+                open: if failed { std::mem::take(&mut entry.open) } else { current.open },
                 repairs: entry.repairs + u64::from(repaired),
                 failures: entry.failures + u64::from(failed),
-                ..now
+                ..current
             };
         });
     }
@@ -197,7 +202,7 @@ fn record_applied(
     tables: &BTreeMap<Table, TableStatus>,
     target: Option<&Arc<OverlayNetwork>>,
 ) {
-    let hold = |needed: &[Table]| {
+    let are_applied = |needed: &[Table]| {
         needed.iter().all(|table| tables.get(table).is_none_or(|table| table.error.is_none()))
     };
     let purposes = [
@@ -206,7 +211,7 @@ fn record_applied(
         (&mut in_force.protection, PROTECTION),
     ];
     for (purpose, needed) in purposes {
-        if hold(needed) {
+        if are_applied(needed) {
             *purpose = target.cloned();
         }
     }
@@ -223,6 +228,7 @@ fn count(
 ) {
     let converged = passes.values().all(|pass| pass.errors.is_empty());
     let is_drift = settled && wake.expects_no_changes();
+
     for (&table, pass) in passes {
         let entry = tables.entry(table).or_default();
         entry.applied += pass.applied;
@@ -230,6 +236,7 @@ fn count(
         if is_drift {
             entry.drift += pass.applied;
         }
+
         for error in &pass.errors {
             tracing::warn!(?wake, table = table.as_str(), error = %Chain(error), "failed to reconcile kernel table");
         }

@@ -75,14 +75,16 @@ impl Supervisor {
             if self.latest.borrow().core.is_some() && self.scan <= Instant::now() {
                 self.scan_leftovers().await;
             }
+
             match event {
                 SupervisorEvent::Desired | SupervisorEvent::Scan => {}
                 SupervisorEvent::Lookup(Lookup { network, reply }) => {
-                    let commands = self.networks.get(&network).map(|n| n.commands.clone());
+                    let commands = self.networks.get(&network).map(|task| task.commands.clone());
                     let _ = reply.send(commands);
                 }
                 SupervisorEvent::Idle(network) => self.stop_if_idle(network),
             }
+
             event = tokio::select! {
                 () = self.stop.cancelled() => return,
                 changed = self.desired.changed() => match changed {
@@ -102,6 +104,7 @@ impl Supervisor {
         let core = self.desired.borrow_and_update().clone();
         let egress_sources = self.egress_sources.borrow_and_update().clone();
         send_if_changed(&self.latest, DesiredPlane { core: core.clone(), egress_sources });
+
         let Some(desired) = core else { return };
         let pools = Arc::new(desired.host.uplink_pools.clone());
         let (dead, renewal) = self.dead_hosts.borrow_and_update().clone();
@@ -109,12 +112,13 @@ impl Supervisor {
             network: desired.networks.get(&id).cloned(),
             pools: Arc::clone(&pools),
             services: desired.services.networks.get(&id).cloned(),
-            refusal: desired.networks.get(&id).and_then(|it| dead.refusal(it, renewal)),
+            refusal: desired.networks.get(&id).and_then(|network| dead.refusal(network, renewal)),
             keep_unknown: desired.keep_unknown,
         };
+
         let dropped = self.networks.keys().filter(|id| !desired.networks.contains_key(id));
-        let all: Vec<_> = desired.networks.keys().chain(dropped).copied().collect();
-        for id in all {
+        let ids: Vec<_> = desired.networks.keys().chain(dropped).copied().collect();
+        for id in ids {
             self.set_target(id, target(id));
         }
     }
@@ -141,14 +145,15 @@ impl Supervisor {
         self.scan = Instant::now() + self.context.resync;
         let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect_tree();
         let directory = self.context.resources.directory.clone();
-        let found =
+        let leftovers =
             tokio::task::spawn_blocking(move || network::leftovers(&directory, &known)).await;
-        match found {
-            Ok(Ok(found)) => {
+
+        match leftovers {
+            Ok(Ok(leftovers)) => {
                 let pools = Arc::default();
                 let keep_unknown =
                     self.latest.borrow().core.as_ref().is_some_and(|desired| desired.keep_unknown);
-                for id in found {
+                for id in leftovers {
                     let target = Target {
                         network: None,
                         pools: Arc::clone(&pools),

@@ -7,7 +7,7 @@ use weft_desired::NetworkBalance;
 
 use crate::{
     OverlayNetwork,
-    reconciler::dead_hosts::Refusal,
+    reconciler::dead_hosts::RefusedAddresses,
     services::{AddressesInUse, only_adds_backends},
 };
 
@@ -18,7 +18,7 @@ pub(crate) struct Target {
     pub(crate) network: Option<Arc<OverlayNetwork>>,
     pub(crate) pools: Arc<Vec<IpNet>>,
     pub(crate) services: Option<Arc<NetworkBalance>>,
-    pub(crate) refusal: Option<Refusal>,
+    pub(crate) refusal: Option<RefusedAddresses>,
     /// Whether to keep ports that belong to no known endpoint.
     pub(crate) keep_unknown: bool,
 }
@@ -29,12 +29,18 @@ impl Target {
         let Some((before, after)) = old.services.as_ref().zip(self.services.as_ref()) else {
             return true;
         };
-        let keeps_addresses = || {
-            let [before, after] = [old, self].map(|it| AddressesInUse::of(it.network.as_ref()?));
-            before.zip(after).is_some_and(|(before, after)| after.includes(&before))
-        };
-        !((before == after || only_adds_backends(before, after))
-            && (old.network == self.network || keeps_addresses()))
+        let keeps_backends = before == after || only_adds_backends(before, after);
+        !(keeps_backends && self.keeps_addresses_of(old))
+    }
+
+    /// Returns whether every address that `old` uses is still in use.
+    fn keeps_addresses_of(&self, old: &Self) -> bool {
+        if old.network == self.network {
+            return true;
+        }
+        let before = old.network.as_deref().and_then(AddressesInUse::of);
+        let after = self.network.as_deref().and_then(AddressesInUse::of);
+        before.zip(after).is_some_and(|(before, after)| after.includes(&before))
     }
 }
 

@@ -75,28 +75,36 @@ impl TunnelShortcut {
 
     /// Makes the next pass read the host's IPsec policies and tc filters.
     pub(crate) fn forget(&mut self) {
-        (self.has_ipsec, self.attached) = (None, None);
+        self.has_ipsec = None;
+        self.attached = None;
     }
 
     /// `firewalls` is `None` if they could not be read.
     pub(crate) fn reconcile(
         &mut self,
-        (host, netlink): (&Namespace, &mut Netlink),
+        host: &Namespace,
+        netlink: &mut Netlink,
         desired: &Desired,
         state: &HostState,
         firewalls: Option<&Firewalls>,
     ) {
         let is_used = desired.networks.values().any(|network| has_tunnel_shortcut(network));
         let is_wanted = is_used && self.programs.is_enabled;
-        let links: BTreeSet<_> =
-            state.towards.values().filter(|_| is_wanted).cloned().collect_tree();
-        let obstacle = is_wanted.then(|| self.obstacle(host, desired, state, firewalls)).flatten();
-        let links = if obstacle.is_none() { links } else { BTreeSet::new() };
+        let obstacle =
+            if is_wanted { self.obstacle(host, desired, state, firewalls) } else { None };
+
+        let links = if is_wanted && obstacle.is_none() {
+            state.towards.values().cloned().collect_tree()
+        } else {
+            BTreeSet::new()
+        };
         if self.attached.as_ref().is_none_or(|(attached, _)| *attached != links) {
             let error = host.run(|| self.programs.attach(netlink, &links)).err();
             self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
         }
-        let off = obstacle.or_else(|| self.attached.as_ref()?.1.clone());
+
+        let attach_error = self.attached.as_ref().and_then(|(_, error)| error.clone());
+        let off = obstacle.or(attach_error);
         if std::mem::replace(&mut self.off, off.clone()) != off {
             match off {
                 Some(reason) => tracing::info!(reason, "tunnel shortcut disabled"),

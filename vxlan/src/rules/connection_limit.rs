@@ -21,7 +21,7 @@ pub(super) fn sets() -> Vec<Declaration> {
         let lists = format!("type {address} . mark\n\t\tflags dynamic\n\t\tsize {MAX_LISTS}");
         let limited = format!("type {address}\n\t\tflags dynamic,timeout\n\t\tsize 1024");
         [
-            // The lists depend on the limit, and release 0.1.0 has another key.
+            // Clear the lists, because they depend on the limit, and 0.1.0 has another key.
             Declaration::set(LISTS[family], &lists).cleared_on_reload(),
             Declaration::set(LIMITED[family], &format!("{limited}\n\t\ttimeout 5m")),
         ]
@@ -38,13 +38,16 @@ pub(super) fn rules(limit: NonZeroU32) -> Vec<String> {
         format!("oifname != \"{UPLINK}\" return"),
         format!("meta mark set numgen random mod {lists}"),
     ];
+
     for (family, ip) in ["ip", "ip6"].into_iter().enumerate() {
-        let ((_, set), (_, limited)) = (LISTS[family], LIMITED[family]);
+        let (_, set) = LISTS[family];
+        let (_, limited) = LIMITED[family];
         rules.push(format!(
             "add @{set} {{ {ip} saddr . meta mark ct count over {length} }} \
              meta mark set {OVER_LIMIT} update @{limited} {{ {ip} saddr }}"
         ));
     }
+
     // The drop is a separate rule, because `update` ends its rule when the set is full.
     rules.push(format!("meta mark {OVER_LIMIT} counter drop"));
     rules.push("meta mark set 0".to_owned());

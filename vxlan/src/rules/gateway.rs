@@ -12,9 +12,9 @@ use crate::{OverlayNetwork, sys::nft::Chain, tables::uplink::UPLINK};
 /// Policies treat the gateway like a source outside the subnet. With ingress, a backend may be on
 /// another host, so these clients get the host's address instead.
 pub(super) fn from_host(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Chain> {
-    let is_untrusted = |pool: &&IpNet| matches!(pool, IpNet::V4(it) if !it.addr().is_private());
+    let is_untrusted = |pool: &&IpNet| matches!(pool, IpNet::V4(net) if !net.addr().is_private());
     let pool = pools.iter().find(is_untrusted).filter(|_| network.ingress.is_none())?;
-    let gateway = network.gateways.iter().find(|it| it.ip.is_ipv4())?.ip;
+    let gateway = network.gateways.iter().find(|gateway| gateway.ip.is_ipv4())?.ip;
     let rule = format!("ip saddr {pool} iifname \"{UPLINK}\" snat ip to {gateway}");
     Some(Chain::hooked(INET, "from-host", ["nat", "postrouting", "srcnat + 5"], vec![rule]))
 }

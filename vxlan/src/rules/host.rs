@@ -52,17 +52,19 @@ pub(crate) fn of_host(
     state: &HostState,
 ) -> (Ruleset, Elements) {
     let mut chains = Vec::new();
-    let (mut sets, mut elements) = (Vec::new(), Elements::new());
+    let mut sets = Vec::new();
+    let mut elements = Elements::new();
     let mut inspect = Vec::new();
     if !host.local.is_empty() {
         sets = tunnel_sets();
         elements = tunnel_elements(host, vnis, state);
         inspect = tunnel_rules(host, state.tracks_tunnels, &mut chains);
     }
+
     // Uplinks enable `route_localnet` for local clients of published ports, so drop loopback
     // addresses that arrive from a network. These rules follow the tunnel lookups, because matching
     // an interface name is slow.
-    let at = usize::from(!inspect.is_empty()) * TUNNEL_LOOKUPS;
+    let at = if inspect.is_empty() { 0 } else { TUNNEL_LOOKUPS };
     inspect.splice(
         at..at,
         ["saddr", "daddr"]
@@ -72,9 +74,10 @@ pub(crate) fn of_host(
     let hook = ["filter", "prerouting", "raw"];
     chains.push(Chain::hooked(INET, "prerouting", hook, preselection(host)));
     chains.extend(forward_chains(host, state));
+
     let aliases = UplinkPools(&host.uplink_pools).aliases();
     let masquerade = host.uplink_pools.iter().map(|pool| {
-        // The site may use the addresses of the aliases too.
+        // Masquerade an alias only if it comes from an uplink, because the site may use it too.
         let from = aliases.contains(pool).then(|| format!("iifname \"{HOST_PREFIX}*\" "));
         let from = from.unwrap_or_default();
         format!("{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade", ip(pool))
@@ -82,6 +85,7 @@ pub(crate) fn of_host(
     let hook = ["nat", "postrouting", "srcnat"];
     let postrouting = state.egress_sources.iter().map(source_rule).chain(masquerade);
     chains.push(Chain::hooked(INET, "postrouting", hook, postrouting.collect()));
+
     (Ruleset::new(sets, chains), elements)
 }
 
@@ -121,28 +125,10 @@ pub(crate) fn host_tables() -> BTreeSet<Table> {
 /// source port, so tracking fills the host's table and slows every packet. Packets from non-peers
 /// are dropped before conntrack sees them.
 fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec<String> {
-    let HostRules { vxlan_port: port, local, sealed_ports, agent_port, .. } = host;
+    let HostRules { vxlan_port: port, sealed_ports, agent_port, .. } = host;
     let accept = if tracked { "accept" } else { "notrack accept" };
-    let own = |v4: bool| {
-        let own: Vec<_> = local.iter().filter(|vtep| vtep.ip().is_ipv4() == v4).collect();
-        let list = own.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        (!own.is_empty()).then(|| format!("{{ {list} }}"))
-    };
-    let (own4, own6) = (own(true), own(false));
-    let mut checks = Vec::new();
-    for (ip, n, own) in [("ip", 4, &own4), ("ip6", 6, &own6)] {
-        checks.extend(own.iter().flat_map(|own| {
-            ["iifname @underlay", "fib saddr . iif oif exists"]
-                .map(|link| format!("{ip} daddr {own} {ip} saddr @vteps{n} {link} {accept}"))
-        }));
-    }
-    checks.extend([
-        "fib daddr type != local accept".into(),
-        // A packet too short to contain a VNI does not match, and is dropped.
-        format!("{VNI} != @vnis accept"),
-        "counter drop".into(),
-    ]);
-    chains.push(Chain::new(INET, "vxlan-in", checks));
+    let families = LocalVteps::by_family(host);
+    chains.push(vxlan_input_chain(&families, accept));
 
     let mut prerouting = vec![
         format!("udp dport {port} ip saddr . ip daddr . iifname @tunnels4 {accept}"),
@@ -159,35 +145,83 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
     }
     prerouting
         .extend(["meta l4proto != udp accept".into(), format!("udp dport {port} goto vxlan-in")]);
+
     let mut output = vec![
         format!("udp dport {port} ip daddr @vteps4 {accept}"),
         format!("udp dport {port} ip6 daddr @vteps6 {accept}"),
     ];
-    // A VPN's routes may disappear before its address, and the default route would then carry VXLAN
-    // in clear text. A peer on a directly connected link is its own next hop.
-    for (ip, n, own) in [("ip", 4, &own4), ("ip6", 6, &own6)] {
-        let Some((own, interface)) = own.as_ref().zip(host.pinned_interface) else { continue };
-        let vxlan = format!("udp dport {port} {ip} saddr {own} {ip} daddr @vteps{n}");
-        let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{n}");
+    // Keep VXLAN on the pinned interface. A VPN's routes may disappear before its address, and the
+    // default route would then carry clear text. A directly connected peer is its own next hop.
+    for LocalVteps { ip, version, addresses } in &families {
+        let Some(interface) = host.pinned_interface else { continue };
+        let vxlan = format!("udp dport {port} {ip} saddr {addresses} {ip} daddr @vteps{version}");
+        let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{version}");
         output.insert(0, format!("{vxlan} {strays} counter drop"));
     }
+
     if !sealed_ports.is_empty() {
         let ports: Vec<_> = sealed_ports.iter().map(ToString::to_string).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
         // Encrypted packets are authenticated, so any source is allowed: peers may be behind NAT or
         // change address. Only block containers on weft's own networks.
         for prefix in [HOST_PREFIX, EXPOSED_PREFIX] {
-            let own = format!("udp dport {ports} iifname \"{prefix}*\"");
-            prerouting.push(format!("{own} fib daddr type local counter drop"));
+            let from_container = format!("udp dport {ports} iifname \"{prefix}*\"");
+            prerouting.push(format!("{from_container} fib daddr type local counter drop"));
         }
-        for (ip, own) in [("ip", own4), ("ip6", own6)] {
-            let Some(own) = own.filter(|_| !tracked) else { continue };
-            prerouting.push(format!("udp dport {ports} {ip} daddr {own} notrack"));
-            output.push(format!("udp sport {ports} {ip} saddr {own} notrack"));
+        if !tracked {
+            for LocalVteps { ip, addresses, .. } in &families {
+                prerouting.push(format!("udp dport {ports} {ip} daddr {addresses} notrack"));
+                output.push(format!("udp sport {ports} {ip} saddr {addresses} notrack"));
+            }
         }
     }
+
     chains.push(Chain::hooked(INET, "output", ["filter", "output", "raw"], output));
     prerouting
+}
+
+/// This host's VTEP addresses in one family, as parts of a rule.
+struct LocalVteps {
+    /// `ip` or `ip6`.
+    ip: &'static str,
+    /// The suffix of the family's sets.
+    version: u8,
+    /// An anonymous set.
+    addresses: String,
+}
+
+impl LocalVteps {
+    /// Omits a family in which the host has no VTEP.
+    fn by_family(host: &HostRules) -> Vec<Self> {
+        let mut families = Vec::new();
+        for (ip, version) in [("ip", 4), ("ip6", 6)] {
+            let vteps = host.local.iter().filter(|vtep| vtep.ip().is_ipv4() == (version == 4));
+            let list = vteps.map(ToString::to_string).collect::<Vec<_>>().join(", ");
+            if !list.is_empty() {
+                families.push(Self { ip, version, addresses: format!("{{ {list} }}") });
+            }
+        }
+        families
+    }
+}
+
+/// Builds the chain for the VXLAN packets that did not arrive on the interface towards their sender.
+fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
+    let mut checks = Vec::new();
+    for LocalVteps { ip, version, addresses } in families {
+        for link in ["iifname @underlay", "fib saddr . iif oif exists"] {
+            checks
+                .push(format!("{ip} daddr {addresses} {ip} saddr @vteps{version} {link} {accept}"));
+        }
+    }
+
+    checks.extend([
+        "fib daddr type != local accept".into(),
+        // A packet too short to contain a VNI does not match, and is dropped.
+        format!("{VNI} != @vnis accept"),
+        "counter drop".into(),
+    ]);
+    Chain::new(INET, "vxlan-in", checks)
 }
 
 /// Builds chains that drop ICMP "packet too big" messages about packets from weft's UDP `ports`, or
@@ -215,11 +249,14 @@ fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
 fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let port = host.vxlan_port;
     let mut forward = Vec::new();
-    let vxlan = (!host.local.is_empty()).then(|| {
+    let mut chains = Vec::new();
+
+    if !host.local.is_empty() {
         forward.push(format!("th dport {port} jump vxlan-through"));
         let to_peer = |(ip, n)| format!("udp dport {port} {ip} daddr @vteps{n} counter drop");
-        Chain::new(INET, "vxlan-through", [("ip", 4), ("ip6", 6)].map(to_peer).into())
-    });
+        chains.push(Chain::new(INET, "vxlan-through", [("ip", 4), ("ip6", 6)].map(to_peer).into()));
+    }
+
     // Matching an interface name is slow, so keep such rules few on the per-packet path.
     forward.push(format!("oifname \"{HOST_PREFIX}*\" goto networks"));
     forward.push(format!("iifname \"{HOST_PREFIX}*\" goto egress"));
@@ -228,20 +265,25 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     for side in ["oifname", "iifname"] {
         forward.push(format!("{side} \"{EXPOSED_PREFIX}*\" goto exposed"));
     }
-    // These addresses are masqueraded, and firewalld accepts them from any interface.
+
+    // Drop the uplinks' addresses from any other interface. They would be masqueraded, and firewalld
+    // would accept them.
     let pools = UplinkPools(&host.uplink_pools);
-    let (shared, own): (Vec<_>, Vec<_>) =
+    let (shared, exclusive): (Vec<_>, Vec<_>) =
         pools.aliases().into_iter().partition(|range| range.addr().is_ipv4());
-    let own = own.into_iter().chain(pools.links());
-    forward.extend(own.map(|pool| format!("{} counter drop", in_range(Side::Source, pool))));
+    let exclusive = exclusive.into_iter().chain(pools.links());
+    forward.extend(exclusive.map(|pool| format!("{} counter drop", in_range(Side::Source, pool))));
     // The site may use the IPv4 aliases too, so admit from them what firewalld does by default.
-    let site = shared.first().filter(|_| state.has_firewalld).map(|range| {
+    if state.has_firewalld
+        && let Some(range) = shared.first()
+    {
         forward.push(format!("{} jump site", in_range(Side::Source, *range)));
         let known =
             ["ct state established,related return", "ct status dnat return", "counter drop"];
-        Chain::new(INET, "site", rules(known))
-    });
+        chains.push(Chain::new(INET, "site", rules(known)));
+    }
     forward.extend(confinement_rules(&state.forwarding));
+
     // Networks can reach each other only through published ports.
     let networks = vec![
         "ct status dnat accept".into(),
@@ -255,25 +297,33 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
         format!("oifname \"{EXPOSED_PREFIX}*\" goto exposed"),
         "accept".into(),
     ];
-    let chains = [
+    chains.extend([
         Chain::new(INET, "networks", networks),
         Chain::new(INET, "egress", egress),
         Chain::new(INET, "exposed", rules(["ct status dnat accept", "drop"])),
         Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward),
-    ];
-    vxlan.into_iter().chain(site).chain(chains).collect()
+    ]);
+    chains
 }
 
 /// Returns the rules that drop traffic which the host did not forward before weft enabled
 /// forwarding.
 fn confinement_rules(Confinement { v4, v6, exempt }: &Confinement) -> Vec<String> {
-    let families = [("ipv4", v4), ("ipv6", v6)].into_iter().filter(|(_, confined)| **confined);
-    let drops = families.map(|(family, _)| format!("meta nfproto {family} counter drop"));
-    let exempt = exempt.iter().filter_map(|name| Field::name(name));
-    let exempt = exempt.map(|name| format!("meta nfproto ipv4 iifname {name} accept"));
-    // With `br_netfilter`, bridged frames pass this hook too.
-    let bridged = "meta iifkind \"bridge\" meta oifkind \"bridge\" accept";
-    (*v4 || *v6).then(|| bridged.to_owned()).into_iter().chain(exempt).chain(drops).collect()
+    let mut rules = Vec::new();
+    if *v4 || *v6 {
+        // Accept bridged frames, which pass this hook too with `br_netfilter`.
+        rules.push("meta iifkind \"bridge\" meta oifkind \"bridge\" accept".to_owned());
+    }
+    for name in exempt.iter().filter_map(|name| Field::name(name)) {
+        rules.push(format!("meta nfproto ipv4 iifname {name} accept"));
+    }
+
+    for (family, is_confined) in [("ipv4", *v4), ("ipv6", *v6)] {
+        if is_confined {
+            rules.push(format!("meta nfproto {family} counter drop"));
+        }
+    }
+    rules
 }
 
 fn tunnel_sets() -> Vec<Declaration> {
@@ -295,17 +345,19 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, state: &HostState) ->
     let mut add = |set, key| {
         elements.entry((INET, set)).or_default().insert(key, Vec::new());
     };
+
     for vtep in &host.vteps {
         let v4 = vtep.ip().is_ipv4();
         add(if v4 { "vteps4" } else { "vteps6" }, vec![Field::Ip(vtep.ip())]);
         let Some(link) = state.towards.get(vtep).and_then(|name| Field::name(name)) else {
             continue;
         };
-        for own in host.local.iter().filter(|own| own.ip().is_ipv4() == v4) {
-            let key = vec![Field::Ip(vtep.ip()), Field::Ip(own.ip()), link];
+        for local in host.local.iter().filter(|local| local.ip().is_ipv4() == v4) {
+            let key = vec![Field::Ip(vtep.ip()), Field::Ip(local.ip()), link];
             add(if v4 { "tunnels4" } else { "tunnels6" }, key);
         }
     }
+
     for link in state.underlay.iter().filter_map(|name| Field::name(name)) {
         add("underlay", vec![link]);
     }

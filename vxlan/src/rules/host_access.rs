@@ -22,30 +22,35 @@ pub(super) fn selection(network: &OverlayNetwork) -> impl Iterator<Item = String
 
 /// Builds the rules that exempt replies to the host from the ban on the uplinks' addresses.
 pub(super) fn replies(network: &OverlayNetwork) -> impl Iterator<Item = String> {
-    let all = subnet_ends(network).filter(|_| network.policy.has_host_access());
-    all.map(|(net, ends)| format!("{} daddr {} ct direction reply accept", ip(&net), ends.host))
+    let subnets = subnet_ends(network).filter(|_| network.policy.has_host_access());
+    subnets.map(|(net, ends)| format!("{} daddr {} ct direction reply accept", ip(&net), ends.host))
 }
 
 pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain; 2] {
-    let (mut check, mut translate) = (Vec::new(), Vec::new());
+    let mut check = Vec::new();
+    let mut translate = Vec::new();
     for (subnet, AddressPair { host, network: end }) in subnet_ends(network) {
-        let (ip, gateway) = (ip(&subnet), subnet.addr());
+        let ip = ip(&subnet);
+        let gateway = subnet.addr();
         let from_host = |sets| format!("{ip} saddr {host} {ip} daddr @{}", of_family(sets, host).1);
         check.push(format!("ct status & dnat == 0 {} accept", from_host(OPEN)));
+
         // The PROXY-protocol relay uses no alias. Its backends trust one source, wherever they run.
         let has_aliases = blocks.iter().any(|block| block.via == end);
         let unrelayed = has_aliases.then(|| format!("ct original {ip} daddr != {end} "));
-        let (local, unrelayed) = (from_host(LOCAL), unrelayed.unwrap_or_default());
+        let local = from_host(LOCAL);
+        let unrelayed = unrelayed.unwrap_or_default();
         translate.push(format!("{local} iifname \"{UPLINK}\" {unrelayed}snat {ip} to {gateway}"));
     }
     check.push("reject with icmpx type admin-prohibited".into());
+
     let hook = ["nat", "postrouting", "srcnat + 4"];
     [Chain::new(INET, CHECK, check), Chain::hooked(INET, "host-as-gateway", hook, translate)]
 }
 
 pub(super) fn sets() -> impl Iterator<Item = Declaration> {
-    let all = [LOCAL, OPEN].into_iter();
-    all.flat_map(|[v4, v6]| {
+    let sets = [LOCAL, OPEN].into_iter();
+    sets.flat_map(|[v4, v6]| {
         [Declaration::set(v4, "type ipv4_addr"), Declaration::set(v6, "type ipv6_addr")]
     })
 }

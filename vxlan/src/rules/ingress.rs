@@ -63,7 +63,7 @@ impl Ingress {
     pub(super) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Self> {
         let (routes, vtep_device) = network.ingress.as_ref().zip(device(network.transport))?;
         let router = |node| MacAddr::for_router(network.id, node);
-        let own = |pool: &IpNet| {
+        let source_for = |pool: &IpNet| {
             let is_v4 = matches!(pool, IpNet::V4(_));
             routes.addresses.iter().copied().find(|ip| ip.is_ipv4() == is_v4)
         };
@@ -71,20 +71,43 @@ impl Ingress {
             gateway: network.gateway_mac,
             own: router(routes.own),
             vtep_device,
-            sources: pools.iter().filter_map(|pool| Some((*pool, own(pool)?))).collect(),
+            sources: pools.iter().filter_map(|pool| Some((*pool, source_for(pool)?))).collect(),
             routers: routes.routers.keys().copied().map(router).collect_tree(),
         })
     }
 
     pub(super) fn chains(&self) -> [Chain; 7] {
-        let Self { gateway, own, vtep_device, sources, .. } = self;
-        let masking = own.masking();
-        let is_router = format!("meta mark & {ROUTER_BIT:#x} != 0");
-        let redirected = vec![format!(
+        let bridge = |name, hook, rules| Chain::hooked(BRIDGE_TABLE, name, hook, rules);
+        let inet = |name, hook, rules| Chain::hooked(INET, name, hook, rules);
+        // Route the gateway's own ICMP errors for these connections like their replies.
+        let own_answers = vec![format!("{} meta mark set ct mark", is_answer())];
+
+        [
+            bridge("ingress-prerouting", ["filter", "prerouting", "-250"], self.redirect_rules()),
+            bridge("ingress-postrouting", ["filter", "postrouting", "0"], self.address_rules()),
+            inet("ingress-zones", ["filter", "prerouting", "raw"], Self::zone_rules()),
+            inet("ingress-prerouting", ["filter", "prerouting", "mangle"], Self::mark_rules()),
+            inet("ingress-output", ["route", "output", "mangle"], own_answers),
+            inet("ingress-postrouting", ["nat", "postrouting", "srcnat + 10"], self.snat_rules()),
+            inet("ingress-moved", ["filter", "postrouting", "310"], IPS.map(detect_moved).into()),
+        ]
+    }
+
+    /// Passes the frames of other hosts' routers to the gateway, marked with their router.
+    fn redirect_rules(&self) -> Vec<String> {
+        let Self { gateway, vtep_device, .. } = self;
+        vec![format!(
             "iifname \"{vtep_device}\" meta mark set ether saddr map @marks ether daddr set {gateway} \
              meta pkttype set host"
-        )];
-        let addressed = vec![
+        )]
+    }
+
+    /// Gives the marked frames for other hosts their router MAC addresses.
+    fn address_rules(&self) -> Vec<String> {
+        let Self { own, vtep_device, .. } = self;
+        let masking = own.masking();
+        let is_router = has_router_mark();
+        vec![
             // Clear the mark before encapsulation, because the host's own rules may use the same
             // values.
             format!(
@@ -100,8 +123,13 @@ impl Ingress {
                  saddr set {own} meta mark set 0 accept"
             ),
             format!("ether daddr {ANY_ROUTER} oifname \"{vtep_device}\" counter drop"),
-        ];
-        let answers = format!("ct direction reply ct mark & {ROUTER_BIT:#x} != 0");
+        ]
+    }
+
+    /// Marks the packets from outside, and copies a router's mark to its connection and the replies.
+    fn mark_rules() -> Vec<String> {
+        let is_router = has_router_mark();
+        let answers = is_answer();
         let masked = format!("ct mark & {:#x} == {MASKED}", ROUTER_BIT | MASKED);
         let mut marked = vec![
             format!("iifname \"{UPLINK}\" {masked} meta mark set {MASKED} accept"),
@@ -116,32 +144,26 @@ impl Ingress {
             format!("{answers} iifname \"{BRIDGE}\" meta mark set ct mark"),
         ];
         marked.extend(IPS.map(|ip| moved_answers(ip, &answers)));
-        // Route the gateway's own ICMP errors for these connections the same way.
-        let own_answers = vec![format!("{answers} meta mark set ct mark")];
-        let translated = sources.iter().map(|(pool, address)| {
+        marked
+    }
+
+    /// Replaces an uplink's address, which other hosts cannot reply to, with this host's.
+    fn snat_rules(&self) -> Vec<String> {
+        let translated = self.sources.iter().map(|(pool, address)| {
             let ip = ip(pool);
             format!("oifname \"{BRIDGE}\" {ip} saddr {pool} snat {ip} to {address}")
         });
+        translated.collect()
+    }
+
+    /// Tracks each router's connections in a zone of their own, unless they have moved.
+    fn zone_rules() -> Vec<String> {
         let mut zoned = vec![format!("meta mark & {ROUTER_BIT:#x} == 0 accept")];
         zoned.extend(IPS.into_iter().flat_map(moved_requests));
         zoned.push(format!(
             "ct original zone set jhash meta mark mod 65535 seed {SEED:#x} offset 1"
         ));
-        let bridge = |name, hook, rules| Chain::hooked(BRIDGE_TABLE, name, hook, rules);
-        let inet = |name, hook, rules| Chain::hooked(INET, name, hook, rules);
-        [
-            bridge("ingress-prerouting", ["filter", "prerouting", "-250"], redirected),
-            bridge("ingress-postrouting", ["filter", "postrouting", "0"], addressed),
-            inet("ingress-zones", ["filter", "prerouting", "raw"], zoned),
-            inet("ingress-prerouting", ["filter", "prerouting", "mangle"], marked),
-            inet("ingress-output", ["route", "output", "mangle"], own_answers),
-            inet(
-                "ingress-postrouting",
-                ["nat", "postrouting", "srcnat + 10"],
-                translated.collect(),
-            ),
-            inet("ingress-moved", ["filter", "postrouting", "310"], IPS.map(detect_moved).into()),
-        ]
+        zoned
     }
 
     pub(super) fn elements(&self) -> Elements {
@@ -156,6 +178,15 @@ impl Ingress {
         let [of_marks, of_routers] = SETS;
         [(of_marks, marks), (of_routers, routers)].into()
     }
+}
+
+fn has_router_mark() -> String {
+    format!("meta mark & {ROUTER_BIT:#x} != 0")
+}
+
+/// Matches a reply to a client that has come through another host's router.
+fn is_answer() -> String {
+    format!("ct direction reply ct mark & {ROUTER_BIT:#x} != 0")
 }
 
 pub(super) fn sets() -> [Declaration; 4] {
@@ -177,8 +208,8 @@ pub(super) fn sets() -> [Declaration; 4] {
 /// clears the moved state.
 fn moved_requests(ip: &str) -> [String; 2] {
     let hash = format!("{ip} saddr . tcp sport . {ip} daddr . tcp dport");
-    let (of_router, all) =
-        (format!("jhash {hash} . meta mark {MODULUS}"), format!("jhash {hash} {MODULUS}"));
+    let of_router = format!("jhash {hash} . meta mark {MODULUS}");
+    let all = format!("jhash {hash} {MODULUS}");
     [
         format!(
             "tcp flags & (syn | ack) == syn delete @moved {{ {of_router} }} delete @moved-to {{ {all} \

@@ -8,7 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{AliasBlock, UplinkPools};
-use weft_model::CollectTree as _;
+use weft_model::{CollectTree as _, Family};
 use weft_seal::frame::link_local;
 
 use super::{
@@ -42,8 +42,11 @@ impl NetworkRules {
         let blocks = UplinkPools(pools).blocks_of(network);
         let pools = &UplinkPools(pools).links();
         let mut chains = gateway_chains(network, pools, connection_limit);
-        chains.extend(has_egress(network).then(|| egress_nat(&blocks)));
+        if has_egress(network) {
+            chains.push(egress_nat(&blocks));
+        }
         chains.extend(bridge_chains(network));
+
         let mut sets: Vec<_> = PORT_SETS
             .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
             .into();
@@ -57,22 +60,24 @@ impl NetworkRules {
         if !network.forwarders.is_empty() {
             sets.push(Declaration::set(FORWARDERS, "typeof iif . ether saddr"));
         }
+
         if has_egress(network) {
             sets.extend(connection_limit::sets());
-        }
-        let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
-        if has_egress(network) {
             chains.extend(gateway::from_host(network, pools));
         }
+
+        let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
         if network.policy.has_host_access() {
             chains.extend(host_access::chains(network, &blocks));
             sets.extend(host_access::sets());
             elements.extend(host_access::elements(network, &ports));
         }
+
         let policy = PolicyRules::of(network, &ports, has_egress(network));
         sets.extend(policy.sets);
         chains.extend(policy.chains);
         elements.extend(policy.elements);
+
         let mut keep = Vec::new();
         if let Some(ingress) = ingress::Ingress::of(network, pools) {
             chains.extend(ingress.chains());
@@ -103,8 +108,8 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("oifname \"{UPLINK}\" ct direction reply ct status dnat accept"),
         // Invalid packets are not masqueraded, and would leak the container's address.
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
-        // A remote backend's reply has outlived its conntrack entry. A new entry in its router's zone
-        // would take all later replies from the client's next entry.
+        // Drop a remote backend's reply that has outlived its conntrack entry. It would create an
+        // entry in its router's zone, which would capture the replies of the client's next connection.
         format!("ct mark & {ROUTER_BIT:#x} != 0 counter drop"),
     ];
     from_ports.extend(host_access::replies(network));
@@ -112,6 +117,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
     if has_egress(network) {
         from_ports.extend(connection_limit::rules(limit));
     }
+
     let mut outside = vec![format!("oifname \"{BRIDGE}\" ct state established,related accept")];
     outside.extend(host_access::selection(network));
     outside.extend([format!("oifname \"{BRIDGE}\" ct status dnat accept"), "drop".into()]);
@@ -119,6 +125,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("iifname \"{BRIDGE}\" goto from-ports"),
         format!("iifname \"{UPLINK}\" goto from-outside"),
     ];
+
     let mut input: Vec<_> =
         kept_from_ports.map(|rule| format!("iifname \"{BRIDGE}\" {rule}")).collect();
     input.extend(
@@ -130,11 +137,13 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         ]
         .map(|rule| format!("iifname \"{UPLINK}\" {rule}")),
     );
+
     let clamp = ["oifname", "iifname"]
         .map(|side| format!("{side} \"{UPLINK}\" tcp option maxseg size set rt mtu"));
     // Suppress ICMPv6 redirects. Traffic routed back onto the bridge needs NAT or ingress routing,
     // so it must keep using the gateway. IPv4 uses a sysctl instead.
     let redirects = vec![format!("oifname \"{BRIDGE}\" icmpv6 type nd-redirect drop")];
+
     vec![
         Chain::new(INET, "clamp", clamp.into()),
         Chain::new(INET, "from-ports", from_ports),
@@ -155,7 +164,9 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
 /// A family without a block uses the uplink's address.
 fn egress_nat(blocks: &[AliasBlock]) -> Chain {
     let aliased = blocks.iter().map(|AliasBlock { net, .. }| {
-        let (ip, low, first) = (ip(net), net.hostmask(), net.network());
+        let ip = ip(net);
+        let low = net.hostmask();
+        let first = net.network();
         format!("snat {ip} to {ip} saddr & {low} | {first}")
     });
     let rules = aliased.chain(rules(["masquerade"]));
@@ -174,35 +185,55 @@ pub(crate) fn has_egress(network: &OverlayNetwork) -> bool {
 /// port, as well as router advertisements and redirects. Each packet costs one lookup, regardless
 /// of the number of ports. A port that is in no set cannot send.
 fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
-    let from_other_hosts =
-        device(network.transport).map(|name| format!("iifname \"{name}\" accept"));
-    let foreign = |v4: bool| {
-        let subnet = network.gateways.iter().find(|prefix| prefix.ip.is_ipv4() == v4);
-        let subnet = subnet.filter(|_| !network.forwarders.is_empty());
-        let (ip, never) = if v4 { ("ip", NEVER_FOREIGN_V4) } else { ("ip6", NEVER_FOREIGN_V6) };
-        subnet.map(|Prefix { ip: gateway, len }| {
-            let net = IpNet::new(*gateway, *len).map_or_else(|_| (*gateway).into(), |n| n.trunc());
-            format!("iif . ether saddr @forwarders {ip} saddr != {{ {net}, {never} }} accept")
-        })
-    };
-    // Record spoofed sources, so that weft can report undeclared routers and floating IPs.
-    let note = |source, never, (_, set): SetId| {
-        format!("{source} != {{ {never} }} update @{set} {{ iif . {source} }}")
-    };
     let [(foreign4, _), (foreign6, _)] = FOREIGN;
-    let own = rules(["iif . ether saddr . ip saddr @sources4 accept"]);
-    let checked = from_other_hosts
-        .into_iter()
-        .chain(own)
-        .chain(foreign(true))
-        .chain(rules(["ether type ip6 goto from-ip6", "ether type arp goto from-arp"]));
-    let checked =
-        checked.chain([note("ip saddr", NEVER_FOREIGN_V4, foreign4), "counter drop".into()]);
-    let from_ip6 = rules([
+
+    let mut checked = Vec::new();
+    if let Some(name) = device(network.transport) {
+        checked.push(format!("iifname \"{name}\" accept"));
+    }
+    checked.push("iif . ether saddr . ip saddr @sources4 accept".into());
+    checked.extend(forwarder_rule(network, Family::V4));
+    checked.extend(rules(["ether type ip6 goto from-ip6", "ether type arp goto from-arp"]));
+    checked.extend(drop_spoofed("ip saddr", NEVER_FOREIGN_V4, foreign4));
+
+    vec![
+        Chain::new(BRIDGE_TABLE, "advertisement", advertisement_rules()),
+        Chain::new(BRIDGE_TABLE, "from-ip6", ipv6_rules(network, foreign6)),
+        Chain::new(BRIDGE_TABLE, "from-arp", arp_rules(foreign4)),
+        Chain::hooked(BRIDGE_TABLE, "prerouting", ["filter", "prerouting", "-300"], checked),
+    ]
+}
+
+/// Builds the rule that lets forwarding containers send from addresses outside the subnet.
+fn forwarder_rule(network: &OverlayNetwork, family: Family) -> Option<String> {
+    if network.forwarders.is_empty() {
+        return None;
+    }
+    let Prefix { ip: gateway, len } =
+        *network.gateways.iter().find(|prefix| Family::of(prefix.ip) == family)?;
+    let net = IpNet::new(gateway, len).map_or_else(|_| gateway.into(), |net| net.trunc());
+
+    let (ip, never) = match family {
+        Family::V4 => ("ip", NEVER_FOREIGN_V4),
+        Family::V6 => ("ip6", NEVER_FOREIGN_V6),
+    };
+    Some(format!("iif . ether saddr @forwarders {ip} saddr != {{ {net}, {never} }} accept"))
+}
+
+/// Builds the rules that drop a frame and record its `source`, so that weft can report undeclared
+/// routers and floating IPs.
+fn drop_spoofed(source: &str, never: &str, (_, set): SetId) -> [String; 2] {
+    [format!("{source} != {{ {never} }} update @{set} {{ iif . {source} }}"), "counter drop".into()]
+}
+
+fn ipv6_rules(network: &OverlayNetwork, foreign: SetId) -> Vec<String> {
+    let mut from_ip6 = rules([
         "icmpv6 type { nd-router-advert, nd-redirect } counter drop",
         "icmpv6 type nd-neighbor-advert jump advertisement",
         "iif . ether saddr . ip6 saddr @sources6 accept",
     ]);
+    from_ip6.extend(forwarder_rule(network, Family::V6));
+
     let link_local = rules([
         "ip6 saddr fe80::1 counter drop",
         // An address with the EUI-64 marker belongs to one MAC address. Others have no known owner.
@@ -213,43 +244,30 @@ fn bridge_chains(network: &OverlayNetwork) -> Vec<Chain> {
         "ip6 saddr :: icmpv6 type { nd-neighbor-solicit, nd-router-solicit, mld-listener-report, \
          mld2-listener-report } iif . ether saddr @ports accept",
     ]);
-    let from_ip6 = from_ip6.into_iter().chain(foreign(false)).chain(link_local);
-    let from_ip6 =
-        from_ip6.chain([note("ip6 saddr", NEVER_FOREIGN_V6, foreign6), "counter drop".into()]);
-    vec![
-        Chain::new(
-            BRIDGE_TABLE,
-            "advertisement",
-            rules([
-                // The target (RFC 4861 §4.3 and §4.4) must be one of the port's addresses, or a
-                // link-local address that is neither the gateway's nor derived from a MAC address.
-                "@th,64,128 0xfe800000000000000000000000000001 counter drop",
-                "@th,64,10 0x3fa @th,152,16 != 0xfffe return",
-                "meta mark set @th,64,128 map @target-ids iif . meta mark @targets meta mark set 0 \
+    from_ip6.extend(link_local);
+    from_ip6.extend(drop_spoofed("ip6 saddr", NEVER_FOREIGN_V6, foreign));
+    from_ip6
+}
+
+fn advertisement_rules() -> Vec<String> {
+    rules([
+        // The target (RFC 4861 §4.3 and §4.4) must be one of the port's addresses, or a
+        // link-local address that is neither the gateway's nor derived from a MAC address.
+        "@th,64,128 0xfe800000000000000000000000000001 counter drop",
+        "@th,64,10 0x3fa @th,152,16 != 0xfffe return",
+        "meta mark set @th,64,128 map @target-ids iif . meta mark @targets meta mark set 0 \
                  return",
-                "counter drop",
-            ]),
-        ),
-        Chain::new(BRIDGE_TABLE, "from-ip6", from_ip6.collect()),
-        Chain::new(
-            BRIDGE_TABLE,
-            "from-arp",
-            vec![
-                "iif . ether saddr @ports iif . arp saddr ether . arp saddr ip @sources4 accept"
-                    .into(),
-                "arp saddr ip 0.0.0.0 iif . ether saddr @ports iif . arp saddr ether @ports accept"
-                    .into(),
-                note("arp saddr ip", NEVER_FOREIGN_V4, foreign4),
-                "counter drop".into(),
-            ],
-        ),
-        Chain::hooked(
-            BRIDGE_TABLE,
-            "prerouting",
-            ["filter", "prerouting", "-300"],
-            checked.collect(),
-        ),
-    ]
+        "counter drop",
+    ])
+}
+
+fn arp_rules(foreign: SetId) -> Vec<String> {
+    let mut from_arp = rules([
+        "iif . ether saddr @ports iif . arp saddr ether . arp saddr ip @sources4 accept",
+        "arp saddr ip 0.0.0.0 iif . ether saddr @ports iif . arp saddr ether @ports accept",
+    ]);
+    from_arp.extend(drop_spoofed("arp saddr ip", NEVER_FOREIGN_V4, foreign));
+    from_arp
 }
 
 fn port_elements<'a>(
@@ -262,12 +280,14 @@ fn port_elements<'a>(
     if !network.forwarders.is_empty() {
         elements.insert(FORWARDERS, Default::default());
     }
+
     let mut ids = TargetIds::default();
     let mut add = |set, key| drop(elements.entry(set).or_default().insert(key, Vec::new()));
     for (index, Port { mac, ips }) in ports {
         let forwards = network.forwarders.contains(mac);
         let link_local = IpAddr::V6(link_local(*mac));
-        let (link, mac) = (Field::Link(index), Field::Mac(*mac));
+        let link = Field::Link(index);
+        let mac = Field::Mac(*mac);
         if forwards {
             add(FORWARDERS, vec![link, mac]);
         }
@@ -282,6 +302,7 @@ fn port_elements<'a>(
             }
         }
     }
+
     let ids = ids.0.into_iter().map(|(id, ip)| (vec![Field::Target(ip)], vec![Field::Mark(id)]));
     elements.insert(TARGET_IDS, ids.collect_tree());
     elements
@@ -311,12 +332,14 @@ fn preferred_id(ip: Ipv6Addr) -> u32 {
 pub(crate) fn targets_collide<'a>(ports: impl Iterator<Item = &'a Port>) -> bool {
     let mut targets = Vec::new();
     for Port { mac, ips } in ports {
-        let own =
+        let ipv6 =
             ips.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
-        targets.extend(own.chain([link_local(*mac)]).map(|ip| (preferred_id(ip), ip)));
+        targets.extend(ipv6.chain([link_local(*mac)]).map(|ip| (preferred_id(ip), ip)));
     }
     targets.sort_unstable();
-    targets.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1)
+    targets.windows(2).any(
+        |pair| matches!(pair, [(id, ip), (next_id, next_ip)] if id == next_id && ip != next_ip),
+    )
 }
 
 /// The names and key layouts of the sets of permitted source addresses.

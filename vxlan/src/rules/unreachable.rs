@@ -14,21 +14,26 @@ use crate::sys::nft::{
 
 /// Returns `ruleset` with the chains and their sets, which [`renewal`] fills.
 pub(crate) fn add(ruleset: Ruleset, gateway: MacAddr) -> Ruleset {
-    let (mut sets, mut redirects, mut rejects) = (Vec::new(), Vec::new(), Vec::new());
+    let mut sets = Vec::new();
+    let mut redirects = Vec::new();
+    let mut rejects = Vec::new();
     let families = [
         ("ip", "ipv4_addr", "icmp type host-unreachable"),
         ("ip6", "ipv6_addr", "icmpv6 type addr-unreachable"),
     ];
+
     for (set, (ip, key, error)) in SETS.into_iter().zip(families) {
         // The flag `dynamic` makes a reload keep the elements.
         let definition =
             format!("type {key}\n\t\tflags dynamic,timeout\n\t\ttimeout {}s", LIFETIME.as_secs());
         sets.extend([BRIDGE_TABLE, INET].map(|table| Declaration::set((table, set), &definition)));
+
         let opens = format!("tcp flags & (syn | ack) == syn {ip} daddr @{set}");
         // Not every kernel can reject on a bridge, so the gateway does it.
         redirects.push(format!("{opens} ether daddr set {gateway} meta pkttype set host"));
         rejects.push(format!("{opens} reject with {error}"));
     }
+
     // Both chains follow those that drop spoofed and unsolicited packets.
     let chains = vec![
         Chain::hooked(BRIDGE_TABLE, "unreachable", ["filter", "prerouting", "-190"], redirects),
@@ -44,7 +49,7 @@ pub(crate) fn renewal(addresses: &BTreeSet<IpAddr>) -> Vec<Request> {
         let family = addresses.iter().filter(|ip| ip.is_ipv6() == is_ipv6);
         let elements = Vec::from_iter(family.map(|ip| (octets(*ip), Value::None)));
         for table in [BRIDGE_TABLE, INET] {
-            // Adding an element that exists does not restart its timeout.
+            // Flush first, because adding an element that exists does not restart its timeout.
             requests.push(flush_elements(table, set));
             requests.extend(add_elements(table, set, &elements));
         }

@@ -80,7 +80,7 @@ impl SandboxLink {
             Ok(bridge_end) => {
                 let sandbox_end =
                     links.values().find(|link| is_veth_peer(link, &bridge_end, spec.mac));
-                let found = match sandbox_end {
+                let existing_name = match sandbox_end {
                     Some(link) => Some(link.name.clone()),
                     // The engine has already moved the peer into the container.
                     None if spec.sandbox == Sandbox::Engine => {
@@ -88,7 +88,7 @@ impl SandboxLink {
                     }
                     None => None,
                 };
-                if let Some(ifname) = found {
+                if let Some(ifname) = existing_name {
                     return Ok(Self { sandbox_ns, ifname, host_ifname, new: false, segment });
                 }
                 // The endpoint has moved to another sandbox, so the old veth is stale.
@@ -150,6 +150,7 @@ impl SandboxLink {
         let mut netlink = Netlink::open(&self.sandbox_ns)
             .map_err(failed("open a netlink socket in the sandbox"))?;
         let index = netlink.index(&self.ifname).map_err(failed("find the interface"))?;
+
         match spec.sandbox {
             Sandbox::Host => {
                 self.set(spec, "configure the interface", &host_settings(&self.ifname))?
@@ -161,6 +162,7 @@ impl SandboxLink {
         // Querying the link makes the kernel process the carrier change (Linux 6.8). An IPv6
         // address added before that would temporarily lack its subnet route.
         netlink.link(&self.ifname).map_err(failed("query the interface"))?;
+
         // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
@@ -170,12 +172,14 @@ impl SandboxLink {
             netlink.add_address(index, prefix).map_err(failed("add the address"))?;
         }
         self.await_addresses(spec, &mut netlink);
+
         if !spec.gateways.is_empty() {
             let routes = netlink.default_routes().map_err(failed("list the routes"))?;
             for &gateway in &spec.gateways {
                 add_default_route(spec, &mut netlink, &routes, index, gateway)?;
             }
         }
+
         // Not fatal: stale entries in the neighbours' ARP caches expire eventually.
         if let Err(error) = self.announce(spec, &mut netlink) {
             let error = Chain(&error);
@@ -247,7 +251,7 @@ fn add_default_route(
             gateway,
             existing: *existing,
         }),
-        // A route without a gateway is not listed, and another may have been added since.
+        // Accept an existing route: it may have no gateway, or be newer than the list.
         None => ignore_existing(netlink.add_default_route(index, gateway, false)).map_err(failed),
     }
 }
@@ -351,6 +355,7 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     let failed = |step| kernel(spec.endpoint, step);
     let links = host.links().map_err(failed("list the host's interfaces"))?;
     let routes = host.routes().map_err(failed("list the host's routes"))?;
+
     for prefix in &spec.addresses {
         let Ok(subnet) = IpNet::new(prefix.ip, prefix.len).map(|net| net.trunc()) else { continue };
         // Shorter prefixes, such as a VPN's 0.0.0.0/1, serve as default routes.
@@ -366,11 +371,11 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     Ok(())
 }
 
-/// Returns whether `link` is the veth peer of `network_netlink`. Also compares the MAC address, because
+/// Returns whether `link` is the veth peer of `bridge_end`. Also compares the MAC address, because
 /// interface indexes can coincide across namespaces.
-fn is_veth_peer(link: &Link, network_netlink: &Link, mac: MacAddr) -> bool {
-    network_netlink.peer == Some(link.index)
-        && link.peer == Some(network_netlink.index)
+fn is_veth_peer(link: &Link, bridge_end: &Link, mac: MacAddr) -> bool {
+    bridge_end.peer == Some(link.index)
+        && link.peer == Some(bridge_end.index)
         && link.mac == mac.octets()
 }
 
@@ -387,8 +392,12 @@ pub(crate) fn choose_name(
             return Ok(free.expect("some ethN name is free"));
         }
     };
-    let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    if matches!(wanted.as_str(), "" | "." | "..") || wanted.len() > 15 || wanted.contains(odd) {
+
+    let is_forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+    if matches!(wanted.as_str(), "" | "." | "..")
+        || wanted.len() > 15
+        || wanted.contains(is_forbidden)
+    {
         Err(AttachError::InvalidIfname { ifname: wanted })
     } else if taken.contains_key(&wanted) {
         Err(AttachError::IfnameTaken { sandbox: spec.sandbox.clone(), ifname: wanted })
@@ -421,6 +430,7 @@ fn create(
     peer.attributes.extend(mtu::sandbox_end(mtu, network.transport));
     let mut pair = link::veth(host_ifname, peer);
     pair.attributes.extend([LinkAttribute::Mtu(mtu), LinkAttribute::Controller(bridge)]);
+
     let mut settings = link::named(host_ifname);
     let has_v6 = mtu >= link::MIN_MTU_V6.into();
     settings.attributes.extend(link::no_address_generation().filter(|_| has_v6));
@@ -428,6 +438,7 @@ fn create(
         LinkAttribute::IfAlias(Label::of(spec).to_string()),
         link::port_settings(vec![InfoBridgePort::Learning(false)]),
     ]);
+
     let request =
         |message, flags| Request { message: RouteNetlinkMessage::NewLink(message), flags };
     let results = network_netlink.batch(&[

@@ -26,7 +26,7 @@ pub fn set_default_routes(
     for &gateway in gateways {
         let existing = routes.iter().find(|(ip, _)| ip.is_ipv4() == gateway.is_ipv4());
         match existing {
-            // A route without a gateway is not listed, and another may have been added since.
+            // Accept an existing route: it may have no gateway, or be newer than the list.
             None => ignore_existing(netlink.add_default_route(index, gateway, false))?,
             Some((ip, by)) if (*ip, *by) != (gateway, index) && displaced.contains(ip) => {
                 netlink.add_default_route(index, gateway, true)?;

@@ -81,7 +81,7 @@ impl DnsRedirect {
 impl Drop for DnsRedirect {
     fn drop(&mut self) {
         match self.table_guard.take() {
-            // An exiting process would not wait for a thread.
+            // Remove these rules at once, because an exiting process would not wait for a thread.
             Some(table_guard) if self.blocks_docker => table_guard.end(),
             // Without a thread, the rules stay until the next redirect replaces them.
             Some(table_guard) => drop(thread::Builder::new().spawn(move || table_guard.end())),
@@ -139,8 +139,8 @@ pub fn redirect_all_dns(
 fn keepalive_rules(target: Target, mark: u32) -> [Vec<Request>; 2] {
     let stateless = [target.intercept(), rules::drop_while_alive(REDIRECT, target.resolver)];
     let nat = [target.nat(BEFORE_DOCKER), target.hold_translated()];
-    let both = [vec![target.heartbeat()], target.guard(mark), Withheld::hook(target.resolver)];
-    [stateless, nat].map(|own| [own.concat(), both.concat()].concat())
+    let common = [vec![target.heartbeat()], target.guard(mark), Withheld::hook(target.resolver)];
+    [stateless, nat].map(|specific| [specific.concat(), common.concat()].concat())
 }
 
 /// Drops a Docker sandbox's queries until the next [`redirect_all_dns`], for at most 10 s. Does
@@ -226,6 +226,7 @@ fn install(
         // After the keepalive, clients wait for Docker's server, and must not be interrupted.
         let is_held = is_restart && tables.remaining_keepalive()? != Some(Duration::ZERO);
         let waiting = is_held.then(|| WaitingClients::find(target.resolver));
+
         let uses_nat = match tables.install(preferred) {
             Err(NetlinkError::Refused { .. }) => true,
             other => other.map(|()| false)?,
@@ -237,6 +238,7 @@ fn install(
                 flush_queries(sandbox, target.resolver, is_closed);
             }
         }
+
         if let Some(Err(error)) = waiting.map(|waiting| waiting?.wake()) {
             tracing::debug!(%error, "failed to wake DNS clients; they retry after their timeout");
         }

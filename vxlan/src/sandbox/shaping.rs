@@ -69,12 +69,14 @@ impl TokenBucket {
         let queued = self.bytes_per_second / QUEUE_LATENCY_DIVISOR;
         let limit = u32::try_from(queued).unwrap_or(u32::MAX).saturating_add(burst);
         let rate = u32::try_from(self.bytes_per_second).unwrap_or(u32::MAX);
+
         let mut parameters = [0; 36];
         // Without a link layer type, the kernel requires a rate table.
         parameters[1] = TC_LINKLAYER_ETHERNET;
         parameters[8..12].copy_from_slice(&rate.to_ne_bytes());
         parameters[13] = TC_LINKLAYER_ETHERNET;
         parameters[24..28].copy_from_slice(&limit.to_ne_bytes());
+
         [
             DefaultNla::new(TCA_TBF_PARMS, parameters.into()),
             DefaultNla::new(TCA_TBF_RATE64, self.bytes_per_second.to_ne_bytes().into()),

@@ -74,6 +74,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
     ];
     kinds.into_iter().flat_map(move |(ip, name, affinity, slots, port)| {
         let frontend = format!("{ip} daddr . meta l4proto{port}");
+
+        // Each shard has a chain that tries one slot of every class.
         let mut chains: Vec<_> = (0..SHARDS)
             .map(|part| {
                 let rules = Class::all().map(|Class { spread, size, first }| {
@@ -88,6 +90,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
                 Chain::new(INET, format!("draw-{name}-{part}"), rules.collect())
             })
             .collect();
+
+        // A hash of the frontend selects its shard.
         let parts: Vec<_> =
             (0..SHARDS).map(|part| format!("{part} : goto draw-{name}-{part}")).collect();
         let part = format!("jhash {frontend} mod {SHARDS} seed {seed:#x}");
@@ -97,6 +101,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
             draw.clone(),
             vec![format!("{part} vmap {{ {} }}", parts.join(", "))],
         ));
+
+        // A frontend with session affinity has its own chain instead.
         let rules = vec![
             format!("{frontend} vmap @{affinity}"),
             format!("jump {draw}"),
@@ -139,7 +145,8 @@ fn reset_dead_connections() -> Chain {
 /// If the backend is remote, its host does the SNAT. The ingress router's MAC address signals the
 /// request.
 fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
-    let (mut rules, mut chains) = (Vec::new(), Vec::new());
+    let mut rules = Vec::new();
+    let mut chains = Vec::new();
     for gateway in gateways {
         let (ip, n) = FAMILIES[usize::from(gateway.is_ipv6())];
         rules.push(format!(
@@ -147,6 +154,7 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
         ));
         let by_router = format!("ct mark & {MASKED_BITS:#x} == {MASKED_BITS:#x}");
         rules.push(format!("iifname \"br0\" {by_router} snat {ip} to {gateway}"));
+
         let port = format!("ct original {ip} daddr . meta l4proto . ct original proto-dst");
         for protocol in ["tcp", "udp"] {
             // Only the original port identifies the publication. nft can infer the port's type only
@@ -155,6 +163,7 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
                 "iifname \"up0\" meta l4proto {protocol} {port} @masked{n} goto mask{n}"
             ));
         }
+
         let mask = vec![
             format!("{ip} daddr @near{n} snat {ip} to {gateway}"),
             format!("ct mark set {MASKED:#x} meta mark set {MASKED:#x}"),
@@ -206,12 +215,14 @@ fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
         rules.push(format!("{fragment} {ip} saddr . meta l4proto @fragments{n} goto lift"));
     }
     rules.push("goto requests".into());
+
     let hook = "type filter hook prerouting priority -200; policy accept;";
     let table = BRIDGE;
-    let up = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
+    let to_gateway = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
     // Frames from other hosts to the gateway are ingress traffic, not local clients.
-    let noted = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
-    let mut chains = vec![Chain::new(table, "lift", up), Chain::new(table, "to-gateway", noted)];
+    let record_client = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
+    let mut chains =
+        vec![Chain::new(table, "lift", to_gateway), Chain::new(table, "to-gateway", record_client)];
     chains.extend(redirect_requests());
     chains.push(Chain { table, name: "prerouting".into(), hook: Some(hook.into()), rules });
     chains
@@ -231,18 +242,20 @@ fn redirect_requests() -> [Chain; 4] {
             format!("{fragment} goto lift-request"),
         ]
     });
+
     // Traffic to non-backends costs only one set lookup.
-    let asked = FAMILIES.map(|(ip, n)| {
+    let to_backends = FAMILIES.map(|(ip, n)| {
         format!("{FROM_LOCAL_ENDPOINT} {ip} daddr . meta l4proto @fragments{n} goto requests{n}")
     });
     // Record the client, so that the replies also pass through the gateway.
-    let noted = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
+    let record_client = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
+
     let chain = |name, rules| Chain::new(BRIDGE, name, rules);
     [
-        chain("lift-request", noted),
+        chain("lift-request", record_client),
         chain("requests4", v4),
         chain("requests6", v6),
-        chain("requests", asked.into()),
+        chain("requests", to_backends.into()),
     ]
 }
 
@@ -251,6 +264,7 @@ fn declaration(set: Set) -> Declaration {
         Family::V4 => ("ip", "ipv4_addr"),
         Family::V6 => ("ip6", "ipv6_addr"),
     };
+
     // nft has no type name for a slot number, so `typeof` borrows the type of `numgen`.
     let slot = "numgen random mod 2";
     let key = match set.key() {
@@ -271,6 +285,7 @@ fn declaration(set: Set) -> Declaration {
         None | Some(Data::Slot) => "",
         Some(Data::Chain) => " : verdict",
     };
+
     let counter = if set.is_counted() { "\t\tcounter\n" } else { "" };
     let written = "\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout";
     let expiry = match set.expiry() {
@@ -278,6 +293,7 @@ fn declaration(set: Set) -> Declaration {
         Some(Expiry::Seconds(seconds)) => format!("{written} {seconds}s\n"),
         Some(Expiry::Days(days)) => format!("{written} {days}d\n\t\tgc-interval 1h\n"),
     };
+
     let definition = format!("\t\t{key}{value}\n{expiry}{counter}");
     Declaration {
         is_cleared: false,

@@ -77,8 +77,8 @@ fn dump<T>(
     if count(netfilter) == Some(0) {
         return Ok(Vec::new());
     }
-    let all = request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default());
-    netfilter.gather(&all, |found: &mut Vec<T>, body| found.extend(parse(body)))
+    let request = request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default());
+    netfilter.gather(&request, |entries: &mut Vec<T>, body| entries.extend(parse(body)))
 }
 
 /// Returns the number of the namespace's entries, if the kernel reports it.
@@ -100,6 +100,7 @@ pub(crate) fn delete(
     let requests: Vec<_> =
         udp.iter().map(|connection| connection.request(IPCTNL_MSG_CT_DELETE)).collect();
     let mut deleted = netfilter.each(&requests, Errno::ENOENT)?;
+
     for connection in tcp {
         // Conntrack has no conditional delete, so a very short race remains between the check and
         // the delete.
@@ -122,7 +123,8 @@ pub(crate) fn reset(
         let mut request = connection.request(IPCTNL_MSG_CT_NEW);
         request.body.bytes(CTA_MARK, &RESET.to_be_bytes());
         request.body.bytes(CTA_MARK_MASK, &RESET.to_be_bytes());
-        // The client may have given up. Its next connection from that port must not be rejected.
+        // Let the entry expire soon. The client may have given up, and its next connection from that
+        // port must not be rejected.
         if connection.half_closed {
             request.body.bytes(CTA_TIMEOUT, &HALF_CLOSED_RESET_SECS.to_be_bytes());
         }
@@ -191,9 +193,11 @@ pub(crate) fn is_misdirected(
     is_local: impl Fn(IpAddr) -> bool,
 ) -> bool {
     let Connection { protocol, to, from, .. } = *connection;
-    let (family, port) = (Family::of(to.ip()), to.port());
+    let family = Family::of(to.ip());
+    let port = to.port();
     let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
     let wanted = keys.iter().find_map(|key| ports.get(key).copied());
+
     let is_ours = || connection.is_translated() && is_target(from);
     is_local(to.ip())
         && wanted != Some(from)
@@ -213,7 +217,8 @@ pub(crate) fn captures_port(
     ports: &BTreeMap<HostPort, SocketAddr>,
 ) -> bool {
     let Connection { protocol, client, via, .. } = *connection;
-    let (family, port) = (Family::of(via.ip()), via.port());
+    let family = Family::of(via.ip());
+    let port = via.port();
     let keys = [Some(via.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
     protocol == Protocol::Udp
         && via != client
@@ -241,7 +246,8 @@ pub(crate) fn used(connections: &[Connection]) -> BTreeSet<Element> {
     let translated = connections.iter().filter(|connection| connection.is_translated());
     translated
         .flat_map(|connection| {
-            let (ip, port) = (connection.from.ip(), connection.from.port());
+            let ip = connection.from.ip();
+            let port = connection.from.port();
             [Kind::Replies, Kind::AddressReplies, Kind::Fragments]
                 .map(|kind| Element::new(kind, ip, connection.protocol, port))
         })
@@ -254,7 +260,8 @@ pub(crate) fn counts(
     balance: &NetworkBalance,
 ) -> BTreeMap<Frontend, BTreeMap<SocketAddr, u64>> {
     let mut counts: BTreeMap<Frontend, BTreeMap<SocketAddr, u64>> = BTreeMap::new();
-    for connection in connections.iter().filter(|c| c.established && c.is_translated()) {
+    for connection in connections.iter().filter(|entry| entry.established && entry.is_translated())
+    {
         if let Some((key, _)) = frontend(balance, connection.protocol, connection.to) {
             *counts.entry(key).or_default().entry(connection.from).or_default() += 1;
         }
@@ -267,8 +274,10 @@ fn request(kind: u16, family: u8, body: Writer) -> Request {
 }
 
 fn parse(body: &[u8]) -> Option<Connection> {
-    let (original, reply) = (attribute(body, CTA_TUPLE_ORIG)?, attribute(body, CTA_TUPLE_REPLY)?);
+    let original = attribute(body, CTA_TUPLE_ORIG)?;
+    let reply = attribute(body, CTA_TUPLE_REPLY)?;
     let protocol = protocol_of(*nested(original, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?)?;
+
     let status = attribute(body, CTA_STATUS).and_then(nft::number)?;
     let replied = status & IPS_SEEN_REPLY != 0;
     let state = nested(body, &[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
@@ -276,6 +285,7 @@ fn parse(body: &[u8]) -> Option<Connection> {
         Protocol::Udp => replied,
         Protocol::Tcp => state == Some(&[TCP_CONNTRACK_ESTABLISHED]),
     };
+
     let packets = |direction| nested(body, &[direction, CTA_COUNTERS_PACKETS]).and_then(nft::long);
     Some(Connection {
         protocol,

@@ -79,7 +79,7 @@ impl Suspects {
         silent: &BTreeMap<IpAddr, Duration>,
         now: Instant,
     ) -> ResetPlan<'a> {
-        let mut lost = ResetPlan { reset: Vec::new(), needs_recheck: false };
+        let mut plan = ResetPlan { reset: Vec::new(), needs_recheck: false };
         let mut suspects = BTreeMap::new();
         for connection in connections.iter().filter(|connection| may_be_reset(connection)) {
             let ip = connection.from.ip();
@@ -89,23 +89,26 @@ impl Suspects {
             else {
                 continue;
             };
+
+            // The timeout starts with the first unanswered request, or at once for a removed backend.
             let (requests, answers) = connection.packets;
             let first = Suspect { requests, answers, since: is_gone.then_some(now) };
-            let mut wait = self.0.get(&connection.identity).copied().unwrap_or(first);
-            if wait.answers != answers && !is_gone {
-                wait = first;
-            } else if wait.requests != requests {
-                wait.since = wait.since.or(Some(now));
+            let mut suspect = self.0.get(&connection.identity).copied().unwrap_or(first);
+            if suspect.answers != answers && !is_gone {
+                suspect = first;
+            } else if suspect.requests != requests {
+                suspect.since = suspect.since.or(Some(now));
             }
-            if wait.since.is_some_and(|since| now - since >= timeout) {
-                lost.reset.push(connection);
+
+            if suspect.since.is_some_and(|since| now - since >= timeout) {
+                plan.reset.push(connection);
             } else {
-                lost.needs_recheck = true;
-                suspects.insert(connection.identity.clone(), wait);
+                plan.needs_recheck = true;
+                suspects.insert(connection.identity.clone(), suspect);
             }
         }
         self.0 = suspects;
-        lost
+        plan
     }
 }
 

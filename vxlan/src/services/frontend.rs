@@ -49,14 +49,17 @@ pub(crate) fn objects(
     if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
         elements.push(of_port(Kind::SnatFrontends, port));
     }
-    let plain =
-        |elements: Vec<Element>| elements.into_iter().map(|it| Object::Element(it, Value::None));
+    let plain = |elements: Vec<Element>| {
+        elements.into_iter().map(|element| Object::Element(element, Value::None))
+    };
+
     // A port of a range has no chains, and points to the selection of all-ports frontends.
     if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
         let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
         let entry = Object::Element(of_port(Kind::PortAffinity, port), Value::Chain(chain.into()));
         return plain(elements).chain([entry]).collect_tree();
     }
+
     // Includes backends with weight zero, which may still have open connections.
     for (_, backend) in family_backends(frontend, pool) {
         let Target { ip, port } = target(frontend, backend);
@@ -73,6 +76,7 @@ pub(crate) fn objects(
             elements.push(element(Kind::LocalSnatBackends));
         }
     }
+
     let affinity = affinity_timeout(pool).and_then(|timeout| {
         let slots = targets(frontend, pool, seed);
         let choice = Choice { frontend, pool, slots, seed };
@@ -107,32 +111,30 @@ impl Choice<'_> {
     /// A single client-to-backend map would need only one lookup, but nft 1.0 cannot list such
     /// rules.
     fn build_affinity(&self, timeout: Duration) -> Vec<Object> {
-        let (family, client) = (self.family(), Register::ONE);
+        let family = self.family();
+        let client = Register::ONE;
         let mut chains: BTreeMap<Target, String> = BTreeMap::new();
-        let (mut objects, mut rules) = (Vec::new(), Vec::new());
+        let mut objects = Vec::new();
+        let mut rules = Vec::new();
+
         for &target in &self.slots {
             if chains.contains_key(&target) {
                 continue;
             }
             let Target { ip, port } = target;
-            let of = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
-            let clients = format!("clients-{}", digest([of.as_bytes()].into_iter()));
-            let mut noting = self.new_rule();
-            noting.source_address(family, client).remember(&clients, client, None);
-            self.put(&mut noting, target);
-            self.send(&mut noting);
-            // Fallback rule for when the client set is full.
-            let mut passing = self.new_rule();
-            self.put(&mut passing, target);
-            self.send(&mut passing);
-            let chain = self.chain("at", vec![noting, passing], &mut objects);
+            let identity = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
+            let clients = format!("clients-{}", digest([identity.as_bytes()].into_iter()));
+            let chain = self.chain("at", self.backend_rules(target, &clients), &mut objects);
 
+            // A client that is in the backend's set returns there.
             let mut known = self.new_rule();
             known.source_address(family, client).contained(&clients, client).goto(&chain);
             rules.push(known);
             objects.push(client_set(clients, family, timeout));
             chains.insert(target, chain);
         }
+
+        // Any other client draws a slot.
         let mut new = self.new_rule();
         match &*self.slots {
             [only] => drop(new.goto(&chains[only])),
@@ -144,6 +146,7 @@ impl Choice<'_> {
             }
         }
         rules.push(new);
+
         let main = self.chain("to", rules, &mut objects);
         let Frontend { ip, protocol, port } = self.frontend;
         let kind = if port.is_some() { Kind::PortAffinity } else { Kind::AddressAffinity };
@@ -152,12 +155,27 @@ impl Choice<'_> {
         objects
     }
 
+    /// Builds the rules that add the client to the set `clients`, and translate it to `target`.
+    fn backend_rules(&self, target: Target, clients: &str) -> Vec<Expressions> {
+        let client = Register::ONE;
+        let mut remembering = self.new_rule();
+        remembering.source_address(self.family(), client).remember(clients, client, None);
+        self.load_target(&mut remembering, target);
+        self.dnat(&mut remembering);
+
+        // The first rule does not match while the set is full.
+        let mut fallback = self.new_rule();
+        self.load_target(&mut fallback, target);
+        self.dnat(&mut fallback);
+        vec![remembering, fallback]
+    }
+
     /// Adds a chain to `objects` and returns its name, which contains a digest of its rules.
     fn chain(&self, prefix: &str, rules: Vec<Expressions>, objects: &mut Vec<Object>) -> String {
         let rules: Vec<Writer> = rules.into_iter().map(|rule| rule.0).collect();
-        let of = format!("{FORMAT} {}", self.frontend);
+        let identity = format!("{FORMAT} {}", self.frontend);
         let content = rules.iter().map(|rule| rule.0.as_slice());
-        let content = digest(std::iter::once(of.as_bytes()).chain(content));
+        let content = digest(std::iter::once(identity.as_bytes()).chain(content));
         let name = format!("{prefix}-{}-{content}", self.pool.service);
         objects.push(Object::Chain(name.clone(), rules));
         name
@@ -183,15 +201,15 @@ impl Choice<'_> {
         }
     }
 
-    /// Loads `target` into the registers that [`send`](Self::send) reads.
-    fn put(&self, rule: &mut Expressions, Target { ip, port }: Target) {
+    /// Loads `target` into the registers that [`dnat`](Self::dnat) reads.
+    fn load_target(&self, rule: &mut Expressions, Target { ip, port }: Target) {
         rule.value(Register::ONE, &octets(ip));
         if let Some(port) = port {
             rule.value(Register::ONE.after(address_length(self.family())), &port.to_be_bytes());
         }
     }
 
-    fn send(&self, rule: &mut Expressions) {
+    fn dnat(&self, rule: &mut Expressions) {
         let port = self.has_port().then(|| Register::ONE.after(address_length(self.family())));
         rule.destination(self.family(), Register::ONE, port);
     }

@@ -21,7 +21,8 @@ fn extends(new: &Arc<Pool>, old: &Arc<Pool>) -> bool {
             })
         })
     };
-    // A frontend without a usable backend has translated no connection.
+
+    // The first usable backend does not count, because the earlier entries are untranslated and stale.
     new == old
         || (new.affinity, new.source) == (old.affinity, old.source)
             && old.backends.values().any(|backend| backend.weight > 0)

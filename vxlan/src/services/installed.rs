@@ -90,24 +90,39 @@ impl Installed {
             let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
             (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway, large_table: None }))
         });
-        let (mut deltas, mut slot_diffs) = (BTreeMap::new(), Vec::new());
+
+        let mut deltas = BTreeMap::new();
+        let mut slot_diffs = Vec::new();
         for (frontend, after) in gone.iter().map(|frontend| (*frontend, None)).chain(changed) {
             let before = self.frontends.remove(&frontend);
-            let [old, new] = [(&before, -1), (&after, 1)].map(|(tracked, delta)| {
-                let Some(tracked @ Tracked { pool, role, gateway, .. }) = tracked else {
-                    return Arc::default();
-                };
-                for object in objects(frontend, pool, *role, self.seed, *gateway) {
-                    *deltas.entry(object).or_default() += delta;
-                }
-                tracked.slots(frontend, self.seed)
-            });
-            slot_diffs
-                .extend(Some(SlotDiff::new(frontend, &old, &new)).filter(|it| !it.is_empty()));
-            let large_table = Some(new).filter(|it| it.len() >= MIN_KEPT_SLOTS);
-            self.frontends.extend(after.map(|after| (frontend, Tracked { large_table, ..after })));
+            let old_slots = self.count_objects(frontend, before.as_ref(), -1, &mut deltas);
+            let new_slots = self.count_objects(frontend, after.as_ref(), 1, &mut deltas);
+
+            let slot_diff = SlotDiff::new(frontend, &old_slots, &new_slots);
+            if !slot_diff.is_empty() {
+                slot_diffs.push(slot_diff);
+            }
+            if let Some(after) = after {
+                let large_table = (new_slots.len() >= MIN_KEPT_SLOTS).then_some(new_slots);
+                self.frontends.insert(frontend, Tracked { large_table, ..after });
+            }
         }
         Change { objects: self.apply_counts(deltas), slot_diffs }
+    }
+
+    /// Adds `delta` to `deltas` for each object of a frontend, and returns its slot table.
+    fn count_objects(
+        &self,
+        frontend: Frontend,
+        tracked: Option<&Tracked>,
+        delta: i32,
+        deltas: &mut BTreeMap<Object, i32>,
+    ) -> Arc<Slots> {
+        let Some(tracked) = tracked else { return Arc::default() };
+        for object in objects(frontend, &tracked.pool, tracked.role, self.seed, tracked.gateway) {
+            *deltas.entry(object).or_default() += delta;
+        }
+        tracked.slots(frontend, self.seed)
     }
 
     /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every frontend
@@ -119,7 +134,8 @@ impl Installed {
         desired: &'a NetworkBalance,
         rebuild_all: bool,
     ) -> (Vec<Frontend>, Vec<Wanted<'a>>) {
-        let (mut gone, mut changed) = (Vec::new(), Vec::new());
+        let mut gone = Vec::new();
+        let mut changed = Vec::new();
         let mut current = self.frontends.iter().peekable();
         for (frontend, pool, role) in with_roles(&desired.frontends) {
             while let Some((before, _)) = current.next_if(|(before, _)| **before < frontend) {
@@ -138,7 +154,8 @@ impl Installed {
 
     /// Applies reference count deltas, and returns the objects to create or delete.
     fn apply_counts(&mut self, deltas: BTreeMap<Object, i32>) -> nft::Change {
-        let (mut gone, mut new) = (Vec::new(), Vec::new());
+        let mut gone = Vec::new();
+        let mut new = Vec::new();
         for (object, delta) in deltas {
             match (recount(&mut self.counts, &object, delta), object) {
                 // A lingering element is still in the kernel and must not be added again.
@@ -163,23 +180,27 @@ impl Installed {
         for set in actual.rules.elements.keys() {
             wanted.elements.entry(set.clone()).or_default();
         }
-        // The kernel adds client MACs itself, and they expire by timeout.
+        // Also keep the client MACs, which the kernel adds and expires itself.
         let kept = Set::all().filter(|set| set.lingers() || *set == Set::CLIENTS);
         let kept: BTreeSet<_> = kept.map(Set::name).collect_tree();
         let objects = actual.rules.compare(base, wanted, |set| kept.contains(set))?;
-        let found = Set::all()
+
+        let present = Set::all()
             .filter(|set| set.lingers())
             .flat_map(|set| actual.keys(set).map(move |key| Element { set, key: key.clone() }));
-        self.lingering = found
-            .filter(|it| !self.counts.contains_key(&Object::Element(it.clone(), Value::None)))
+        self.lingering = present
+            .filter(|element| {
+                !self.counts.contains_key(&Object::Element(element.clone(), Value::None))
+            })
             .collect_tree();
 
-        let (none, is_unknown) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
+        let none = Slots::new();
+        let is_unknown = |frontend| !self.frontends.contains_key(frontend);
         let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));
-        let gone = foreign.map(|(frontend, found)| SlotDiff::new(*frontend, found, &none));
+        let gone = foreign.map(|(frontend, present)| SlotDiff::new(*frontend, present, &none));
         let repaired = self.frontends.iter().map(|(frontend, tracked)| {
-            let found = actual.slots.get(frontend).unwrap_or(&none);
-            SlotDiff::new(*frontend, found, &tracked.slots(*frontend, self.seed))
+            let present = actual.slots.get(frontend).unwrap_or(&none);
+            SlotDiff::new(*frontend, present, &tracked.slots(*frontend, self.seed))
         });
         let slot_diffs = gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()).collect();
         Some(Change { objects, slot_diffs })
@@ -188,7 +209,9 @@ impl Installed {
     /// Returns a change that deletes the lingering elements that are not in `used`.
     pub(crate) fn release_lingering(&mut self, used: &BTreeSet<Element>) -> Change {
         let gone = encode(
-            self.lingering.difference(used).map(|it| Object::Element(it.clone(), Value::None)),
+            self.lingering
+                .difference(used)
+                .map(|element| Object::Element(element.clone(), Value::None)),
         );
         self.lingering.retain(|element| used.contains(element));
         Change { objects: nft::Change::between(gone, Objects::default()), ..Change::default() }
@@ -196,17 +219,17 @@ impl Installed {
 }
 
 fn encode(objects: impl IntoIterator<Item = Object>) -> Objects {
-    let mut all = Objects::default();
+    let mut encoded = Objects::default();
     for object in objects {
         match object {
             Object::Element(Element { set, key }, value) => {
-                all.elements.entry(set.name()).or_default().insert(key, value);
+                encoded.elements.entry(set.name()).or_default().insert(key, value);
             }
-            Object::Chain(name, rules) => drop(all.chains.insert((INET, name), rules)),
-            Object::Set(name, set) => drop(all.sets.insert((INET, name), *set)),
+            Object::Chain(name, rules) => drop(encoded.chains.insert((INET, name), rules)),
+            Object::Set(name, set) => drop(encoded.sets.insert((INET, name), *set)),
         }
     }
-    all
+    encoded
 }
 
 /// Adds `delta` to a reference count and returns the old and new values.

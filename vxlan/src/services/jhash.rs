@@ -18,6 +18,7 @@ fn hash(mut key: &[u8], seed: u32) -> u32 {
     if key.is_empty() {
         return c;
     }
+
     // The kernel reads the tail byte by byte, so it is little-endian on every architecture.
     let mut last = [0; 12];
     last[..key.len()].copy_from_slice(key);

@@ -99,6 +99,7 @@ impl Kernel<'_> {
             |set: &Set| !set.has_slots() && !matches!(set.expiry(), Some(Expiry::Seconds(_)));
         let plain: BTreeSet<_> = Set::all().filter(is_plain).map(Set::name).collect_tree();
         let rules = ActualRules::read(self.nft, &TABLES.into(), |set| plain.contains(set))?;
+
         let mut actual = Actual { rules, slots: BTreeMap::new() };
         for set in Set::all().filter(|set| set.has_slots()) {
             self.read_slots(set, &mut actual)?;
@@ -111,17 +112,17 @@ impl Kernel<'_> {
         // messages.
         let seed = self.seed;
         type Read = (BTreeMap<Frontend, Slots>, Contents);
-        let gather = |(slots, malformed): &mut Read, element: Dumped<'_>| match slots::parse(
-            set,
-            element.key,
-            element.value().data(),
-        ) {
-            Some((frontend, slot, target)) if slots::base(frontend, seed).set == set => {
-                slots.entry(frontend).or_default().push((slot, target));
+        let gather = |(slots, malformed): &mut Read, element: Dumped<'_>| {
+            let parsed = slots::parse(set, element.key, element.value().data());
+            match parsed {
+                Some((frontend, slot, target)) if slots::base(frontend, seed).set == set => {
+                    slots.entry(frontend).or_default().push((slot, target));
+                }
+                _ => drop(malformed.insert(element.key.to_vec(), Value::None)),
             }
-            _ => drop(malformed.insert(element.key.to_vec(), Value::None)),
         };
         let (slots, malformed) = self.nft.gather((set.table(), &set.to_string()), gather)?;
+
         actual.rules.elements.insert(set.name(), malformed);
         actual.slots.extend(slots.into_iter().map(|(frontend, mut slots)| {
             slots.sort_unstable();
@@ -134,32 +135,35 @@ impl Kernel<'_> {
     /// within one frontend's slot table.
     pub(crate) fn apply(&mut self, change: Change) -> Result<(), KernelError> {
         let Change { mut objects, slot_diffs, .. } = change;
-        // A frontend receives traffic as soon as its connection counter exists, so add its slots
-        // first.
-        let mut heads = BTreeSet::new();
+
+        // A frontend receives traffic as soon as its connection counter exists. Hold the new counters
+        // back, so that each can follow its frontend's slots.
+        let mut new_counters = BTreeSet::new();
         for set in Set::all().filter(|set| set.is_dispatch()) {
             let edits = objects.edits.entry(set.name()).or_default();
-            heads.extend(
-                edits
-                    .extract_if(.., |edit| !edit.gone)
-                    .map(|Edit { key, .. }| Element { set, key }),
-            );
+            let additions = edits.extract_if(.., |edit| !edit.gone);
+            new_counters.extend(additions.map(|Edit { key, .. }| Element { set, key }));
         }
-        let mut head_of = |diff: &SlotDiff| heads.take(&counters(diff.frontend)[0]);
-        let frontends: Vec<_> = slot_diffs.iter().map(|diff| (diff, head_of(diff))).collect();
+        let mut frontends = Vec::with_capacity(slot_diffs.len());
+        for diff in &slot_diffs {
+            let [connections, ..] = counters(diff.frontend);
+            frontends.push((diff, new_counters.take(&connections)));
+        }
 
-        let head = |Element { set, key }| {
-            (set.name(), vec![Edit { key, gone: false, new: Some(Value::None) }])
-        };
-        let frontends = frontends.into_iter().flat_map(|(diff, first)| {
-            [slot_edits(diff, self.seed)].into_iter().chain(first.map(head))
-        });
-        let others = objects.edits.iter().flat_map(|(set, edits)| {
+        let other_steps = objects.edits.iter().flat_map(|(set, edits)| {
             edits.chunks(nft::ELEMENTS_EACH).map(|chunk| (set.clone(), chunk.to_vec()))
         });
-        let steps = others.chain(frontends).chain(heads.into_iter().map(head));
+        let frontend_steps = frontends.into_iter().flat_map(|(diff, counter)| {
+            [slot_edits(diff, self.seed)].into_iter().chain(counter.map(addition))
+        });
+        let steps = other_steps.chain(frontend_steps).chain(new_counters.into_iter().map(addition));
         Ok(self.nft.apply_in_steps(&objects, steps, MAX_BATCH_ELEMENTS)?)
     }
+}
+
+/// Encodes the addition of one set element.
+fn addition(Element { set, key }: Element) -> (Name, Vec<Edit>) {
+    (set.name(), vec![Edit { key, gone: false, new: Some(Value::None) }])
 }
 
 /// Encodes the slot replacements of one frontend, which must stay in one transaction.

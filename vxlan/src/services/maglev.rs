@@ -32,11 +32,20 @@ pub(super) fn table<T: Copy>(
     let size = table_size(backends.iter().map(|(_, weight, _)| *weight));
     let permutation = |(id, ..): &(_, _, T)| Permutation::new(*id, seed, size);
     let mut permutations = Vec::from_iter(backends.iter().map(permutation));
-    let (mut owners, mut is_taken) = (vec![0; size], vec![false; size]);
-    for index in turns(&Vec::from_iter(backends.iter().map(|it| it.1)), size) {
+
+    let mut owners = vec![0; size];
+    let mut is_taken = vec![false; size];
+    let weights = Vec::from_iter(backends.iter().map(|(_, weight, _)| *weight));
+    for index in turns(&weights, size) {
         owners[permutations[index].take(&mut is_taken)] = index;
     }
-    owners.into_iter().map(|index| backends[index].2).collect()
+    owners
+        .into_iter()
+        .map(|index| {
+            let (_, _, value) = backends[index];
+            value
+        })
+        .collect()
 }
 
 /// Returns the order in which the backends take `size` slots. The next slot goes to the backend with
@@ -45,10 +54,14 @@ fn turns(weights: &[u16], size: usize) -> Vec<usize> {
     if weights.iter().all(|weight| *weight == weights[0]) {
         return (0..weights.len()).cycle().take(size).collect();
     }
+
     let turn = |index: usize, taken: u64| {
-        Reverse((((2 * taken + 1) << 20) / u64::from(weights[index]), index, taken))
+        // The Sainte-Laguë divisor relative to the weight, as a fixed-point number.
+        let share = ((2 * taken + 1) << 20) / u64::from(weights[index]);
+        Reverse((share, index, taken))
     };
     let mut queue: BinaryHeap<_> = (0..weights.len()).map(|index| turn(index, 0)).collect();
+
     let next = |_| {
         let mut first = queue.peek_mut().expect("a non-empty table has backends");
         let Reverse((_, index, taken)) = *first;
@@ -66,7 +79,9 @@ fn turns(weights: &[u16], size: usize) -> Vec<usize> {
 /// backends.
 pub(super) fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
     let total: u64 = weights.clone().map(u64::from).sum();
-    let (count, least) = (weights.clone().count(), weights.min().unwrap_or(1).max(1));
+    let count = weights.clone().count();
+    let least = weights.min().unwrap_or(1).max(1);
+
     // Size by the equivalent number of backends of the lowest weight.
     let [one, few, some, many, most, all] = SIZES.map(|size| size as usize);
     match (count, total.div_ceil(u64::from(least))) {
@@ -95,7 +110,8 @@ impl Permutation {
         let half = |bytes: &[u8]| {
             u64::from_be_bytes(bytes.try_into().expect("half an endpoint id is eight bytes"))
         };
-        let (offset, size) = (mix(half(high) ^ mix(half(low) ^ u64::from(seed))), size as u64);
+        let offset = mix(half(high) ^ mix(half(low) ^ u64::from(seed)));
+        let size = size as u64;
         // A one-slot table never skips.
         let skip = mix(offset).checked_rem(size - 1).unwrap_or(0) + 1;
         Self { slot: (offset % size) as usize, skip: skip as usize }

@@ -123,13 +123,15 @@ impl Services {
         let base = |balance: &NetworkBalance| (balance.gateway_mac, balance.gateways.clone());
         let known = self.known.take();
         self.orphans_deleted &= known.as_ref().is_some_and(|known| {
-            let mut udp = known.frontends.keys().filter(|it| it.protocol == Protocol::Udp);
+            let mut udp =
+                known.frontends.keys().filter(|frontend| frontend.protocol == Protocol::Udp);
             udp.all(|frontend| desired.frontends.contains_key(frontend))
         });
         match &known {
             Some(known) => self.former.note(known, desired, Instant::now()),
             None => self.former = FormerBackends::default(),
         }
+
         let changes = self.installed.update(desired);
         if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
             let applied = u64::from(!changes.is_empty());
@@ -140,11 +142,13 @@ impl Services {
             }
             tracing::debug!("incremental update of service tables failed; rereading them");
         }
+
         let outcome = self.compare(nft, desired, macs)?;
         self.known = Some(Arc::clone(desired));
         Ok(outcome)
     }
 
+    /// Reads the tables and repairs them. If that keeps failing, recreates them.
     fn compare(
         &mut self,
         nft: &mut Nft,
@@ -154,6 +158,7 @@ impl Services {
         let base = base::rules(desired.gateway_mac, &desired.gateways, self.seed);
         let mut kernel = Kernel { nft, seed: self.seed };
         let mut outcome = Outcome::default();
+
         for attempt in 0.. {
             self.foreign = Some(kernel.nft.foreign_transactions()?);
             let actual = kernel.read()?;
@@ -165,6 +170,7 @@ impl Services {
                 outcome.applied += 1;
                 continue;
             };
+
             let has_elements = |set: Set| actual.keys(set).next().is_some();
             outcome.counters_reset = !Set::all().filter(|set| set.is_counted()).any(has_elements);
             // The MAC of an idle endpoint is normally absent, so adding it is not a repair.
@@ -173,6 +179,7 @@ impl Services {
             if change.is_empty() {
                 return Ok(outcome);
             }
+
             match kernel.apply(change) {
                 Ok(()) => {
                     outcome.applied += u64::from(differs);
@@ -200,45 +207,31 @@ impl Services {
     ) -> Result<Outcome, KernelError> {
         let Some(balance) = self.known.clone() else { return Ok(Outcome::default()) };
         let connections = conntrack::read(&mut nft.socket)?;
-        let stale: Vec<&Connection> = connections
-            .iter()
-            .filter(|connection| {
-                conntrack::is_stale(connection, &balance)
-                    || (!self.orphans_deleted
-                        && conntrack::is_orphaned(connection, &balance.frontends))
-            })
-            .collect();
-        let (known, now) = (std::mem::take(&mut self.unreplied), Instant::now());
-        let mut certain = Vec::new();
-        for connection in stale {
-            let since = known.get(&connection.identity).copied().unwrap_or(now);
-            // The backend's host has already been unreachable for longer than the reply timeout.
-            let is_silent = balance.silent.contains_key(&connection.from.ip());
-            if connection.protocol == Protocol::Udp || is_silent || now - since >= REPLY_TIMEOUT {
-                certain.push(connection);
-            } else {
-                self.unreplied.insert(connection.identity.clone(), since);
-            }
-        }
+        let now = Instant::now();
+
+        let mut deletable = self.due_stale_entries(&connections, &balance, now);
         if let Some(network) = network.filter(|network| !network.provisional) {
-            certain.extend(self.former.pick(&connections, network, &balance, now));
+            deletable.extend(self.former.pick(&connections, network, &balance, now));
         }
         let mut outcome = Outcome::default();
-        if !certain.is_empty() {
-            outcome.deleted = conntrack::delete(&mut nft.socket, &certain)?;
+        if !deletable.is_empty() {
+            outcome.deleted = conntrack::delete(&mut nft.socket, &deletable)?;
         }
         self.orphans_deleted = true;
+
         let members = network.and_then(AddressesInUse::of);
         let lost = self.suspects.pick(&connections, members.as_ref(), &balance.silent, now);
         if !lost.reset.is_empty() {
             outcome.reset = conntrack::reset(&mut nft.socket, &lost.reset)?;
         }
+
         let needs_recheck = lost.needs_recheck || self.former.needs_recheck(now);
         outcome.next_sweep = match (self.unreplied.is_empty(), needs_recheck) {
             (false, _) => Some(REPLY_TIMEOUT),
             (true, true) => Some(RECHECK_INTERVAL),
             (true, false) => None,
         };
+
         if !self.installed.lingering.is_empty() {
             let gone = self.installed.release_lingering(&conntrack::used(&connections));
             let mut kernel = Kernel { nft, seed: self.seed };
@@ -249,6 +242,36 @@ impl Services {
         Ok(outcome)
     }
 
+    /// Returns the stale entries to delete now. A TCP entry first waits in `unreplied` for a reply
+    /// that may be in flight.
+    fn due_stale_entries<'a>(
+        &mut self,
+        connections: &'a [Connection],
+        balance: &NetworkBalance,
+        now: Instant,
+    ) -> Vec<&'a Connection> {
+        let waiting = std::mem::take(&mut self.unreplied);
+        let mut due = Vec::new();
+        for connection in connections {
+            let is_stale = conntrack::is_stale(connection, balance)
+                || (!self.orphans_deleted
+                    && conntrack::is_orphaned(connection, &balance.frontends));
+            if !is_stale {
+                continue;
+            }
+
+            let since = waiting.get(&connection.identity).copied().unwrap_or(now);
+            // Do not wait for a host that has already been unreachable for longer than the timeout.
+            let is_silent = balance.silent.contains_key(&connection.from.ip());
+            if connection.protocol == Protocol::Udp || is_silent || now - since >= REPLY_TIMEOUT {
+                due.push(connection);
+            } else {
+                self.unreplied.insert(connection.identity.clone(), since);
+            }
+        }
+        due
+    }
+
     /// Reads each frontend's traffic counters, which start when the frontend is installed.
     pub(crate) fn counters(
         &self,
@@ -257,8 +280,12 @@ impl Services {
         let Some(balance) = self.known.clone() else { return Ok(BTreeMap::new()) };
         let mut sets = BTreeMap::new();
         for set in Set::all().filter(|set| set.is_counted()) {
-            sets.insert(set, nft.by_key((set.table(), &set.to_string()), |it| it.counter())?);
+            sets.insert(
+                set,
+                nft.by_key((set.table(), &set.to_string()), |element| element.counter())?,
+            );
         }
+
         let traffic = |Element { set, key }| sets[&set].get(&key).copied().unwrap_or_default();
         let counters = |frontend: &Frontend| {
             let [connections, requests, answers] = frontend::counters(*frontend).map(traffic);
@@ -282,10 +309,11 @@ impl Services {
         self.known = None;
         self.installed = Installed::new(self.seed);
         Kernel { nft, seed: self.seed }.clear()?;
+
         let connections = conntrack::read(&mut nft.socket)?;
-        let orphaned = connections
-            .iter()
-            .filter(|it| is_ingress_flow(it) || conntrack::is_orphaned(it, &BTreeMap::new()));
+        let orphaned = connections.iter().filter(|entry| {
+            is_ingress_flow(entry) || conntrack::is_orphaned(entry, &BTreeMap::new())
+        });
         conntrack::delete(&mut nft.socket, &Vec::from_iter(orphaned))?;
         Ok(())
     }
@@ -293,7 +321,8 @@ impl Services {
 
 /// Returns the TCP addresses and ports of the backends in `balance`. Port 0 stands for all.
 pub(crate) fn tcp_backends(balance: &NetworkBalance) -> impl Iterator<Item = (IpAddr, u16)> {
-    let frontends = balance.frontends.iter().filter(|(it, _)| it.protocol == Protocol::Tcp);
+    let frontends =
+        balance.frontends.iter().filter(|(frontend, _)| frontend.protocol == Protocol::Tcp);
     let targets = frontends.flat_map(|(frontend, pool)| {
         slots::family_backends(*frontend, pool)
             .map(|(_, backend)| slots::target(*frontend, backend))

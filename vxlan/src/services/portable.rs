@@ -78,16 +78,22 @@ impl SlotMap {
 
     /// Encodes the base ruleset's `dnat to FRONTEND . SLOT map @MAP` rule for `class`.
     fn rule(&self, Class { spread, size, first }: Class, seed: u32) -> Expressions {
-        let (family, key) = (self.set.family, Register::ONE);
+        let family = self.set.family;
+        let key = Register::ONE;
         let address = address_length(family);
         let mut rule = Expressions::default();
+
+        // Load the frontend's part of the key.
         rule.family(family).destination_address(family, key).protocol(key.after(address));
         let mut length = address + FIELD_BYTES;
         if self.has_port {
             rule.destination_port(key.after(length));
             length += FIELD_BYTES;
         }
-        let (slot, slots) = (key.after(length), first..first + size);
+
+        // Append the slot number. The input of its hash goes into the registers after the key.
+        let slot = key.after(length);
+        let slots = first..first + size;
         match spread {
             Spread::Hash => {
                 let client = length + FIELD_BYTES;
@@ -97,6 +103,7 @@ impl SlotMap {
             }
             Spread::Random => rule.random(slot, slots),
         };
+
         let port = self.has_port.then(|| key.after(address));
         rule.mapped(&self.set.to_string(), key, key).destination(family, key, port);
         rule

@@ -23,6 +23,7 @@ pub(crate) enum Role {
 pub(crate) fn with_roles(
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
 ) -> impl Iterator<Item = (Frontend, &Arc<Pool>, Role)> {
+    // Count the ports of each address and protocol that have the same pool as the first.
     let mut ranges: BTreeMap<Frontend, (&Arc<Pool>, usize)> = BTreeMap::new();
     for (frontend, pool) in frontends.iter().filter(|(_, pool)| keeps_port(pool)) {
         let (shared, count) =
@@ -30,13 +31,17 @@ pub(crate) fn with_roles(
         *count += usize::from(*shared == pool);
     }
     ranges.retain(|key, (_, count)| *count > 1 && !frontends.contains_key(key));
+
+    // Insert each range's entry before the first frontend of its address and protocol.
     let mut latest = None;
     frontends.iter().flat_map(move |(&frontend, pool)| {
         let key = Frontend { port: None, ..frontend };
         let shared = ranges.get(&key).map(|(shared, _)| *shared);
-        let first = shared.filter(|_| latest.replace(key) != Some(key));
+        let starts_range = shared.is_some() && latest.replace(key) != Some(key);
+        let range = shared.filter(|_| starts_range).map(|pool| (key, pool, Role::Range));
+
         let role = if shared == Some(pool) { Role::Port } else { Role::Whole };
-        first.map(|shared| (key, shared, Role::Range)).into_iter().chain([(frontend, pool, role)])
+        range.into_iter().chain([(frontend, pool, role)])
     })
 }
 

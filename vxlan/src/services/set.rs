@@ -92,10 +92,10 @@ impl Set {
 
     /// Returns every set and map in the base ruleset.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
-        let both = |kind| [Family::V4, Family::V6].map(|family| Self { kind, family });
-        let one = |kind: &Kind| Self { kind: *kind, family: Family::V4 };
+        let per_family = |kind| [Family::V4, Family::V6].map(|family| Self { kind, family });
+        let shared = |kind: &Kind| Self { kind: *kind, family: Family::V4 };
         let slots = (0..SHARDS).flat_map(|part| [Kind::PortSlots(part), Kind::AddressSlots(part)]);
-        KINDS.iter().copied().chain(slots).flat_map(both).chain(SINGLE.iter().map(one))
+        KINDS.iter().copied().chain(slots).flat_map(per_family).chain(SINGLE.iter().map(shared))
     }
 
     pub(crate) fn name(self) -> Name {

@@ -75,8 +75,10 @@ impl Target {
 
 impl SlotDiff {
     pub(crate) fn new(frontend: Frontend, before: &Slots, after: &Slots) -> Self {
-        let (mut gone, mut new) = (Vec::new(), Vec::new());
-        let (mut left, mut right) = (before.iter().peekable(), after.iter().peekable());
+        let mut gone = Vec::new();
+        let mut new = Vec::new();
+        let mut left = before.iter().peekable();
+        let mut right = after.iter().peekable();
         loop {
             let order = match (left.peek(), right.peek()) {
                 (None, None) => return Self { frontend, gone, new },
@@ -84,6 +86,7 @@ impl SlotDiff {
                 (None, Some(_)) => Ordering::Greater,
                 (Some((current, _)), Some((wanted, _))) => current.cmp(wanted),
             };
+
             let current = if order.is_le() { left.next() } else { None };
             let wanted = if order.is_ge() { right.next() } else { None };
             if current != wanted {
@@ -167,6 +170,7 @@ pub(crate) fn parse(set: Set, key: &[u8], value: &[u8]) -> Option<(Frontend, u32
         _ => (None, rest),
     };
     let slot = u32::from_ne_bytes(slot.try_into().ok()?);
+
     let (to, rest) = split_address(set.family, value)?;
     let target_port = rest.first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
     Some((Frontend { ip, protocol, port }, slot, Target { ip: to, port: target_port }))

@@ -35,9 +35,11 @@ pub(super) struct FormerBackends {
 impl FormerBackends {
     /// Records the backends of the UDP frontends that differ in `new`.
     pub(super) fn note(&mut self, old: &NetworkBalance, new: &NetworkBalance, now: Instant) {
-        for (at, pool) in old.frontends.iter().filter(|(at, _)| at.protocol == Protocol::Udp) {
-            if new.frontends.get(at) != Some(pool) {
-                self.since.extend(local_backends(*at, pool).map(|backend| (backend, now)));
+        for (frontend, pool) in
+            old.frontends.iter().filter(|(frontend, _)| frontend.protocol == Protocol::Udp)
+        {
+            if new.frontends.get(frontend) != Some(pool) {
+                self.since.extend(local_backends(*frontend, pool).map(|backend| (backend, now)));
             }
         }
     }
@@ -50,14 +52,15 @@ impl FormerBackends {
         balance: &NetworkBalance,
         now: Instant,
     ) -> Vec<&'a Connection> {
-        let published = balance.frontends.iter().filter(|(at, pool)| {
-            at.protocol == Protocol::Udp
+        let published = balance.frontends.iter().filter(|(frontend, pool)| {
+            frontend.protocol == Protocol::Udp
                 && pool.source != Source::Local
-                && !network.vips.contains(&at.ip)
+                && !network.vips.contains(&frontend.ip)
         });
         let served: BTreeSet<_> =
-            published.flat_map(|(at, pool)| local_backends(*at, pool)).collect_tree();
-        let flows = || connections.iter().filter(|it| is_ingress_flow(it));
+            published.flat_map(|(frontend, pool)| local_backends(*frontend, pool)).collect_tree();
+
+        let flows = || connections.iter().filter(|entry| is_ingress_flow(entry));
         if !mem::replace(&mut self.has_swept, true) {
             self.since.extend(flows().map(|flow| (flow.to, now)));
         }
@@ -65,13 +68,20 @@ impl FormerBackends {
             self.since.clear();
             return flows().collect();
         }
+
         self.since.retain(|backend, since| !served.contains(backend) && now - *since < MEMORY);
-        let (known, mut stranded) = (mem::take(&mut self.requests), Vec::new());
+        let known = mem::take(&mut self.requests);
+        let mut stranded = Vec::new();
         for flow in flows().filter(|flow| self.since.contains_key(&flow.to)) {
-            let unchanged = known.get(&flow.identity).filter(|(count, _)| *count == flow.packets.0);
-            let (count, since) = unchanged.copied().unwrap_or((flow.packets.0, now));
-            self.requests.insert(flow.identity.clone(), (count, since));
-            stranded.extend((now - since >= IDLE_TIME).then_some(flow));
+            let (requests, _) = flow.packets;
+            let idle_since = match known.get(&flow.identity) {
+                Some(&(count, since)) if count == requests => since,
+                _ => now,
+            };
+            self.requests.insert(flow.identity.clone(), (requests, idle_since));
+            if now - idle_since >= IDLE_TIME {
+                stranded.push(flow);
+            }
         }
         stranded
     }
@@ -87,9 +97,11 @@ pub(super) fn is_ingress_flow(connection: &Connection) -> bool {
     connection.protocol == Protocol::Udp && connection.mark & ROUTER_BIT != 0
 }
 
-fn local_backends(at: Frontend, pool: &Pool) -> impl Iterator<Item = SocketAddr> {
+fn local_backends(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = SocketAddr> {
     let local = pool.backends.values().filter(|backend| backend.local && backend.weight > 0);
-    local.filter_map(move |it| Some(SocketAddr::new(it.ip, slots::target(at, it).port?)))
+    local.filter_map(move |backend| {
+        Some(SocketAddr::new(backend.ip, slots::target(frontend, backend).port?))
+    })
 }
 
 /// A flow with a more recent request is still being forwarded.

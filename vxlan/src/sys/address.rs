@@ -23,10 +23,10 @@ impl FlaggedAddress {
     /// Returns whether the address is neither temporary (RFC 8981), deprecated nor a duplicate.
     pub(crate) fn is_stable(&self) -> bool {
         // `IFA_F_TEMPORARY` is the same bit as IPv4's `IFA_F_SECONDARY`.
-        !(self.prefix.ip.is_ipv6() && self.flags.contains(AddressHeaderFlags::Secondary)
-            || self
-                .flags
-                .intersects(AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed))
+        let is_temporary =
+            self.prefix.ip.is_ipv6() && self.flags.contains(AddressHeaderFlags::Secondary);
+        let unusable = AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed;
+        !is_temporary && !self.flags.intersects(unusable)
     }
 
     pub(crate) fn is_tentative(&self) -> bool {
@@ -51,7 +51,11 @@ impl Netlink {
     }
 
     fn addresses_of(&mut self, index: u32) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
-        Ok(self.dump_addresses(index)?.into_iter().map(|it| (it.link, it.prefix)).collect())
+        Ok(self
+            .dump_addresses(index)?
+            .into_iter()
+            .map(|address| (address.link, address.prefix))
+            .collect())
     }
 
     fn dump_addresses(&mut self, index: u32) -> Result<Vec<FlaggedAddress>, NetlinkError> {

@@ -38,14 +38,17 @@ fn loopback_inode() -> nix::Result<u64> {
         // SAFETY: the system call returned a new descriptor, which nothing else owns.
         Errno::result(fd).map(|fd| unsafe { OwnedFd::from_raw_fd(fd as RawFd) })
     };
+
     // SAFETY: the name is a NUL-terminated string.
     let context =
         owned(unsafe { libc::syscall(libc::SYS_fsopen, c"sysfs".as_ptr(), FSOPEN_CLOEXEC) })?;
-    let (fd, none) = (context.as_raw_fd(), ptr::null::<libc::c_char>());
+    let fd = context.as_raw_fd();
+    let none = ptr::null::<libc::c_char>();
     // SAFETY: this command takes neither a key nor a value.
     Errno::result(unsafe {
         libc::syscall(libc::SYS_fsconfig, fd, FSCONFIG_CMD_CREATE, none, none, 0)
     })?;
+
     // SAFETY: all arguments are integers.
     let sysfs = owned(unsafe { libc::syscall(libc::SYS_fsmount, fd, FSMOUNT_CLOEXEC, 0) })?;
     Ok(fstatat(&sysfs, "class/net/lo", AtFlags::empty())?.st_ino)

@@ -19,26 +19,30 @@ const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// Calls `open` with the location of `path` in each engine's mount namespace, until it succeeds.
 pub(super) fn find<T>(path: &Path, open: impl Fn(&Path) -> Option<T>) -> Option<T> {
-    // An absolute link, such as `/var/run`, would lead back to this process's mounts.
+    // Resolve links here, because an absolute one, such as `/var/run`, would leave the engine's root.
     let path = fs::canonicalize(path).ok()?;
-    let own = ["net", "user"].map(|kind| namespace("thread-self", kind));
+    let own_net = namespace("thread-self", "net");
+    let own_user = namespace("thread-self", "user");
     let mut seen = BTreeSet::from([namespace("thread-self", "mnt")?]);
+
     let try_process = |pid: u32| {
         let process = pid.to_string();
         let mounts = namespace(&process, "mnt").filter(|mounts| !seen.contains(mounts))?;
         // A process with these rights could enter any sandbox itself, so its mounts are trusted.
-        let is_engine = namespace(&process, "net") == own[0]
-            && namespace(&process, "user") == own[1]
+        let is_engine = namespace(&process, "net") == own_net
+            && namespace(&process, "user") == own_user
             && may_mount(pid);
         if !is_engine {
             return None;
         }
+
         seen.insert(mounts);
         let root = Path::new("/proc").join(process).join("root");
         let found = open(&root.join(path.strip_prefix("/").ok()?))?;
         LATEST.store(pid, Ordering::Relaxed);
         Some(found)
     };
+
     let entries = fs::read_dir("/proc").ok()?.flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     [LATEST.load(Ordering::Relaxed)].into_iter().chain(pids).find_map(try_process)

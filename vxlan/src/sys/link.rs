@@ -63,6 +63,7 @@ impl NetlinkDeserializable for Link {
         let header = LinkHeader::parse(payload)?;
         let up = header.flags.contains(LinkFlags::Up);
         let mut link = Self { index: header.index, up, ..Self::default() };
+
         for attribute in NlasIterator::new(&payload[header.buffer_len()..]) {
             let attribute = attribute?;
             if !DECODED.contains(&attribute.kind()) {
@@ -77,13 +78,15 @@ impl NetlinkDeserializable for Link {
                 LinkAttribute::Controller(index) => link.controller = Some(index),
                 LinkAttribute::Link(index) => link.peer = Some(index),
                 LinkAttribute::LinkNetNsId(nsid) => link.peer_nsid = Some(nsid),
-                LinkAttribute::Stats64(all) => {
+                LinkAttribute::Stats64(stats) => {
                     link.peer_traffic = PortTraffic {
-                        received: Traffic { packets: all.tx_packets, bytes: all.tx_bytes },
-                        sent: Traffic { packets: all.rx_packets, bytes: all.rx_bytes },
+                        received: Traffic { packets: stats.tx_packets, bytes: stats.tx_bytes },
+                        sent: Traffic { packets: stats.rx_packets, bytes: stats.rx_bytes },
                     };
                 }
-                LinkAttribute::LinkInfo(infos) => infos.into_iter().for_each(|i| link.learn(i)),
+                LinkAttribute::LinkInfo(infos) => {
+                    infos.into_iter().for_each(|info| link.learn(info))
+                }
                 LinkAttribute::AfSpecUnspec(families) => {
                     link.address_generation = families.iter().find_map(address_generation);
                 }
@@ -260,9 +263,9 @@ impl Netlink {
 
     pub(crate) fn links_of(
         &mut self,
-        all: LinkMessage,
+        request: LinkMessage,
     ) -> Result<BTreeMap<String, Link>, NetlinkError> {
-        let links: Vec<Link> = self.dump(&RouteNetlinkMessage::GetLink(all))?;
+        let links: Vec<Link> = self.dump(&RouteNetlinkMessage::GetLink(request))?;
         Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect_tree())
     }
 
@@ -346,7 +349,8 @@ impl Netlink {
         namespace: &Namespace,
         name: &str,
     ) -> Result<(), NetlinkError> {
-        let (namespace, doomed) = (namespace.clone(), name.to_owned());
+        let namespace = namespace.clone();
+        let doomed = name.to_owned();
         let (result, response) = mpsc::channel();
         thread::spawn(move || {
             let enter = || Ok(namespace.enter()?);
@@ -354,6 +358,7 @@ impl Netlink {
             // The receiver is gone if the caller has already seen the link disappear.
             let _ = result.send(deleted);
         });
+
         loop {
             match self.index(name) {
                 Err(NetlinkError::NoInterface { .. }) => return Ok(()),

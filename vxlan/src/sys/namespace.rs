@@ -287,6 +287,7 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
             Err(error) => return Err(failed(error)),
         };
+
         let mut names = BTreeSet::new();
         for entry in entries {
             let name = entry.map_err(failed)?.file_name().to_string_lossy().into_owned();
@@ -302,6 +303,7 @@ impl Directory {
     fn share(&self) -> Result<(), NamespaceError> {
         let failed = |source| NamespaceError::Create { path: self.0.clone(), source };
         fs::create_dir_all(&self.0).map_err(failed)?;
+
         let shared = || {
             let flags = MsFlags::MS_SHARED | MsFlags::MS_REC;
             mount(None::<&str>, &self.0, None::<&str>, flags, None::<&str>)
@@ -309,6 +311,7 @@ impl Directory {
         if shared().is_ok() {
             return Ok(());
         }
+
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(&self.0), &self.0, None::<&str>, flags, None::<&str>)
             .and_then(|()| shared())
@@ -326,6 +329,7 @@ pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
         let pid: u32 = entry.file_name().to_str()?.parse().ok()?;
         Some(PathBuf::from(format!("/proc/{pid}/ns/net")))
     });
+
     let mut seen = BTreeSet::new();
     mounts.into_iter().chain(processes).filter_map(move |path| {
         let namespace = Namespace::open(path).ok()?;
@@ -336,7 +340,8 @@ pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
 /// Returns the mount point in a `mountinfo` line, if the line describes a network namespace.
 fn namespace_mount(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
-    let (root, path) = (fields.next()?, fields.next()?);
+    let root = fields.next()?;
+    let path = fields.next()?;
     // `mountinfo` escapes spaces in octal.
     let path = path.replace("\\040", " ");
     root.starts_with("net:[").then(|| path.into())

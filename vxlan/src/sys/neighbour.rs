@@ -89,7 +89,8 @@ impl Netlink {
 /// Builds a request for the entries of `family` on the link with `index`, or on all links for zero.
 pub(crate) fn all(family: AddressFamily, index: u32) -> RouteNetlinkMessage {
     let mut message = NeighbourMessage::default();
-    (message.header.family, message.header.ifindex) = (family, index);
+    message.header.family = family;
+    message.header.ifindex = index;
     RouteNetlinkMessage::GetNeighbour(message)
 }
 

@@ -61,8 +61,9 @@ pub(crate) fn reconcile<T: KernelTable>(
         }
     };
     let ops = plan(&actual);
-    // The state may share a cache, which `apply` would otherwise have to copy.
+    // Drop the state now. It may share a cache, which `apply` would otherwise have to copy.
     drop(actual);
+
     let mut pass = Pass::default();
     for (op, result) in ops.iter().zip(table.apply(&ops)) {
         match result {

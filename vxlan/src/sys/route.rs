@@ -113,7 +113,7 @@ pub fn add_route(
 impl Netlink {
     /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
     pub(crate) fn egress_link(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        Ok(self.route_to(ip)?.and_then(|it| it.link))
+        Ok(self.route_to(ip)?.and_then(|route| route.link))
     }
 
     /// Returns the route that the kernel chooses for `ip`, if any.
@@ -135,15 +135,16 @@ impl Netlink {
         family: AddressFamily,
         index: Option<u32>,
     ) -> Result<Vec<Route>, NetlinkError> {
-        let mut all = RouteMessage::default();
-        all.header.address_family = family;
-        all.attributes.extend(index.map(RouteAttribute::Oif));
-        let all = RouteNetlinkMessage::GetRoute(all);
+        let mut request = RouteMessage::default();
+        request.header.address_family = family;
+        request.attributes.extend(index.map(RouteAttribute::Oif));
+        let request = RouteNetlinkMessage::GetRoute(request);
         let mut routes: Vec<Route> =
-            if index.is_some() { self.dump_matching(&all)? } else { self.dump(&all)? };
-        // A kernel without IPv6 responds with the routes of the other families.
-        routes.retain(|it| {
-            it.header.address_family == family && (index.is_none() || it.link == index)
+            if index.is_some() { self.dump_matching(&request)? } else { self.dump(&request)? };
+
+        // Filter again, because a kernel without IPv6 responds with the routes of the other families.
+        routes.retain(|route| {
+            route.header.address_family == family && (index.is_none() || route.link == index)
         });
         Ok(routes)
     }
@@ -188,7 +189,7 @@ impl Netlink {
 
     /// Returns the unicast routes of all tables, one for each next hop.
     pub(crate) fn unicast_routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
-        let mut found = Vec::new();
+        let mut paths = Vec::new();
         for (family, external) in EXTERNAL {
             let mut routes = self.routes_of(family, None)?;
             routes.retain(|route| route.header.kind == RouteType::Unicast);
@@ -197,10 +198,10 @@ impl Netlink {
                 if path.is_default() && path.link.is_none() {
                     path.link = self.egress_link(external)?;
                 }
-                found.push(path);
+                paths.push(path);
             }
         }
-        Ok(found)
+        Ok(paths)
     }
 
     /// Returns whether the link with `index` has a local route for `::1`.

@@ -36,9 +36,9 @@ impl Netlink {
         &mut self,
         family: AddressFamily,
     ) -> Result<Vec<RuleMessage>, NetlinkError> {
-        let mut all = RuleMessage::default();
-        all.header.family = family;
-        let messages = match self.dump(&RouteNetlinkMessage::GetRule(all)) {
+        let mut request = RuleMessage::default();
+        request.header.family = family;
+        let messages = match self.dump(&RouteNetlinkMessage::GetRule(request)) {
             Err(error) if error.errno() == Some(Errno::EAFNOSUPPORT) => Vec::new(),
             other => other?,
         };
@@ -96,11 +96,14 @@ impl Rule {
         message.header.family = to.map_or(AddressFamily::Inet, |to| family(to.addr()));
         message.header.dst_len = to.map_or(0, |to| to.prefix_len());
         message.header.action = RuleAction::ToTable;
+
         message.attributes = vec![RuleAttribute::Priority(priority), RuleAttribute::Table(table)];
         message.attributes.extend(to.map(|to| RuleAttribute::Destination(to.network())));
         message.header.src_len = from.map_or(0, |from| from.prefix_len());
         message.attributes.extend(from.map(|from| RuleAttribute::Source(from.network())));
-        message.attributes.extend(is_local.then(|| RuleAttribute::Iifname("lo".into())));
+        if is_local {
+            message.attributes.push(RuleAttribute::Iifname("lo".into()));
+        }
         if mark != 0 {
             message.attributes.extend([RuleAttribute::FwMark(mark), RuleAttribute::FwMask(mark)]);
         }

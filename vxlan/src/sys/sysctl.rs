@@ -97,26 +97,30 @@ pub(crate) const ENABLED_BY_WEFT: &str = "2";
 pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assign> {
     const V4: &str = "net/ipv4/ip_forward";
     const V6: &str = "net/ipv6/conf/all/forwarding";
-    let is = |path: &str, value: &str| actual.get(path).is_some_and(|found| found == value);
+    let is_off = |path: &str| actual.get(path).is_some_and(|value| value == "0");
+
     let mut ops = Vec::new();
-    if v4 && is(V4, "0") {
+    if v4 && is_off(V4) {
         ops.push(Assign { path: V4.into(), value: ENABLED_BY_WEFT.into() });
     }
-    if v6 && is(V6, "0") {
+    if v6 && is_off(V6) {
         let listening =
             actual.iter().filter(|(path, value)| path.ends_with("/accept_ra") && *value == "1");
         ops.extend(listening.map(|(path, _)| Assign { path: path.clone(), value: "2".into() }));
         ops.push(Assign { path: V6.into(), value: ENABLED_BY_WEFT.into() });
     }
+
     // Forwarding can be disabled per interface even while the global setting is on.
     for (family, general, wanted) in [("net/ipv4/conf/", V4, v4), ("net/ipv6/conf/", V6, v6)] {
-        let own = actual.iter().filter(|(path, value)| {
-            path.starts_with(family) && path.ends_with("/forwarding") && *value == "0"
-        });
-        let own = own.filter(|(path, _)| wanted && *path != general && !is(general, "0"));
-        ops.extend(
-            own.map(|(path, _)| Assign { path: path.into(), value: ENABLED_BY_WEFT.into() }),
-        );
+        // Turning the global setting on, as above, already covers every interface.
+        if !wanted || is_off(general) {
+            continue;
+        }
+        for (path, value) in actual {
+            if path.starts_with(family) && path.ends_with("/forwarding") && value == "0" {
+                ops.push(Assign { path: path.into(), value: ENABLED_BY_WEFT.into() });
+            }
+        }
     }
     ops
 }
@@ -136,11 +140,11 @@ impl<'a> KernelSettings<'a> {
     /// Selects the global forwarding sysctls, those of the egress interfaces, and every interface's
     /// `accept_ra`.
     pub(crate) fn of_host(namespace: &'a Namespace, egress_links: &BTreeSet<String>) -> Self {
-        let own = ["ipv4", "ipv6"].into_iter().flat_map(|family| {
+        let per_link = ["ipv4", "ipv6"].into_iter().flat_map(|family| {
             egress_links.iter().map(move |link| format!("net/{family}/conf/{link}/forwarding"))
         });
         let general = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"].map(String::from);
-        Self { namespace, paths: general.into_iter().chain(own).collect(), interfaces: true }
+        Self { namespace, paths: general.into_iter().chain(per_link).collect(), interfaces: true }
     }
 }
 
@@ -150,7 +154,8 @@ impl KernelTable for KernelSettings<'_> {
     type Op = Assign;
 
     fn read(&mut self) -> Result<Settings, KernelError> {
-        let (mut paths, interfaces) = (self.paths.clone(), self.interfaces);
+        let mut paths = self.paths.clone();
+        let interfaces = self.interfaces;
         self.namespace.run(move || {
             if interfaces {
                 paths.extend(accept_ra_paths());

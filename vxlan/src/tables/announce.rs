@@ -39,21 +39,28 @@ impl Owners {
         ports: &Ports,
         scope: &Scope,
     ) -> BTreeMap<IpAddr, MacAddr> {
-        let now = owners(network, ports);
+        let current = owners(network, ports);
         let Some(known) = &mut self.0 else {
-            let first =
-                if now.len() > MAX_STARTUP_ANNOUNCEMENTS { BTreeMap::new() } else { now.clone() };
-            self.0 = Some(now);
+            let first = if current.len() > MAX_STARTUP_ANNOUNCEMENTS {
+                BTreeMap::new()
+            } else {
+                current.clone()
+            };
+            self.0 = Some(current);
             return first;
         };
-        let moved = now.iter().filter(|(ip, mac)| known.get(ip).is_some_and(|old| old != *mac));
+
+        let moved = current.iter().filter(|(ip, mac)| known.get(ip).is_some_and(|old| old != *mac));
         let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect_tree();
+
         // Remember unused addresses, which may still be in neighbour caches, until there are too
         // many.
-        if matches!(scope, Scope::All) && known.len() > 2 * now.len() + MAX_STARTUP_ANNOUNCEMENTS {
-            known.retain(|ip, _| now.contains_key(ip));
+        if matches!(scope, Scope::All)
+            && known.len() > 2 * current.len() + MAX_STARTUP_ANNOUNCEMENTS
+        {
+            known.retain(|ip, _| current.contains_key(ip));
         }
-        known.extend(now);
+        known.extend(current);
         moved
     }
 }
@@ -68,6 +75,7 @@ fn owners(network: &OverlayNetwork, ports: &Ports) -> BTreeMap<IpAddr, MacAddr> 
         identity.ips.iter().map(move |ip| (*ip, identity.mac))
     });
     let virtual_ips = network.vips.iter().map(|ip| (*ip, network.gateway_mac));
+
     let fixed = remote.chain(here).filter(|(ip, _)| !network.floating.contains_key(ip));
     let floating = network.floating.iter().filter_map(|(ip, mac)| Some((*ip, (*mac)?)));
     fixed.chain(virtual_ips).chain(floating).collect_tree()

@@ -67,8 +67,8 @@ impl Links {
 /// Returns the operations that delete VTEP devices that are unwanted or whose immutable settings
 /// differ.
 pub(crate) fn removals(desired: &Links, actual: &Links) -> Vec<LinkOp> {
-    let wrong = actual.vtep_devices.iter().filter(|(name, found)| {
-        desired.vtep_devices.get(*name).is_none_or(|wanted| wanted.identity != found.identity)
+    let wrong = actual.vtep_devices.iter().filter(|(name, existing)| {
+        desired.vtep_devices.get(*name).is_none_or(|wanted| wanted.identity != existing.identity)
     });
     wrong.map(|(name, _)| LinkOp::DeleteVtep(name)).collect()
 }
@@ -81,30 +81,34 @@ pub(crate) fn plan(desired: &Links, actual: &Links) -> Vec<LinkOp> {
     if desired.loopback_up && !actual.loopback_up {
         ops.push(LinkOp::Up("lo"));
     }
+
     if let Some(wanted) = &desired.bridge {
-        let found = actual.bridge.as_ref();
-        if found.is_none() {
+        let existing = actual.bridge.as_ref();
+        if existing.is_none() {
             ops.push(LinkOp::CreateBridge(wanted.settings.clone()));
         }
-        if found.is_none_or(|found| found.settings != wanted.settings) {
+        if existing.is_none_or(|existing| existing.settings != wanted.settings) {
             ops.push(LinkOp::ConfigureBridge(wanted.settings.clone()));
         }
-        if !found.is_some_and(|found| found.up) {
+        if !existing.is_some_and(|existing| existing.up) {
             ops.push(LinkOp::Up(BRIDGE));
         }
     }
+
     for (name, wanted) in &desired.vtep_devices {
-        let found = actual.vtep_devices.get(name).filter(|found| found.identity == wanted.identity);
-        if found.is_none() {
+        let existing =
+            actual.vtep_devices.get(name).filter(|existing| existing.identity == wanted.identity);
+        if existing.is_none() {
             ops.push(LinkOp::CreateVtep(wanted.identity.clone()));
         }
-        if found.is_none_or(|found| found.settings != wanted.settings) {
+        if existing.is_none_or(|existing| existing.settings != wanted.settings) {
             ops.push(LinkOp::ConfigureVtep(name, wanted.settings.clone()));
         }
-        if !found.is_some_and(|found| found.up) {
+        if !existing.is_some_and(|existing| existing.up) {
             ops.push(LinkOp::Up(name));
         }
     }
+
     let add = desired.addresses.difference(&actual.addresses).copied().map(LinkOp::AddAddress);
     let remove =
         actual.addresses.difference(&desired.addresses).copied().map(LinkOp::RemoveAddress);
@@ -138,6 +142,7 @@ impl KernelTable for KernelLinks<'_> {
                 vtep_devices.insert(name, VtepDevice::read(name, &link, bridge.as_ref()));
             }
         }
+
         Ok(Links {
             loopback_up: self.inside.link("lo")?.up,
             bridge: bridge.as_ref().map(Bridge::read),

@@ -88,7 +88,8 @@ fn changes<V: Clone + PartialEq>(
 impl Fdb {
     /// Returns the flood list and the entries in `scope`.
     pub(crate) fn within(&self, scope: &Scope) -> Self {
-        let (unicast, bridged) = (scope.by_mac(&self.unicast), scope.by_mac(&self.bridged));
+        let unicast = scope.by_mac(&self.unicast);
+        let bridged = scope.by_mac(&self.bridged);
         Self { unicast, bridged, flood: self.flood.clone() }
     }
 
@@ -124,12 +125,13 @@ impl KernelTable for KernelFdb<'_> {
     fn read(&mut self) -> Result<Fdb, KernelError> {
         if let Some(known) = &mut *self.known {
             // The kernel deletes a link's FDB entries together with the link.
-            let there: BTreeSet<&str> =
+            let names: BTreeSet<&str> =
                 self.ports.values().map(|port| port.name.as_str()).collect_tree();
-            let is_there = |port: &str| [VXLAN, TAP].contains(&port) || there.contains(port);
-            known.bridged.retain(|mac, port| !self.scope.has_mac(mac) || is_there(port));
+            let exists = |port: &str| [VXLAN, TAP].contains(&port) || names.contains(port);
+            known.bridged.retain(|mac, port| !self.scope.has_mac(mac) || exists(port));
             return Ok(known.within(self.scope));
         }
+
         let names: BTreeMap<u32, String> =
             self.indexes()?.into_iter().map(|(name, index)| (index, name)).collect_tree();
         let mut fdb = Fdb::default();
@@ -151,10 +153,12 @@ impl KernelTable for KernelFdb<'_> {
             // No operation can be applied, so report a single error.
             Err(error) => return vec![Err(error.into())],
         };
+
         let requests: Vec<_> = ops.iter().map(|op| request(op, &indexes)).collect();
         let results = self.netlink.batch(&requests);
         let results: Vec<_> =
-            ops.iter().zip(results).map(|(op, result)| settle(op, result)).collect();
+            ops.iter().zip(results).map(|(op, result)| ignore_if_applied(op, result)).collect();
+
         match &mut *self.known {
             Some(known) if results.iter().all(Result::is_ok) => {
                 ops.iter().for_each(|op| known.record(op));
@@ -188,7 +192,7 @@ pub(crate) fn used_vteps(
 ) -> Result<BTreeSet<VtepAddr>, NetlinkError> {
     let all = neighbour::all(AddressFamily::Bridge, netlink.index(VXLAN)?);
     let mut entries: Vec<Neighbour> = netlink.dump_matching(&all)?;
-    // Flooded frames go to every host, so they do not single out a path.
+    // Skip the flood entries, whose frames go to every host and so single out no path.
     entries.retain(|entry| entry.idle.is_some_and(|idle| idle < window) && entry.mac().is_some());
     Ok(entries.iter().filter_map(|entry| entry.ip).map(VtepAddr::from).collect_tree())
 }
@@ -228,11 +232,13 @@ fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
         message
     };
     let bridged = |mac: &MacAddr, port| entry(mac.octets(), port, NeighbourFlags::Controller);
+
     let add = |entry, mode| Request {
         message: RouteNetlinkMessage::NewNeighbour(entry),
         flags: NLM_F_CREATE | mode,
     };
     let delete = |entry| Request { message: RouteNetlinkMessage::DelNeighbour(entry), flags: 0 };
+
     match op {
         FdbOp::Set(mac, vtep) => add(remote(mac.octets(), vtep), NLM_F_REPLACE),
         FdbOp::Bridge(mac, port) => add(bridged(mac, port), NLM_F_REPLACE),
@@ -245,7 +251,7 @@ fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
     }
 }
 
-fn settle(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
+fn ignore_if_applied(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
     match op {
         FdbOp::Set(..) | FdbOp::Bridge(..) => result,
         FdbOp::FloodTo(_) => ignore_existing(result),

@@ -40,12 +40,15 @@ impl Forwarding {
         let remotes = network.remotes.iter();
         let remotes = remotes.filter(|(mac, _)| connected && !local.macs.contains(mac));
         let flood = network.flood.iter().filter(|_| connected && network.multicast);
-        let (mut fdb, mut neighbours) = (Fdb::default(), Neighbours::new());
+
+        let mut fdb = Fdb::default();
+        let mut neighbours = Neighbours::new();
         for (&mac, endpoint) in remotes.clone() {
             fdb.bridged.extend(device(network.transport).map(|name| (mac, name.to_owned())));
             neighbours.extend(local.remote_only(&endpoint.ips).map(|ip| (ip, mac)));
         }
-        // A host-local network has no VTEP device.
+
+        // The other hosts' ingress routers are behind the VTEP device, which a host-local network lacks.
         let vtep_device = device(network.transport).filter(|_| connected);
         let ingress = network.ingress.as_ref().filter(|_| vtep_device.is_some());
         let routers = || {
@@ -56,9 +59,11 @@ impl Forwarding {
             let macs = routers().map(|(mac, ..)| mac).chain([ANY_ROUTER]);
             fdb.bridged.extend(macs.map(|mac| (mac, name.to_owned())));
         }
+
         for port in ports.values() {
             fdb.bridged.insert(port.identity.mac, port.name.clone());
         }
+
         match network.transport {
             Transport::Vxlan { .. } => {
                 fdb.unicast.extend(remotes.map(|(&mac, endpoint)| (mac, endpoint.vtep)));
@@ -78,6 +83,7 @@ impl Forwarding {
                         (mac, weft_seal::RemoteEndpoint { node, ips: Vec::new(), router: true })
                     })
                 });
+
                 let forwarding = weft_seal::Forwarding {
                     network: network.id,
                     mtu: network.mtu,
@@ -104,6 +110,7 @@ pub(crate) fn keep(
 ) {
     let local = LocalAddresses::of(ports, floating);
     let weft_seal::Forwarding { remotes, neighbours, flood, .. } = forwarding;
+
     for (mac, endpoint) in before.remotes.iter().filter(|(mac, _)| !local.macs.contains(mac)) {
         if remotes.contains_key(mac) {
             continue;
@@ -131,9 +138,9 @@ impl LocalAddresses {
     /// currently owns it.
     fn of(ports: &Ports, floating: &Floating) -> Self {
         let ports = || ports.values().map(|port| &port.identity);
-        let has =
+        let owns =
             |port: &Port, ip: &IpAddr| floating.get(ip).is_none_or(|mac| *mac == Some(port.mac));
-        let ips = ports().flat_map(|port| port.ips.iter().filter(move |ip| has(port, ip)));
+        let ips = ports().flat_map(|port| port.ips.iter().filter(move |ip| owns(port, ip)));
         Self {
             macs: ports().map(|port: &Port| port.mac).collect_tree(),
             ips: ips.copied().collect_tree(),

@@ -83,16 +83,19 @@ impl KernelTable for KernelPolicyRouting<'_> {
 
     fn read(&mut self) -> Result<PolicyRouting, KernelError> {
         let bridge = self.0.index(BRIDGE)?;
-        let mut found = BTreeSet::new();
+        let mut items = BTreeSet::new();
         for family in [Family::V4, Family::V6] {
-            let present = [
-                self.has_neighbour(family, bridge)?.then_some(Item::Neighbour(family)),
-                self.has_route(family, bridge)?.then_some(Item::Route(family)),
-                self.has_rule(family)?.then_some(Item::Rule(family)),
-            ];
-            found.extend(present.into_iter().flatten());
+            if self.has_neighbour(family, bridge)? {
+                items.insert(Item::Neighbour(family));
+            }
+            if self.has_route(family, bridge)? {
+                items.insert(Item::Route(family));
+            }
+            if self.has_rule(family)? {
+                items.insert(Item::Rule(family));
+            }
         }
-        Ok(PolicyRouting(found))
+        Ok(PolicyRouting(items))
     }
 
     fn apply(&mut self, ops: &[RoutingOp]) -> Vec<Result<(), KernelError>> {
@@ -110,20 +113,22 @@ impl KernelTable for KernelPolicyRouting<'_> {
 impl KernelPolicyRouting<'_> {
     fn has_neighbour(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
         let found = self.0.neighbour(bridge, next_hop(family))?;
-        Ok(found.is_some_and(|it| {
-            it.header.state == NeighbourState::Permanent && it.octets == ANY_ROUTER.octets()
+        Ok(found.is_some_and(|entry| {
+            entry.header.state == NeighbourState::Permanent && entry.octets == ANY_ROUTER.octets()
         }))
     }
 
     fn has_route(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
         let hop = next_hop(family);
         let routes = self.0.routes_of(link::family(hop), None)?;
-        let mut defaults = routes.iter().filter(|it| it.header.table == TABLE && it.is_default());
+        let mut defaults =
+            routes.iter().filter(|route| route.header.table == TABLE && route.is_default());
         Ok(defaults.any(|route| route.gateway.zip(route.link) == Some((hop, bridge))))
     }
 
     fn has_rule(&mut self, family: Family) -> Result<bool, NetlinkError> {
-        let (wanted, rules) = (rule(family), self.0.rule_messages(link::family(next_hop(family)))?);
+        let wanted = rule(family);
+        let rules = self.0.rule_messages(link::family(next_hop(family)))?;
         Ok(rules.iter().any(|found| {
             found.header.table == TABLE
                 && found.header.action == RuleAction::ToTable
@@ -147,6 +152,7 @@ impl KernelPolicyRouting<'_> {
                 (Message::NewRule(rule(family)), Message::DelRule(rule(family)), NLM_F_EXCL)
             }
         };
+
         match op {
             RoutingOp::Add(_) => ignore_existing(self.0.request(add, NLM_F_CREATE | mode)),
             RoutingOp::Remove(_) => ignore_missing(self.0.request(remove, 0)),

@@ -136,18 +136,19 @@ impl KernelTable for KernelMtus<'_> {
     type Op = MtuOp;
 
     fn read(&mut self) -> Result<PortMtus, KernelError> {
-        let mut found = PortMtus::new();
+        let mut mtus = PortMtus::new();
         for link in self.inside.links()?.into_values() {
             let Some(label) = link.alias.as_deref().and_then(ports::Label::parse) else { continue };
             let Some(index) = link.peer else { continue };
             let sandbox_end = SandboxEnd { nsid: link.peer_nsid, index };
             let sandbox_mtu =
                 self.inside.link_in(sandbox_end.nsid, index).ok().map(|link| link.mtu);
-            let (bridge_mtu, pinned) = (link.mtu, label.mtu);
+            let bridge_mtu = link.mtu;
+            let pinned = label.mtu;
             let port = PortMtu { name: link.name, bridge_mtu, sandbox_mtu, sandbox_end, pinned };
-            found.insert(label.endpoint, port);
+            mtus.insert(label.endpoint, port);
         }
-        Ok(found)
+        Ok(mtus)
     }
 
     fn apply(&mut self, ops: &[MtuOp]) -> Vec<Result<(), KernelError>> {
@@ -184,14 +185,14 @@ impl KernelMtus<'_> {
     /// Opens the namespaces with the nsids in `wanted`. An nsid is enough to read a link, but not
     /// to change it.
     fn find(&mut self, mut wanted: BTreeSet<i32>) -> BTreeMap<i32, Namespace> {
-        let mut found = BTreeMap::new();
+        let mut sandboxes = BTreeMap::new();
         if wanted.is_empty() {
-            return found;
+            return sandboxes;
         }
         for namespace in std::iter::once(self.host.clone()).chain(namespace::visible()) {
             match self.inside.nsid(&namespace) {
                 Ok(Some(nsid)) if wanted.remove(&nsid) => {
-                    found.insert(nsid, namespace);
+                    sandboxes.insert(nsid, namespace);
                     if wanted.is_empty() {
                         break;
                     }
@@ -201,7 +202,7 @@ impl KernelMtus<'_> {
                 Err(_) => break,
             }
         }
-        found
+        sandboxes
     }
 }
 

@@ -73,6 +73,7 @@ impl KernelTable for KernelNeighbours<'_> {
             Ok(index) => index,
             Err(error) => return vec![Err(error.into())],
         };
+
         let requests: Vec<_> = ops.iter().map(|op| request(op, device)).collect();
         let settle = |(op, result)| match op {
             &NeighbourOp::Set(..) => result,
@@ -80,6 +81,7 @@ impl KernelTable for KernelNeighbours<'_> {
         };
         let results = self.netlink.batch(&requests);
         let results: Vec<_> = ops.iter().zip(results).map(settle).collect();
+
         match &mut *self.known {
             Some(known) if results.iter().all(Result::is_ok) => {
                 for op in ops {

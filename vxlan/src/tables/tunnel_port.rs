@@ -81,7 +81,8 @@ impl TunnelPort {
         if let Some((index, queues)) = self.opened.take() {
             let forwarding = Arc::new(forwarding);
             tunnel.carry(queues, Arc::clone(&forwarding));
-            (self.served, self.last) = (Some(index), Some(forwarding));
+            self.served = Some(index);
+            self.last = Some(forwarding);
         } else if self.served.is_some() && self.last.as_deref() != Some(&forwarding) {
             let forwarding = Arc::new(forwarding);
             if !tunnel.forward(Arc::clone(&forwarding)) {
@@ -93,7 +94,8 @@ impl TunnelPort {
 
     /// Removes the network from the tunnel, so that its TAP can be deleted.
     pub(crate) fn withdraw(&mut self) {
-        (self.opened, self.last) = (None, None);
+        self.opened = None;
+        self.last = None;
         if let (Some(_), Ok(tunnel)) = (self.served.take(), &self.tunnel) {
             tunnel.drop_network(self.network);
         }

@@ -97,27 +97,39 @@ impl UplinkState {
         let Some(uplink) = network.uplink.as_ref().filter(|_| !network.internal) else {
             return Self::default();
         };
-        let v4 = uplink.v4.map(|pair| (IpAddr::V4(pair.host), IpAddr::V4(pair.network), 31));
-        let v6 = uplink.v6.map(|pair| (IpAddr::V6(pair.host), IpAddr::V6(pair.network), 127));
-        let pairs: Vec<_> = v4.into_iter().chain(v6).collect();
         let end = End { mtu: network.mtu.into(), up: true };
-        let link_local = |ip: Ipv6Addr| v6.map(|_| Prefix { ip: ip.into(), len: 64 });
-        let host = pairs.iter().map(|&(ip, _, len)| Prefix { ip, len });
-        let inside = pairs.iter().map(|&(_, ip, len)| Prefix { ip, len });
-        let blocks: BTreeSet<_> = UplinkPools(pools).blocks_of(network).into_iter().collect_tree();
-        let has_aliases = blocks.iter().any(|block| block.via.is_ipv4());
-        let settings = v4.map(|_| LOOPBACK).into_iter();
-        let settings = settings.chain(REVERSE_PATH.into_iter().filter(|_| has_aliases));
-        let setting = |(name, value): (&str, &str)| (sysctl_path(network.id, name), value.into());
-        Self {
+        let mut state = Self {
             veth: Some(Veth { host: end, network: end }),
-            host_addresses: host.chain(link_local(HOST_LINK_LOCAL)).collect_tree(),
-            network_addresses: inside.chain(link_local(NETWORK_LINK_LOCAL)).collect_tree(),
-            gateways: pairs.iter().map(|&(host, ..)| host).collect_tree(),
-            blocks,
-            settings: settings.map(setting).collect_tree(),
-            admits_loopback: v6.is_some(),
+            blocks: UplinkPools(pools).blocks_of(network).into_iter().collect_tree(),
             ..Self::default()
+        };
+
+        if let Some(pair) = uplink.v4 {
+            state.add_addresses(pair.host.into(), pair.network.into(), 31);
+            state.gateways.insert(pair.host.into());
+            state.add_settings(network.id, &[LOOPBACK]);
+        }
+        if let Some(pair) = uplink.v6 {
+            state.add_addresses(pair.host.into(), pair.network.into(), 127);
+            state.add_addresses(HOST_LINK_LOCAL.into(), NETWORK_LINK_LOCAL.into(), 64);
+            state.gateways.insert(pair.host.into());
+            state.admits_loopback = true;
+        }
+
+        if state.blocks.iter().any(|block| block.via.is_ipv4()) {
+            state.add_settings(network.id, &REVERSE_PATH);
+        }
+        state
+    }
+
+    fn add_addresses(&mut self, host: IpAddr, network: IpAddr, len: u8) {
+        self.host_addresses.insert(Prefix { ip: host, len });
+        self.network_addresses.insert(Prefix { ip: network, len });
+    }
+
+    fn add_settings(&mut self, network: NetworkId, settings: &[(&str, &str)]) {
+        for &(name, value) in settings {
+            self.settings.insert(sysctl_path(network, name), value.into());
         }
     }
 }
@@ -127,6 +139,7 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     let Some(wanted) = desired.veth else {
         return actual.veth.map(|_| UplinkOp::Delete).into_iter().collect();
     };
+
     let mut ops = Vec::new();
     if actual.veth.is_none() {
         ops.push(UplinkOp::Create { mtu: wanted.host.mtu });
@@ -135,40 +148,47 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
         (Side::Host, wanted.host, actual.veth.map(|veth| veth.host)),
         (Side::Network, wanted.network, actual.veth.map(|veth| veth.network)),
     ];
-    for (side, wanted, found) in ends {
-        if found != Some(wanted) {
+    for (side, wanted, existing) in ends {
+        if existing != Some(wanted) {
             ops.push(UplinkOp::Configure { side, mtu: wanted.mtu });
         }
     }
+
     let sides = [
         (Side::Host, &desired.host_addresses, &actual.host_addresses),
         (Side::Network, &desired.network_addresses, &actual.network_addresses),
     ];
-    for (side, wanted, found) in sides {
-        ops.extend(wanted.difference(found).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
+    for (side, wanted, existing) in sides {
+        ops.extend(wanted.difference(existing).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
+
     // Settings and loopback access are never revoked. They end with the link.
-    let settings = desired.settings.iter();
-    let settings = settings.filter(|(path, value)| actual.settings.get(*path) != Some(*value));
-    let assign =
-        |(path, value): (&String, &String)| Assign { path: path.into(), value: value.into() };
-    ops.extend(settings.map(assign).map(UplinkOp::Set));
+    for (path, value) in &desired.settings {
+        if actual.settings.get(path) != Some(value) {
+            ops.push(UplinkOp::Set(Assign { path: path.into(), value: value.into() }));
+        }
+    }
     if desired.admits_loopback && !actual.admits_loopback {
         ops.push(UplinkOp::AdmitLoopback);
     }
+
     ops.extend(desired.blocks.difference(&actual.blocks).copied().map(UplinkOp::AddBlock));
     ops.extend(actual.blocks.difference(&desired.blocks).copied().map(UplinkOp::RemoveBlock));
     let is_needed = |block: &AliasBlock| actual.lacks_rule && desired.blocks.contains(block);
     let replaced = actual.main_blocks.iter().copied().filter(|block| !is_needed(block));
     ops.extend(replaced.map(UplinkOp::RemoveMainBlock));
+
     // Adding a default route replaces the old route of the same family.
     let add = desired.gateways.difference(&actual.gateways).copied();
     ops.extend(add.map(UplinkOp::AddGateway));
     let replaced = |ip: &IpAddr| desired.gateways.iter().any(|new| new.is_ipv4() == ip.is_ipv4());
     let stale = actual.gateways.difference(&desired.gateways).filter(|ip| !replaced(ip));
     ops.extend(stale.copied().map(UplinkOp::RemoveGateway));
-    for (side, wanted, found) in sides {
-        ops.extend(found.difference(wanted).map(|&prefix| UplinkOp::RemoveAddress(side, prefix)));
+
+    for (side, wanted, existing) in sides {
+        ops.extend(
+            existing.difference(wanted).map(|&prefix| UplinkOp::RemoveAddress(side, prefix)),
+        );
     }
     ops
 }
@@ -180,8 +200,12 @@ pub(crate) fn subnet_ends(
     network.subnets().filter_map(|subnet| {
         let uplink = network.uplink.as_ref()?;
         let (host, network) = match subnet {
-            IpNet::V4(_) => uplink.v4.map(|it| (IpAddr::V4(it.host), IpAddr::V4(it.network)))?,
-            IpNet::V6(_) => uplink.v6.map(|it| (IpAddr::V6(it.host), IpAddr::V6(it.network)))?,
+            IpNet::V4(_) => {
+                uplink.v4.map(|pair| (IpAddr::V4(pair.host), IpAddr::V4(pair.network)))?
+            }
+            IpNet::V6(_) => {
+                uplink.v6.map(|pair| (IpAddr::V6(pair.host), IpAddr::V6(pair.network)))?
+            }
         };
         Some((subnet, AddressPair { host, network }))
     })
@@ -212,6 +236,7 @@ impl KernelTable for KernelUplink<'_> {
         let (Some(host), Some(inside)) = (host, inside) else {
             return Ok(UplinkState::default());
         };
+
         let gateways = self.inside.default_routes()?.into_iter();
         let mut state = UplinkState {
             veth: Some(Veth { host: end(&host), network: end(&inside) }),
@@ -225,6 +250,7 @@ impl KernelTable for KernelUplink<'_> {
             admits_loopback: self.host.has_loopback_route(host.index)?,
             ..UplinkState::default()
         };
+
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             for route in self.host.routes_of(family, Some(host.index))? {
                 let Some((net, via)) = route.destination.zip(route.gateway) else { continue };
@@ -247,8 +273,8 @@ impl KernelTable for KernelUplink<'_> {
 
 impl KernelUplink<'_> {
     fn settings(&self) -> KernelSettings<'_> {
-        let all = [LOOPBACK].into_iter().chain(REVERSE_PATH);
-        let paths = all.map(|(name, _)| sysctl_path(self.network, name));
+        let settings = [LOOPBACK].into_iter().chain(REVERSE_PATH);
+        let paths = settings.map(|(name, _)| sysctl_path(self.network, name));
         KernelSettings::of(self.host_namespace, paths.collect())
     }
 
@@ -294,6 +320,7 @@ impl KernelUplink<'_> {
         // Delete any leftover end first. Only weft creates links with this prefix.
         self.host.delete_link(&name)?;
         self.inside.delete_link(UPLINK)?;
+
         let mut peer = link::named(UPLINK);
         peer.attributes.push(LinkAttribute::Mtu(mtu));
         peer.attributes.push(LinkAttribute::NetNsFd(self.namespace.file().as_raw_fd()));
@@ -344,13 +371,13 @@ fn end(link: &Link) -> End {
 
 /// Filters out the link-local addresses that the kernel generated.
 fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
-    let own = |prefix: &Prefix| match prefix.ip {
+    let is_managed = |prefix: &Prefix| match prefix.ip {
         IpAddr::V4(_) => true,
         IpAddr::V6(ip) => {
             !ip.is_unicast_link_local() || ip == HOST_LINK_LOCAL || ip == NETWORK_LINK_LOCAL
         }
     };
-    prefixes.into_iter().filter(own).collect_tree()
+    prefixes.into_iter().filter(is_managed).collect_tree()
 }
 
 /// Lets the host connect from 127.0.0.0/8 and receive the replies. The host's rules drop loopback

@@ -80,6 +80,7 @@ impl VtepDevice {
             address_generation: false,
             queue_length: None,
         };
+
         let (identity, settings) = match network.transport {
             Transport::Vxlan { vni, local, port, dont_fragment } => (
                 Identity::Vxlan(VxlanIdentity {
@@ -109,7 +110,8 @@ impl VtepDevice {
 
     /// Reads the state of the VTEP device `name` from `link`.
     pub(crate) fn read(name: &'static str, link: &Link, bridge: Option<&Link>) -> Self {
-        let (mut port_learning, mut port_flood) = (true, true);
+        let mut port_learning = true;
+        let mut port_flood = true;
         for setting in &link.port {
             match *setting {
                 InfoBridgePort::Learning(on) => port_learning = on,
@@ -117,10 +119,12 @@ impl VtepDevice {
                 _ => {}
             }
         }
+
         let (identity, queue_length) = match name {
             TAP => (Identity::Tap(read_tap(link)), Some(link.queue_length.min(QUEUE_LENGTH))),
             _ => (Identity::Vxlan(read_vxlan(link)), None),
         };
+
         Self {
             identity,
             settings: VtepSettings {

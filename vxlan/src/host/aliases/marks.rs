@@ -30,14 +30,59 @@ pub(crate) const FIRST_MARK_PRIORITY: i32 = -110;
 /// Builds the table for the IPv4 alias range `range`. With `hides_mark`, received packets lose the
 /// mark before they are routed.
 pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset {
-    let mark = format!("meta mark set meta mark | {TO_ALIAS:#x}");
-    let unmark = format!("meta mark set meta mark & {:#x}", !TO_ALIAS);
-    let flag = |bit: u32| format!("ct mark set ct mark | {bit:#x}");
-    let site_server = format!(
-        "ct status & (dnat | confirmed) == dnat meta mark & {TO_ALIAS:#x} == 0 {}",
-        flag(SITE_SERVER)
-    );
-    let classify = vec![
+    let mut chains = vec![
+        Chain::new(TABLE, "classify", classify_rules(range)),
+        Chain::new(TABLE, "to-range", to_range_rules(range)),
+        Chain::new(TABLE, "from-range", from_range_rules()),
+        Chain::new(TABLE, "untracked", untracked_rules(host)),
+    ];
+    chains.extend(around_published_ports());
+
+    let from = in_range(Side::Source, range);
+    let to = in_range(Side::Destination, range);
+    let prerouting = vec![format!("{to} goto to-range"), format!("{from} goto from-range")];
+    chains.push(Chain::hooked(
+        TABLE,
+        "prerouting",
+        ["filter", "prerouting", "dstnat + 10"],
+        prerouting,
+    ));
+
+    // Mark a local packet before NAT, which reroutes it.
+    let output = vec![
+        format!("ip daddr {range} ct state untracked goto untracked"),
+        "ct state untracked accept".into(),
+        "goto classify".into(),
+    ];
+    let priority = FIRST_MARK_PRIORITY.to_string();
+    chains.push(Chain::hooked(TABLE, "output", ["route", "output", &priority], output));
+
+    // Clear the mark after routing, because other firewalls may compare the whole mark.
+    let unmark = clear_mark();
+    let uplink =
+        |side: &str| format!("{side} \"{HOST_PREFIX}*\" meta nfproto ipv4 {unmark} accept");
+    let clear = vec![uplink("iifname"), format!("{to} {unmark}")];
+    let forward = [vec![uplink("oifname")], clear.clone()].concat();
+    chains.push(Chain::hooked(TABLE, "forward", ["filter", "forward", "raw"], forward));
+
+    let postrouting = vec![format!("ip daddr {range} fib saddr type local {}", flag_site_server())];
+    chains.push(Chain::hooked(
+        TABLE,
+        "postrouting",
+        ["nat", "postrouting", "srcnat - 10"],
+        postrouting,
+    ));
+
+    if hides_mark {
+        chains.push(Chain::hooked(TABLE, "hide", ["filter", "prerouting", "dstnat + 11"], clear));
+    }
+    Ruleset::new(Vec::new(), chains)
+}
+
+/// Marks the host's own packets. NAT has yet to run, so the addresses come from conntrack.
+fn classify_rules(range: IpNet) -> Vec<String> {
+    let mark = set_mark();
+    vec![
         format!(
             "ct direction reply ct original ip saddr {range} ct mark & {SITE_CLIENT:#x} == 0 {mark}"
         ),
@@ -47,34 +92,44 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
         ),
         // The operator may exempt a server of the host from conntrack.
         format!("ip daddr {range} ct state invalid,untracked {mark}"),
-    ];
-    let [from, to] = [Side::Source, Side::Destination].map(|side| in_range(side, range));
-    let prerouting = vec![format!("{to} goto to-range"), format!("{from} goto from-range")];
-    let site_client = format!("iifname != \"{HOST_PREFIX}*\" ct state new {}", flag(SITE_CLIENT));
-    // NAT has already set the destination, so these need not read the addresses from conntrack.
-    let to_range = vec![
-        format!("{from} {site_client}"),
+    ]
+}
+
+/// Marks the received packets for `range`. NAT has already set their destination.
+fn to_range_rules(range: IpNet) -> Vec<String> {
+    let mark = set_mark();
+    vec![
+        format!("{} {}", in_range(Side::Source, range), flag_site_client()),
         format!("ct direction reply ct mark & {SITE_CLIENT:#x} == 0 {mark} accept"),
-        site_server.clone(),
+        flag_site_server(),
         format!(
             "ct status dnat ct direction original ct mark & {SITE_SERVER:#x} == 0 {mark} accept"
         ),
         format!("ct state invalid,untracked {mark}"),
-    ];
-    // The kernel's reverse path filter looks up the source with the packet's mark.
+    ]
+}
+
+/// Marks the packets from an alias, because the reverse path filter looks up their source with the mark.
+fn from_range_rules() -> Vec<String> {
     let from_uplink = format!("iifname \"{HOST_PREFIX}*\" meta mark 0");
-    let from_range = vec![format!("{from_uplink} meta mark set {TO_ALIAS:#x} accept"), site_client];
-    // Tunnel packets are untracked too, and a peer may have an address in the range.
-    let sealed = host.sealed_ports.iter().map(|port| format!("udp sport {port}"));
-    let tunnels = [format!("udp dport {}", host.vxlan_port)].into_iter().chain(sealed);
-    let untracked = tunnels.map(|tunnel| format!("{tunnel} accept"));
-    let untracked = untracked.chain(["goto classify".into()]).collect();
-    let output = vec![
-        format!("ip daddr {range} ct state untracked goto untracked"),
-        "ct state untracked accept".into(),
-        "goto classify".into(),
-    ];
-    let hooked = |name, hook, rules| Chain::hooked(TABLE, name, hook, rules);
+    vec![format!("{from_uplink} meta mark set {TO_ALIAS:#x} accept"), flag_site_client()]
+}
+
+/// Leaves tunnel packets unmarked. They are untracked too, and a peer may have an address in the range.
+fn untracked_rules(host: &HostRules) -> Vec<String> {
+    let mut rules = vec![format!("udp dport {} accept", host.vxlan_port)];
+    rules.extend(host.sealed_ports.iter().map(|port| format!("udp sport {port} accept")));
+    rules.push("goto classify".into());
+    rules
+}
+
+/// Builds the chains that set the mark before those of `weft-publish`, and clear it after them.
+///
+/// A translation skips the later NAT chains, so the first packet keeps the mark only if it is for a
+/// published port.
+fn around_published_ports() -> [Chain; 4] {
+    let mark = set_mark();
+    let unmark = clear_mark();
     let before = vec![
         format!("meta nfproto ipv4 meta mark & {TO_ALIAS:#x} != 0 {}", flag(PREMARKED)),
         format!("meta nfproto ipv4 {mark}"),
@@ -86,38 +141,45 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
         ),
         format!("meta nfproto ipv4 {unmark}"),
     ];
-    let uplink =
-        |side: &str| format!("{side} \"{HOST_PREFIX}*\" meta nfproto ipv4 {unmark} accept");
-    let clear = vec![uplink("iifname"), format!("{to} {unmark}")];
-    let hide =
-        hides_mark.then(|| hooked("hide", ["filter", "prerouting", "dstnat + 11"], clear.clone()));
-    let mut chains = vec![
-        Chain::new(TABLE, "classify", classify),
-        Chain::new(TABLE, "to-range", to_range),
-        Chain::new(TABLE, "from-range", from_range),
-        Chain::new(TABLE, "untracked", untracked),
-        // These enclose the chains of `weft-publish`. A translation skips the later NAT chains, so
-        // the first packet keeps the mark only if it is for a published port.
-        hooked("before-prerouting", ["nat", "prerouting", "dstnat - 6"], before.clone()),
-        hooked("after-prerouting", ["nat", "prerouting", "dstnat - 4"], after.clone()),
-        hooked("before-output", ["nat", "output", "-106"], before),
-        hooked("after-output", ["nat", "output", "-104"], after),
-        Chain::hooked(TABLE, "prerouting", ["filter", "prerouting", "dstnat + 10"], prerouting),
-        // NAT reroutes a local packet, and needs the mark for that.
+
+    [
         Chain::hooked(
             TABLE,
-            "output",
-            ["route", "output", &FIRST_MARK_PRIORITY.to_string()],
-            output,
+            "before-prerouting",
+            ["nat", "prerouting", "dstnat - 6"],
+            before.clone(),
         ),
-        // The packet has been routed, and other firewalls may compare the whole mark.
-        hooked("forward", ["filter", "forward", "raw"], [vec![uplink("oifname")], clear].concat()),
-        hooked(
-            "postrouting",
-            ["nat", "postrouting", "srcnat - 10"],
-            vec![format!("ip daddr {range} fib saddr type local {site_server}")],
+        Chain::hooked(
+            TABLE,
+            "after-prerouting",
+            ["nat", "prerouting", "dstnat - 4"],
+            after.clone(),
         ),
-    ];
-    chains.extend(hide);
-    Ruleset::new(Vec::new(), chains)
+        Chain::hooked(TABLE, "before-output", ["nat", "output", "-106"], before),
+        Chain::hooked(TABLE, "after-output", ["nat", "output", "-104"], after),
+    ]
+}
+
+fn set_mark() -> String {
+    format!("meta mark set meta mark | {TO_ALIAS:#x}")
+}
+
+fn clear_mark() -> String {
+    format!("meta mark set meta mark & {:#x}", !TO_ALIAS)
+}
+
+fn flag_site_client() -> String {
+    format!("iifname != \"{HOST_PREFIX}*\" ct state new {}", flag(SITE_CLIENT))
+}
+
+fn flag_site_server() -> String {
+    format!(
+        "ct status & (dnat | confirmed) == dnat meta mark & {TO_ALIAS:#x} == 0 {}",
+        flag(SITE_SERVER)
+    )
+}
+
+/// Returns the statement that sets `bit` in the conntrack mark.
+fn flag(bit: u32) -> String {
+    format!("ct mark set ct mark | {bit:#x}")
 }

@@ -50,23 +50,26 @@ impl AliasRouting {
     /// overwrites the mark. The routes must then lead to the uplinks without it.
     pub(crate) fn reconcile(
         &mut self,
-        (nft, netlink): (&mut Nft, &mut Netlink),
+        nft: &mut Nft,
+        netlink: &mut Netlink,
         host: &HostRules,
         is_mark_defeated: bool,
     ) -> Pass {
         self.ranges = UplinkPools(&host.uplink_pools).aliases();
-        // The second pass reports a failure to read the rules.
+        // Ignore an error here, because the routing rules are read again below, which reports it.
         let rules = netlink.rule_messages(AddressFamily::Inet);
         let hides_mark = rules.is_ok_and(|rules| rules.iter().any(compares_mark));
+
         let ruleset = self.range_v4().map(|range| marks::rules(range, host, hides_mark));
         let elements = Elements::new();
         let desired = ruleset.as_ref().map(|ruleset| (ruleset, &elements));
         let tables = [marks::TABLE].into();
         let mut kernel = KernelRules { nft, known: &mut self.known, tables, desired };
         let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &[]));
+
         self.may_share = pass.errors.is_empty() && !is_mark_defeated && !hides_mark;
         (self.is_shared, self.gap) = self.probe(netlink);
-        let plan = |found: &_| plan(&self.ranges, self.is_shared, &self.container_rules, found);
+        let plan = |actual: &_| plan(&self.ranges, self.is_shared, &self.container_rules, actual);
         pass.join(reconcile(&mut KernelRouting(netlink), plan));
         pass
     }
@@ -85,8 +88,9 @@ impl AliasRouting {
         let len = range.prefix_len() + 8;
         let blocks = range.subnets(len.min(24).max(range.prefix_len())).into_iter().flatten();
         let probes: Vec<IpNet> = blocks.map(|block| block.broadcast().into()).collect();
+
         let mut has_route = false;
-        // The last blocks are the least likely to be in use.
+        // Start with the last blocks, which are the least likely to be in use.
         for probe in probes.into_iter().rev() {
             match table_towards(netlink, probe) {
                 Err(_) => return (self.is_shared, self.gap),
@@ -114,7 +118,8 @@ fn table_towards(netlink: &mut Netlink, to: IpNet) -> Result<Option<u32>, Netlin
 /// Returns whether `rule` is another program's, and stops matching once a packet has [`TO_ALIAS`].
 /// With `src_valid_mark`, the reverse path filter would then drop the packet.
 fn compares_mark(rule: &RuleMessage) -> bool {
-    let covers = |it: &_| matches!(it, RuleAttribute::FwMask(mask) if mask & TO_ALIAS != 0);
+    let covers =
+        |attribute: &_| matches!(attribute, RuleAttribute::FwMask(mask) if mask & TO_ALIAS != 0);
     rule.attributes.iter().any(covers)
         && !rule.header.flags.contains(RuleFlags::Invert)
         && !rule.attributes.contains(&RuleAttribute::Table(ALIAS_TABLE))
@@ -135,20 +140,29 @@ enum RuleOp {
 /// A fixed priority would not do. The kernel places a rule without a priority, such as those of
 /// wg-quick, before the first existing one. It would overtake weft's rule, and a low fixed priority
 /// would make it overtake the operator's later rules too.
-fn plan(ranges: &[IpNet], is_shared: bool, more: &BTreeSet<Rule>, found: &Rules) -> Vec<RuleOp> {
+fn plan(ranges: &[IpNet], is_shared: bool, more: &BTreeSet<Rule>, actual: &Rules) -> Vec<RuleOp> {
     let mut ops = Vec::new();
-    for (of, rules) in found {
-        let (own, others): (BTreeSet<Rule>, BTreeSet<Rule>) =
+    for (rule_family, rules) in actual {
+        let (installed, foreign): (BTreeSet<Rule>, BTreeSet<Rule>) =
             rules.iter().partition(|rule| rule.table == ALIAS_TABLE);
-        // A family without any rule is disabled.
-        let first = others.iter().find_map(|rule| rule.priority.checked_sub(1));
-        let mark = if is_shared && *of == AddressFamily::Inet { TO_ALIAS } else { 0 };
-        let rule = |to: &IpNet| Rule { to: Some(*to), mark, table: ALIAS_TABLE, ..Rule::default() };
-        let all = ranges.iter().map(rule).chain(more.iter().copied());
-        let all = all.filter(|rule| rule.to.is_some_and(|to| family(to.addr()) == *of));
-        let wanted = Vec::from_iter(all.filter_map(|rule| Some(Rule { priority: first?, ..rule })));
-        ops.extend(wanted.iter().copied().filter(|rule| !own.contains(rule)).map(RuleOp::Add));
-        ops.extend(own.into_iter().filter(|rule| !wanted.contains(rule)).map(RuleOp::Remove));
+
+        let mark = if is_shared && *rule_family == AddressFamily::Inet { TO_ALIAS } else { 0 };
+        let wanted: Vec<Rule> = match foreign.iter().find_map(|rule| rule.priority.checked_sub(1)) {
+            Some(priority) => ranges
+                .iter()
+                .map(|range| Rule { to: Some(*range), mark, table: ALIAS_TABLE, ..Rule::default() })
+                .chain(more.iter().copied())
+                .filter(|rule| rule.to.is_some_and(|to| family(to.addr()) == *rule_family))
+                .map(|rule| Rule { priority, ..rule })
+                .collect(),
+            // A family without any rule is disabled.
+            None => Vec::new(),
+        };
+
+        ops.extend(
+            wanted.iter().copied().filter(|rule| !installed.contains(rule)).map(RuleOp::Add),
+        );
+        ops.extend(installed.into_iter().filter(|rule| !wanted.contains(rule)).map(RuleOp::Remove));
     }
     ops
 }
@@ -162,7 +176,8 @@ impl KernelTable for KernelRouting<'_> {
     type Op = RuleOp;
 
     fn read(&mut self) -> Result<Rules, KernelError> {
-        let (v4, v6) = (AddressFamily::Inet, AddressFamily::Inet6);
+        let v4 = AddressFamily::Inet;
+        let v6 = AddressFamily::Inet6;
         Ok([(v4, self.0.rules(v4)?), (v6, self.0.rules(v6)?)])
     }
 

@@ -42,16 +42,19 @@ impl Traffic {
         for (network, ip) in egress_sources(desired) {
             egress.entry(network).or_insert(ip);
         }
-        let balancers = desired.services.networks.iter();
-        let networks: BTreeMap<IpAddr, NetworkId> = balancers
-            .flat_map(|(id, its)| its.frontends.keys().map(|at| (at.ip, *id)))
-            .collect_tree();
+
+        let mut networks = BTreeMap::new();
+        for (id, balance) in &desired.services.networks {
+            networks.extend(balance.frontends.keys().map(|frontend| (frontend.ip, *id)));
+        }
+
         let publish = &desired.services.host;
-        let translated = publish.ports.iter();
-        let translated =
-            translated.map(|(at, to)| (*at, Some((*to, networks.get(&to.ip()).copied()))));
-        let mut ports: BTreeMap<_, _> =
-            translated.chain(publish.proxies.keys().map(|at| (*at, None))).collect_tree();
+        let mut ports = BTreeMap::new();
+        for (port, target) in &publish.ports {
+            ports.insert(*port, Some((*target, networks.get(&target.ip()).copied())));
+        }
+        ports.extend(publish.proxies.keys().map(|port| (*port, None)));
+
         let v4 = ports.keys().filter(|at| at.family == Family::V4);
         let v4: BTreeSet<_> = v4.map(|at| (at.protocol, at.port)).collect_tree();
         ports.retain(|at, _| {
@@ -68,33 +71,54 @@ impl Traffic {
         is_settled: bool,
     ) -> FirewallBlocks {
         let filters: Vec<_> = tables.flat_map(|table| Filter::all(table, is_settled)).collect();
-        let block = |protocols: &[Protocol], family, kind, network: Option<NetworkId>| {
-            let uplink = network.map(host_name);
-            let uplink = uplink.as_deref();
-            let variants = self.outside.iter().flat_map(|outside| {
-                protocols.iter().map(move |&protocol| Flow {
-                    family,
-                    protocol,
-                    kind,
-                    outside,
-                    uplink,
-                })
-            });
-            let rules = variants.map(|flow| filters.iter().find_map(|filter| filter.drops(flow)));
-            rules.collect::<Option<Vec<_>>>()?.into_iter().next()
-        };
-        let ports = self.ports.iter().filter_map(|(&at, target)| {
+        let mut blocks = FirewallBlocks::default();
+
+        for (&port, target) in &self.ports {
             let (kind, network) = match *target {
-                Some((to, network)) => (Kind::Published(at, to), network),
-                None => (Kind::Proxied(at), None),
+                Some((to, network)) => (Kind::Published(port, to), network),
+                None => (Kind::Proxied(port), None),
             };
-            Some((at, block(&[at.protocol], at.family, kind, network)?))
-        });
-        let egress = self.egress.iter().filter_map(|(&network, &ip)| {
+            if let Some(rule) =
+                self.blocking_rule(&filters, &[port.protocol], port.family, kind, network)
+            {
+                blocks.ports.insert(port, rule);
+            }
+        }
+
+        for (&network, &ip) in &self.egress {
             let protocols = [Protocol::Tcp, Protocol::Udp];
-            Some((network, block(&protocols, Family::of(ip), Kind::Egress(ip), Some(network))?))
-        });
-        FirewallBlocks { ports: ports.collect_tree(), egress: egress.collect_tree() }
+            if let Some(rule) = self.blocking_rule(
+                &filters,
+                &protocols,
+                Family::of(ip),
+                Kind::Egress(ip),
+                Some(network),
+            ) {
+                blocks.egress.insert(network, rule);
+            }
+        }
+        blocks
+    }
+
+    /// Returns the first responsible rule if `filters` drop all `protocols` on every outside interface.
+    fn blocking_rule(
+        &self,
+        filters: &[Filter<'_>],
+        protocols: &[Protocol],
+        family: Family,
+        kind: Kind,
+        network: Option<NetworkId>,
+    ) -> Option<FirewallRule> {
+        let uplink = network.map(host_name);
+        let mut first = None;
+        for outside in &self.outside {
+            for &protocol in protocols {
+                let flow = Flow { family, protocol, kind, outside, uplink: uplink.as_deref() };
+                let rule = filters.iter().find_map(|filter| filter.drops(flow))?;
+                first.get_or_insert(rule);
+            }
+        }
+        first
     }
 }
 
@@ -110,8 +134,11 @@ pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (Network
         });
         ends.flatten().map(move |end| {
             let block = blocks.iter().find(|block| block.via == end);
-            let gateway = network.gateways.iter().find(|it| it.ip.is_ipv4() == end.is_ipv4());
-            let alias = block.zip(gateway).and_then(|(block, it)| block.starting_at(it.ip).next());
+            let gateway =
+                network.gateways.iter().find(|gateway| gateway.ip.is_ipv4() == end.is_ipv4());
+            let alias = block
+                .zip(gateway)
+                .and_then(|(block, gateway)| block.starting_at(gateway.ip).next());
             (network.id, alias.unwrap_or(end))
         })
     })
@@ -138,9 +165,11 @@ impl<'a> Filter<'a> {
 
     fn of(table: &'a Table, name: &'a str, chain: &'a Chain, is_settled: bool) -> Option<Self> {
         let (hook, priority) = chain.stage?;
-        let (mut rules, mut drops): (Vec<_>, _) = (chain.rules.iter().collect(), chain.drops);
+        let mut rules: Vec<_> = chain.rules.iter().collect();
+        let mut drops = chain.drops;
+
         if table.is_owned || table.name.starts_with(firewalld::TABLE) {
-            // The pass is about to change the table, or reports that it cannot.
+            // Skip a table that the pass is about to change, or already reports as a problem.
             if !is_settled {
                 return None;
             }
@@ -163,6 +192,7 @@ impl<'a> Filter<'a> {
             (_, PREROUTING | NF_INET_FORWARD | POSTROUTING) => &[false, true],
             _ => &[],
         };
+
         let rule = directions.iter().find_map(|&is_reply| {
             dropping_rule(table, &self.rules, self.drops, Packet { flow, is_reply, hook, priority })
         })?;
@@ -171,12 +201,14 @@ impl<'a> Filter<'a> {
 
     /// Describes `rule`, or else the chain's policy.
     fn describe(&self, rule: Option<&Rule>) -> FirewallRule {
-        let (table, program) = (self.table, legacy::program(self.table.family));
+        let table = self.table;
+        let program = legacy::program(self.table.family);
         let has_rule = |chain: &Chain| {
-            chain.rules.iter().any(|own| rule.is_some_and(|rule| std::ptr::eq(own, rule)))
+            chain.rules.iter().any(|listed| rule.is_some_and(|rule| std::ptr::eq(listed, rule)))
         };
         let chain = table.chains.iter().find(|(_, chain)| has_rule(chain));
         let chain = chain.map_or(self.name, |(name, _)| name);
+
         let (text, delete) = match rule {
             None => ("the policy".into(), None),
             Some(Rule { text, .. }) if table.is_legacy => {
@@ -187,10 +219,13 @@ impl<'a> Filter<'a> {
                 Some(format!("nft delete rule {table} {chain} handle {handle}")),
             ),
         };
-        // Deleting the default verdict of an input chain would open every port of the host.
-        let is_default = rule.is_some_and(|rule| rule.tests.iter().all(|it| it.key != Key::Port))
+
+        // Do not suggest deleting the default verdict of an input chain, which would open every port.
+        let is_default = rule
+            .is_some_and(|rule| rule.tests.iter().all(|test| test.key != Key::Port))
             && self.hook == NF_INET_LOCAL_IN;
         let is_managed = table.is_owned || table.name.starts_with(firewalld::TABLE);
+
         FirewallRule {
             table: if table.is_legacy {
                 format!("{program} table {}", table.name)
@@ -247,6 +282,7 @@ impl Packet<'_> {
         } else {
             (false, stage < (POSTROUTING, SRCNAT))
         };
+
         match self.flow.kind {
             Kind::Published(_, to) if is_inside => (Some(to.ip()), Some(to.port())),
             Kind::Published(at, _) if is_outside => (at.ip, Some(at.port)),
@@ -285,11 +321,15 @@ impl Matcher for Packet<'_> {
             NF_INET_FORWARD => true,
             hook => test.is_output == (hook == POSTROUTING),
         };
+
         Some(match test.key {
             Key::Family => test.holds(&[nfproto(family)]),
             Key::Protocol => test.holds(&[protocol_number(protocol)]),
             Key::Address(offset) => test.holds(&self.address(offset)?),
-            Key::Port if self.is_inbound() => test.holds(&self.local().1?.to_be_bytes()),
+            Key::Port if self.is_inbound() => {
+                let (_, port) = self.local();
+                test.holds(&port?.to_be_bytes())
+            }
             Key::OriginalPort => match (kind, self.state()?) {
                 (Kind::Published(at, _) | Kind::Proxied(at), _) => {
                     test.holds(&at.port.to_be_bytes())

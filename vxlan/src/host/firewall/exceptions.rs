@@ -42,10 +42,11 @@ impl<'a> Update<'a> {
         let mut changes = Vec::new();
         for (name, chain) in &table.chains {
             let is_forward = chain.hook == Some(NF_INET_FORWARD);
-            let is_site = if is_firewalld { zone == Some(name.as_str()) } else { is_forward };
-            // Release 0.1.0 put its rules at the top of forward chains and of `DOCKER-USER`.
+            let takes_exceptions =
+                if is_firewalld { zone == Some(name.as_str()) } else { is_forward };
+            // Also clean up after release 0.1.0, which put its rules into `DOCKER-USER` too.
             if is_forward || is_firewalld || name == DOCKER_USER {
-                changes.extend(plan_chain(table, name, chain, wanted && is_site));
+                changes.extend(plan_chain(table, name, chain, wanted && takes_exceptions));
             }
         }
         (!changes.is_empty()).then_some(Self { table, changes })
@@ -54,18 +55,24 @@ impl<'a> Update<'a> {
 
 fn plan_chain<'a>(table: &Table, name: &'a str, chain: &Chain, wanted: bool) -> Vec<Change<'a>> {
     let others: Vec<&Rule> = chain.rules.iter().filter(|rule| !rule.is_exception()).collect();
-    let own = chain.rules.iter().enumerate().filter(|(_, rule)| rule.is_exception());
-    let own: Vec<usize> = own.map(|(index, _)| index).collect();
+    let exceptions = chain.rules.iter().enumerate().filter(|(_, rule)| rule.is_exception());
+    let exceptions: Vec<usize> = exceptions.map(|(index, _)| index).collect();
+
     let default = table.default_verdict(chain, &others);
     let position = default.position;
     // Existing rules stay, because a firewall accepts everything for a moment while it reloads.
-    let is_needed = wanted && (default.drops || !own.is_empty());
-    if is_needed && own == [position, position + 1] {
+    let is_needed = wanted && (default.drops || !exceptions.is_empty());
+    if is_needed && exceptions == [position, position + 1] {
         return Vec::new();
     }
+
     let before = others.get(position).map(|rule| rule.handle);
-    let removals = own.into_iter().rev().map(|index| Change::Remove { chain: name, index });
-    removals.chain(is_needed.then_some(Change::Add { chain: name, position, before })).collect()
+    let mut changes: Vec<_> =
+        exceptions.into_iter().rev().map(|index| Change::Remove { chain: name, index }).collect();
+    if is_needed {
+        changes.push(Change::Add { chain: name, position, before });
+    }
+    changes
 }
 
 impl fmt::Display for Update<'_> {
@@ -77,7 +84,7 @@ impl fmt::Display for Update<'_> {
                 Change::Remove { chain, index } => {
                     let rule = &table.chains[chain].rules[index];
                     lines.push(if table.is_legacy {
-                        // A rule number could refer to another rule by now.
+                        // Delete by text, because a number could refer to another rule by now.
                         format!("-D {chain} {}", legacy_rule(rule.matches_output))
                     } else {
                         format!("delete rule {table} {chain} handle {}", rule.handle)

@@ -30,38 +30,50 @@ pub(super) fn find(
     host: &HostRules,
     towards: &BTreeMap<VtepAddr, String>,
 ) -> Option<String> {
-    let [local, peers] = [&host.local, &host.vteps].map(|vteps| {
-        let v4 = vteps.iter().filter_map(|vtep| match vtep.ip() {
-            std::net::IpAddr::V4(ip) => Some(ip),
-            std::net::IpAddr::V6(_) => None,
-        });
-        v4.collect::<Vec<_>>()
-    });
+    if table.family == NFPROTO_IPV6 {
+        return None;
+    }
+
+    let local = ipv4_addresses(&host.local);
+    let peers = ipv4_addresses(&host.vteps);
     let mut interfaces: Vec<_> = towards.values().map(String::as_str).collect();
     interfaces.dedup();
-    let mut chains = table.chains.iter().filter(|_| table.family != NFPROTO_IPV6);
-    let (name, _) = chains.find(|(_, chain)| {
-        chain.is_inbound.is_some_and(|is_inbound| {
-            let (sources, destinations) =
-                if is_inbound { (&peers, &local) } else { (&local, &peers) };
-            let packets =
-                Packets { sources, destinations, interfaces: &interfaces, port: host.vxlan_port };
-            packets.walk(table, &chain.rules, false, MAX_DEPTH) == Outcome::Found
+
+    for (name, chain) in &table.chains {
+        let Some(is_inbound) = chain.is_inbound else { continue };
+        let (sources, destinations) = if is_inbound { (&peers, &local) } else { (&local, &peers) };
+        let packets =
+            Packets { sources, destinations, interfaces: &interfaces, port: host.vxlan_port };
+        if packets.walk(table, &chain.rules, false, MAX_DEPTH) == Outcome::Found {
+            return Some(format!("chain {name} of table {table}"));
+        }
+    }
+    None
+}
+
+fn ipv4_addresses<'a>(vteps: impl IntoIterator<Item = &'a VtepAddr>) -> Vec<Ipv4Addr> {
+    vteps
+        .into_iter()
+        .filter_map(|vtep| match vtep.ip() {
+            std::net::IpAddr::V4(ip) => Some(ip),
+            std::net::IpAddr::V6(_) => None,
         })
-    })?;
-    Some(format!("chain {name} of table {table}"))
+        .collect()
 }
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 enum Outcome {
+    /// The packets may reach a rule that must see each of them.
     Found,
     /// All packets have been accepted or dropped.
     Decided,
+    /// The packets leave the chain without a verdict.
     Returned,
 }
 
 impl Packets<'_> {
-    /// Follows the packets through `rules`. `is_fine` is whether a fine match has led there.
+    /// Follows the packets through `rules`. `is_fine` is whether a match on a rate, a length or the
+    /// payload has led there.
     fn walk(self, table: &Table, rules: &[Rule], is_fine: bool, depth: u8) -> Outcome {
         for rule in rules {
             let is_certain = match self.matches(rule) {
@@ -69,6 +81,7 @@ impl Packets<'_> {
                 matches => matches.is_some(),
             };
             let is_fine = is_fine || rule.inspects;
+
             let outcome = match &rule.verdict {
                 _ if rule.alters => Outcome::Found,
                 // A rate limit on logging changes nothing for the packets.
@@ -77,19 +90,17 @@ impl Packets<'_> {
                 Verdict::Accept | Verdict::Drop | Verdict::Return if is_fine => Outcome::Found,
                 Verdict::Accept | Verdict::Drop | Verdict::Return => Outcome::Decided,
                 Verdict::Jump(name) | Verdict::Goto(name) => {
-                    let rules =
-                        table.chains.get(name).filter(|_| depth > 0).map(|it| &it.rules[..]);
-                    match self.walk(
-                        table,
-                        rules.unwrap_or_default(),
-                        is_fine,
-                        depth.saturating_sub(1),
-                    ) {
+                    let rules = match table.chains.get(name) {
+                        Some(chain) if depth > 0 => chain.rules.as_slice(),
+                        _ => &[],
+                    };
+                    match self.walk(table, rules, is_fine, depth.saturating_sub(1)) {
                         Outcome::Returned if matches!(rule.verdict, Verdict::Jump(_)) => continue,
                         outcome => outcome,
                     }
                 }
             };
+
             if is_certain || outcome == Outcome::Found {
                 return outcome;
             }
@@ -112,12 +123,12 @@ impl Matcher for Packets<'_> {
             Key::Address(12) => of_addresses(self.sources)?,
             Key::Address(16) => of_addresses(self.destinations)?,
             Key::InterfaceName => {
-                agreed(self.interfaces.iter().map(|it| test.holds(it.as_bytes())))?
+                agreed(self.interfaces.iter().map(|name| test.holds(name.as_bytes())))?
             }
             // The constant's second half is the destination port.
             Key::Ports
                 if !test.negated
-                    && test.constants().all(|it| !it.ends_with(&self.port.to_be_bytes())) =>
+                    && test.constants().all(|ports| !ports.ends_with(&self.port.to_be_bytes())) =>
             {
                 false
             }

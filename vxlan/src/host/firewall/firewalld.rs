@@ -97,33 +97,34 @@ impl Policy {
             *self = Self::Idle;
             return None;
         }
-        let start = || {
-            let (host, pools) = (host.clone(), pools.to_vec());
-            let (former, zone) = (former.clone(), zone.map(str::to_owned));
-            let update = move || {
-                if let Some((former, zone)) = former.as_ref().zip(zone.as_ref()) {
-                    move_sources(former, zone)?;
-                }
-                if is_open { Ok(None) } else { install(&pools, zone.as_deref()) }
-            };
-            Self::Running(thread::spawn(move || match host.run(update) {
-                Ok(None) => Ok(()),
-                Ok(Some(setting)) => Err(format!(
-                    "the agent does not reload firewalld while its runtime and permanent \
-                         settings differ in `{setting}`; make them match with \
-                         `firewall-cmd --permanent`"
-                )),
-                Err(error) => Err(format!("{}; {RELOAD}", Chain(&error))),
-            }))
+
+        let update = PolicyUpdate {
+            pools: pools.to_vec(),
+            zone: zone.map(str::to_owned),
+            former_zone: former.clone(),
+            is_open,
         };
+        self.advance(update, host);
+
+        Some(self.describe_problem(former.as_deref(), is_open))
+    }
+
+    /// Collects the result of a finished attempt, and starts `update` if another is due.
+    fn advance(&mut self, update: PolicyUpdate, host: &Namespace) {
+        let has_zone_changed = update.former_zone.is_some();
+        let start = || {
+            let host = host.clone();
+            Self::Running(thread::spawn(move || update.run(&host)))
+        };
+
         *self = match mem::take(self) {
             Self::Idle => start(),
             Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
-            Self::Ended { retry: None, .. } if former.is_some() => start(),
+            Self::Ended { retry: None, .. } if has_zone_changed => start(),
             Self::Running(job) if job.is_finished() => {
                 match job.join().unwrap_or_else(|_| Err("the update panicked".into())) {
                     // The default zone has changed again.
-                    Ok(()) if former.is_some() => start(),
+                    Ok(()) if has_zone_changed => start(),
                     Ok(()) => {
                         Self::Ended { reason: format!("{STILL_MISSING}; {RELOAD}"), retry: None }
                     }
@@ -132,12 +133,15 @@ impl Policy {
             }
             unchanged => unchanged,
         };
+    }
+
+    fn describe_problem(&self, former: Option<&str>, is_open: bool) -> String {
         let reason = match self {
             Self::Ended { reason, .. } => reason.as_str(),
             Self::Idle | Self::Running(_) if is_open => "the agent is moving them",
             Self::Idle | Self::Running(_) => "the agent is adding it",
         };
-        Some(match former.filter(|_| is_open) {
+        match former.filter(|_| is_open) {
             Some(former) => format!(
                 "containers' addresses are still in firewalld's former default zone {former}: \
                  {reason}"
@@ -146,7 +150,40 @@ impl Policy {
                 "firewalld rejects egress from containers until it loads the policy {FILE}: \
                  {reason}"
             ),
-        })
+        }
+    }
+}
+
+/// The work of one attempt.
+struct PolicyUpdate {
+    pools: Vec<IpNet>,
+    /// firewalld's default zone.
+    zone: Option<String>,
+    /// The zone that the policy records, if it is no longer the default.
+    former_zone: Option<String>,
+    /// Whether egress already passes, so that the policy need not be installed.
+    is_open: bool,
+}
+
+impl PolicyUpdate {
+    fn run(self, host: &Namespace) -> Result<(), String> {
+        let blocking_setting = host.run(move || {
+            if let Some(former) = &self.former_zone
+                && let Some(zone) = &self.zone
+            {
+                move_sources(former, zone)?;
+            }
+            if self.is_open { Ok(None) } else { install(&self.pools, self.zone.as_deref()) }
+        });
+
+        match blocking_setting {
+            Ok(None) => Ok(()),
+            Ok(Some(setting)) => Err(format!(
+                "the agent does not reload firewalld while its runtime and permanent settings \
+                 differ in `{setting}`; make them match with `firewall-cmd --permanent`"
+            )),
+            Err(error) => Err(format!("{}; {RELOAD}", Chain(&error))),
+        }
     }
 }
 
@@ -156,7 +193,7 @@ fn former_zone(default: &str) -> Option<String> {
     let policy = fs::read_to_string(FILE).ok()?;
     let recorded = recorded_zone(&policy);
     let pools = Vec::from_iter(sources(&policy));
-    // firewalld truncates the file when it rewrites it.
+    // Leave a file without ranges alone, because firewalld may be rewriting it.
     if recorded.is_none()
         && !pools.is_empty()
         && let Err(error) = write_policy(&pools, Some(default))
@@ -174,9 +211,10 @@ fn move_sources(from: &str, to: &str) -> Result<(), KernelError> {
     let pools = Vec::from_iter(sources(&policy));
     for scope in [&[][..], &["--permanent"]] {
         let zones = firewall_cmd(&[scope, &[LIST_ZONES]].concat())?;
-        let (bound, ranges) = (settings(&zones), pools.iter().map(IpNet::to_string));
-        let own = ranges.filter(|range| bound.contains(&(from, "sources", range.as_str())));
-        let mut options = Vec::from_iter(own.map(|range| format!("--change-source={range}")));
+        let bound = settings(&zones);
+        let ranges = pools.iter().map(IpNet::to_string);
+        let to_move = ranges.filter(|range| bound.contains(&(from, "sources", range.as_str())));
+        let mut options = Vec::from_iter(to_move.map(|range| format!("--change-source={range}")));
         if !options.is_empty() {
             options.push(format!("--zone={to}"));
             let options = Vec::from_iter(options.iter().map(String::as_str));
@@ -203,8 +241,20 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
 /// Writes the policy, and reloads firewalld unless that would change another setting. Returns that
 /// setting.
 fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, KernelError> {
-    // A former range may now belong to a LAN or VPN, which a source binding would take out of its
-    // zone. The policy is the only record of the bindings.
+    unbind_former_ranges(pools);
+    write_policy(pools, zone)?;
+    bind_to_default_zone(pools)?;
+
+    let policies = firewall_cmd(&[LIST_POLICIES])?;
+    if pools.iter().all(|pool| policies.contains(&format!("\"{pool}\" accept"))) {
+        return Ok(None);
+    }
+    reload_if_harmless()
+}
+
+/// Unbinds the ranges that the old policy lists and `pools` lacks. Such a range may now belong to a
+/// LAN or VPN, which a source binding would take out of its zone.
+fn unbind_former_ranges(pools: &[IpNet]) {
     let former = fs::read_to_string(FILE).unwrap_or_default();
     for source in sources(&former).filter(|source| !pools.contains(source)) {
         let option = format!("--remove-source={source}");
@@ -214,7 +264,10 @@ fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, Kernel
             }
         }
     }
-    write_policy(pools, zone)?;
+}
+
+/// Adds each of `pools` that is in no zone to the default one, at run time and permanently.
+fn bind_to_default_zone(pools: &[IpNet]) -> Result<(), KernelError> {
     let active = firewall_cmd(&["--get-active-zones"])?;
     let unbound = pools.iter().filter(|pool| !active.contains(&pool.to_string()));
     let options: Vec<_> = unbound.map(|pool| format!("--add-source={pool}")).collect();
@@ -223,14 +276,16 @@ fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, Kernel
         firewall_cmd(&[&["--permanent"], options.as_slice()].concat())?;
         firewall_cmd(&options)?;
     }
-    let policies = firewall_cmd(&[LIST_POLICIES])?;
-    if pools.iter().all(|pool| policies.contains(&format!("\"{pool}\" accept"))) {
-        return Ok(None);
-    }
+    Ok(())
+}
+
+/// Reloads firewalld and restores its zone bindings, or returns a setting that a reload would change.
+fn reload_if_harmless() -> Result<Option<String>, KernelError> {
     let ipsets = firewall_cmd(&["--get-ipsets"])?;
     let ipsets = ipsets.split_whitespace().map(|ipset| vec!["--info-ipset", ipset]);
     // The zones come last, so that their bindings are current at the reload.
     let others = [vec!["--direct", "--get-all-rules"], vec![LIST_POLICIES], vec![LIST_ZONES]];
+
     let mut runtime = String::new();
     for query in ipsets.chain(others) {
         // The query fails for an ipset that exists only at run time.
@@ -240,8 +295,10 @@ fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, Kernel
             return Ok(Some(setting));
         }
     }
+
     firewall_cmd(&["--reload"])?;
     tracing::info!("added the firewalld policy {FILE} and reloaded firewalld");
+
     let reloaded = firewall_cmd(&[LIST_ZONES])?;
     for &(zone, key, value) in bindings(&runtime).difference(&bindings(&reloaded)) {
         let option = if key == INTERFACES { "--change-interface" } else { "--change-source" };
@@ -287,7 +344,9 @@ fn policy_text(pools: &[IpNet], zone: Option<&str>) -> String {
 }
 
 fn recorded_zone(policy: &str) -> Option<&str> {
-    Some(policy.split_once(ZONE_PREFIX)?.1.split_once('<')?.0.trim())
+    let (_, rest) = policy.split_once(ZONE_PREFIX)?;
+    let (zone, _) = rest.split_once('<')?;
+    Some(zone.trim())
 }
 
 /// Returns the ranges in the text of weft's policy.
@@ -303,7 +362,9 @@ type Setting<'a> = (&'a str, &'a str, &'a str);
 
 /// Parses a `firewall-cmd` listing. Omits weft's policy.
 fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
-    let (mut settings, mut name, mut key) = (BTreeSet::new(), "", "");
+    let mut settings = BTreeSet::new();
+    let mut name = "";
+    let mut key = "";
     for line in listing.lines().filter(|line| !line.trim().is_empty()) {
         if let Some(rule) = line.strip_prefix('\t') {
             settings.insert((name, key, rule.trim()));
@@ -324,20 +385,21 @@ fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
 /// Returns the zone bindings that the agent restores after a reload: interfaces, and the sources of
 /// zones that accept everything. Another source may be a ban, which must not lapse meanwhile.
 fn bindings(zones: &str) -> BTreeSet<Setting<'_>> {
-    let all = settings(zones);
+    let listed = settings(zones);
     let is_binding = |&(zone, key, _): &Setting<'_>| {
-        key == INTERFACES || key == "sources" && all.contains(&(zone, "target", "ACCEPT"))
+        key == INTERFACES || key == "sources" && listed.contains(&(zone, "target", "ACCEPT"))
     };
-    all.iter().copied().filter(is_binding).collect_tree()
+    listed.iter().copied().filter(is_binding).collect_tree()
 }
 
 /// Returns a setting that a reload would change for good, if there is one.
 fn difference(runtime: &str, permanent: &str) -> Option<String> {
     let restored = bindings(runtime);
-    let (runtime, permanent) = (settings(runtime), settings(permanent));
+    let runtime = settings(runtime);
+    let permanent = settings(permanent);
     let mut differing = runtime.symmetric_difference(&permanent);
-    let (name, key, value) =
-        differing.find(|setting| setting.1 != INTERFACES && !restored.contains(*setting))?;
+    let (name, key, value) = differing
+        .find(|setting @ (_, key, _)| *key != INTERFACES && !restored.contains(*setting))?;
     Some(format!("{name} {key} {value}").trim_end().to_owned())
 }
 

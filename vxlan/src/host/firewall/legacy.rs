@@ -24,10 +24,10 @@ pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
         {
             let names = fs::read_to_string(format!("/proc/thread-self/net/{file}"));
             let names = names.unwrap_or_default();
-            for name in [TABLE, "mangle", "raw"]
-                .into_iter()
-                .filter(|it| names.lines().any(|name| name == *it))
-            {
+            for name in [TABLE, "mangle", "raw"] {
+                if !names.lines().any(|existing| existing == name) {
+                    continue;
+                }
                 // Unlike `iptables -S`, this does not take the lock that other programs need.
                 let saved = run(&format!("{}-save", program(family)), &["-t", name], "")?;
                 tables.push(parse(family, &saved));
@@ -61,21 +61,7 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
             }
             [name] if name.starts_with('*') => table.name = name[1..].into(),
             [name, policy, ..] if name.starts_with(':') => {
-                let hook = match *name {
-                    ":INPUT" => Some(NF_INET_LOCAL_IN),
-                    ":FORWARD" => Some(NF_INET_FORWARD),
-                    ":OUTPUT" => Some(NF_INET_LOCAL_OUT),
-                    _ => None,
-                };
-                let hook = hook.filter(|_| table.name == TABLE);
-                let stage = hook.map(|hook| (hook, 0));
-                let is_inbound = match *name {
-                    ":PREROUTING" | ":INPUT" => Some(true),
-                    ":OUTPUT" | ":POSTROUTING" => Some(false),
-                    _ => None,
-                };
-                let drops = *policy == "DROP";
-                let chain = Chain { hook, stage, is_inbound, drops, ..Chain::default() };
+                let chain = parse_chain(&table.name, &name[1..], policy);
                 table.chains.insert(name[1..].into(), chain);
             }
             _ => {}
@@ -84,9 +70,27 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
     table
 }
 
+fn parse_chain(table: &str, name: &str, policy: &str) -> Chain {
+    let hook = match (table, name) {
+        (TABLE, "INPUT") => Some(NF_INET_LOCAL_IN),
+        (TABLE, "FORWARD") => Some(NF_INET_FORWARD),
+        (TABLE, "OUTPUT") => Some(NF_INET_LOCAL_OUT),
+        _ => None,
+    };
+    let is_inbound = match name {
+        "PREROUTING" | "INPUT" => Some(true),
+        "OUTPUT" | "POSTROUTING" => Some(false),
+        _ => None,
+    };
+
+    let stage = hook.map(|hook| (hook, 0));
+    Chain { hook, stage, is_inbound, drops: policy == "DROP", ..Chain::default() }
+}
+
 /// Splits a line at spaces outside double quotes. The quotes are kept.
 fn words(line: &str) -> Vec<&str> {
-    let (mut quoted, mut escaped) = (false, false);
+    let mut quoted = false;
+    let mut escaped = false;
     let words = line.split(|c| {
         quoted ^= c == '"' && !escaped;
         escaped = c == '\\' && !escaped;
@@ -97,16 +101,20 @@ fn words(line: &str) -> Vec<&str> {
 
 fn parse_rule(options: &[&str], table: &Table) -> Rule {
     let mut rule = Rule { text: options.join(" "), ..Rule::default() };
-    let (mut words, mut negated) = (options.iter().copied().peekable(), false);
+    let mut words = options.iter().copied().peekable();
+    let mut negated = false;
+
     while let Some(option) = words.next() {
         if option == "!" {
             negated = true;
             continue;
         }
+
         let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
         rule.inspects |= option == "-m" && XT_INSPECTING.contains(&value);
         rule.checks_source |= matches!((option, value), ("-m", "rpfilter") | ("-j", "FLOWOFFLOAD"));
         rule.alters |= option == "-j" && XT_ALTERING.contains(&value);
+
         match option {
             "-j" | "-g" => {
                 match value {
@@ -130,37 +138,45 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
                 let test = Test::equals(Key::InterfaceName, name.as_bytes(), negated);
                 rule.tests.push(Test { is_output: rule.matches_output, ..test });
             }
-            "-s" | "-d" => {
-                let test = value.parse().map(|subnet| address(subnet, option == "-s", negated));
-                rule.tests.push(test.unwrap_or(Test::OTHER));
-            }
-            "-p" => {
-                let protocol = match value {
-                    "tcp" => libc::IPPROTO_TCP as u8,
-                    "udp" => libc::IPPROTO_UDP as u8,
-                    // Only these two matter, so any other number stands for the other protocols.
-                    _ => 0,
-                };
-                rule.tests.push(Test::equals(Key::Protocol, &[protocol], negated));
-            }
-            "--dport" | "--dports" | "--ports" | "--ctorigdstport" => {
-                let ranges = value.split(',').filter_map(|range| {
-                    let (low, high) = range.split_once(':').unwrap_or((range, range));
-                    Some((low.parse().ok()?, high.parse().ok()?))
-                });
-                let key = if option == "--ctorigdstport" { Key::OriginalPort } else { Key::Port };
-                rule.tests.push(Test { key, ..Test::ports(ranges, negated) });
-            }
-            "--ctdir" => rule.tests.push(Test::equals(Key::Direction, &[0], value == "REPLY")),
-            "--ctstate" | "--state" => {
-                let listed = XT_STATES.iter().filter(|it| value.split(',').any(|own| own == it.0));
-                rule.tests.push(Test::states(listed.map(|(_, bit)| bit).sum(), negated));
-            }
-            _ => rule.tests.push(Test::OTHER),
+            _ => rule.tests.push(parse_match(option, value, negated)),
         }
         negated = false;
     }
     rule
+}
+
+/// Parses a match on an address, the protocol, a port or the connection.
+fn parse_match(option: &str, value: &str, negated: bool) -> Test {
+    match option {
+        "-s" | "-d" => match value.parse() {
+            Ok(subnet) => address(subnet, option == "-s", negated),
+            Err(_) => Test::OTHER,
+        },
+        "-p" => {
+            let protocol = match value {
+                "tcp" => libc::IPPROTO_TCP as u8,
+                "udp" => libc::IPPROTO_UDP as u8,
+                // Only these two matter, so any other number stands for the other protocols.
+                _ => 0,
+            };
+            Test::equals(Key::Protocol, &[protocol], negated)
+        }
+        "--dport" | "--dports" | "--ports" | "--ctorigdstport" => {
+            let ranges = value.split(',').filter_map(|range| {
+                let (low, high) = range.split_once(':').unwrap_or((range, range));
+                Some((low.parse().ok()?, high.parse().ok()?))
+            });
+            let key = if option == "--ctorigdstport" { Key::OriginalPort } else { Key::Port };
+            Test { key, ..Test::ports(ranges, negated) }
+        }
+        "--ctdir" => Test::equals(Key::Direction, &[0], value == "REPLY"),
+        "--ctstate" | "--state" => {
+            let listed =
+                XT_STATES.iter().filter(|(name, _)| value.split(',').any(|state| state == *name));
+            Test::states(listed.map(|(_, bit)| bit).sum(), negated)
+        }
+        _ => Test::OTHER,
+    }
 }
 
 fn address(subnet: IpNet, is_source: bool, negated: bool) -> Test {

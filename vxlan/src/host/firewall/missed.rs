@@ -25,15 +25,25 @@ pub(crate) struct Hidden {
 impl Hidden {
     pub(crate) fn of(desired: &Desired) -> Self {
         let pools = UplinkPools(&desired.host.uplink_pools);
-        let mut routed = desired.networks.values().filter(|it| it.uplink.is_some() && !it.internal);
+        let mut routed = desired
+            .networks
+            .values()
+            .filter(|network| network.uplink.is_some() && !network.internal);
+
         let links = pools.links();
         let targets = desired.services.host.ports.iter();
         let hashed = targets.filter(|(_, to)| links.iter().any(|pool| pool.contains(&to.ip())));
         let ports = hashed.filter_map(|(at, to)| {
             let frontend = Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) };
             let mut networks = desired.services.networks.values();
-            networks.find_map(|it| it.frontends.get(&frontend))?.backends.values().next()?.port
+            networks
+                .find_map(|balance| balance.frontends.get(&frontend))?
+                .backends
+                .values()
+                .next()?
+                .port
         });
+
         Self {
             addresses: routed
                 .any(|network| pools.blocks_of(network).len() < network.gateways.len()),
@@ -48,6 +58,7 @@ impl Hidden {
         let hooked = table.chains.iter().filter(|(_, chain)| chain.hook == Some(NF_INET_FORWARD));
         let mut pending: Vec<&str> = hooked.map(|(name, _)| name.as_str()).collect();
         let mut seen = BTreeSet::new();
+
         while let Some(name) = pending.pop() {
             let Some(chain) = table.chains.get(name).filter(|_| seen.insert(name)) else {
                 continue;

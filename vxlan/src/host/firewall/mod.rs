@@ -92,7 +92,9 @@ impl Firewalls {
         // The agent's container image has no iptables. `weft check` reports that.
         let Ok(tables) = legacy::read(&self.namespace) else { return false };
         let has_changed = mem::replace(&mut self.legacy, tables) != self.legacy;
-        self.searched.take_if(|_| has_changed);
+        if has_changed {
+            self.searched = None;
+        }
         has_changed
     }
 
@@ -100,7 +102,8 @@ impl Firewalls {
     /// changed since the last call.
     pub(crate) fn blocks(&mut self, traffic: Traffic, pass: &Pass) -> Option<FirewallBlocks> {
         let is_reloading = firewalld::is_reloading(&self.nftables);
-        let inputs = (traffic, pass.applied == 0 && pass.errors.is_empty() && !is_reloading);
+        let is_settled = pass.applied == 0 && pass.errors.is_empty() && !is_reloading;
+        let inputs = (traffic, is_settled);
         if self.searched.as_ref() == Some(&inputs) {
             return None;
         }
@@ -122,11 +125,11 @@ impl Firewalls {
     pub(crate) fn defeats_alias_mark(&self) -> bool {
         let admits_ipv4 = |test: &Test| test.key != Key::Family || test.holds(&[NFPROTO_IPV4]);
         let mut tables =
-            self.nftables.iter().chain(&self.legacy).filter(|it| it.family != NFPROTO_IPV6);
+            self.nftables.iter().chain(&self.legacy).filter(|table| table.family != NFPROTO_IPV6);
         tables.any(|table| {
-            let all = table.chains.values().flat_map(|it| &it.rules);
+            let rules = table.chains.values().flat_map(|chain| &chain.rules);
             let late = table.rules_after_alias_mark().filter(|rule| rule.sets_mark);
-            let mut rules = all.filter(|rule| rule.checks_source).chain(late);
+            let mut rules = rules.filter(|rule| rule.checks_source).chain(late);
             rules.any(|rule| rule.tests.iter().all(admits_ipv4))
         })
     }
@@ -158,6 +161,7 @@ impl Firewalls {
             if is_reloading && table.name.starts_with(firewalld::TABLE) {
                 continue;
             }
+
             // An older agent's exceptions stay until the policy replaces them.
             if table.name == firewalld::TABLE
                 && let Some(problem) = self.policy.reconcile(table, pools, &self.namespace)
@@ -166,6 +170,7 @@ impl Firewalls {
                 pass.errors.push(TableError::Blocked(problem));
                 continue;
             }
+
             let Some(update) = Update::plan(table, wanted) else { continue };
             if table.is_owned {
                 if !table.mentions_uplinks() {
@@ -177,6 +182,7 @@ impl Firewalls {
                 }
                 continue;
             }
+
             let script = update.to_string();
             let applied = if table.is_legacy {
                 legacy::load(&self.namespace, table.family, &script)
@@ -187,7 +193,8 @@ impl Firewalls {
             match applied {
                 Ok(()) => pass.applied += 1,
                 Err(source) => {
-                    let (table, op) = (crate::Table::Firewall.as_str(), script.replace('\n', "; "));
+                    let table = crate::Table::Firewall.as_str();
+                    let op = script.replace('\n', "; ");
                     pass.errors.push(TableError::Apply { table, op, source });
                 }
             }

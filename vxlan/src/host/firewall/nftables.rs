@@ -17,6 +17,27 @@ const USER_TABLE: &str = "weft-user";
 
 /// Reads every table that filters IP packets, except weft's own.
 pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError> {
+    let mut tables = foreign_tables(socket)?;
+
+    for Response { family, body } in dump(socket, NFT_MSG_GETCHAIN, NFPROTO_UNSPEC, &[])? {
+        if let Some(table) = tables.get_mut(&(family, string(&body, NFTA_CHAIN_TABLE))) {
+            let chain = decode_chain(table, &body);
+            table.chains.insert(string(&body, NFTA_CHAIN_NAME), chain);
+        }
+    }
+
+    let mut tables: Vec<_> = tables.into_values().collect();
+    tables.retain(|table| {
+        table.chains.values().any(|chain| chain.stage.is_some() || chain.is_inbound.is_some())
+    });
+    for table in &mut tables {
+        read_rules(socket, table)?;
+    }
+    Ok(tables)
+}
+
+/// Lists the active IP tables of other programs by family and name, without their chains.
+fn foreign_tables(socket: &mut Netfilter) -> Result<BTreeMap<(u8, String), Table>, NetfilterError> {
     let mut tables = BTreeMap::new();
     for Response { family, body } in dump(socket, NFT_MSG_GETTABLE, NFPROTO_UNSPEC, &[])? {
         let name = string(&body, NFTA_TABLE_NAME);
@@ -29,48 +50,48 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
             tables.insert((family, name), table);
         }
     }
-    for Response { family, body } in dump(socket, NFT_MSG_GETCHAIN, NFPROTO_UNSPEC, &[])? {
-        let Some(table) = tables.get_mut(&(family, string(&body, NFTA_CHAIN_TABLE))) else {
-            continue;
-        };
-        let hook = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
-        let kind = string(&body, NFTA_CHAIN_TYPE);
-        // NAT chains do not see untracked packets.
-        let is_inbound = hook.filter(|_| kind != "nat").and_then(|hook| is_inbound(family, hook));
-        let priority = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
-        let priority = priority.map(u32::cast_signed);
-        let precedes_routing = [libc::NF_INET_PRE_ROUTING.cast_unsigned(), NF_INET_LOCAL_OUT];
-        let follows_alias_mark = family != NFPROTO_NETDEV
-            && hook.is_some_and(|hook| precedes_routing.contains(&hook))
-            && priority >= Some(FIRST_MARK_PRIORITY);
-        let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
-        let chain = Chain {
-            stage: hook.zip(priority),
-            hook: hook.filter(|hook| {
-                [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
-                    && table.name != USER_TABLE
-            }),
-            is_inbound,
-            follows_alias_mark,
-            drops: integer(&body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
-            rules: Vec::new(),
-        };
-        table.chains.insert(string(&body, NFTA_CHAIN_NAME), chain);
+    Ok(tables)
+}
+
+/// Decodes a chain of `table`, without its rules.
+fn decode_chain(table: &Table, body: &[u8]) -> Chain {
+    let family = table.family;
+    let hook = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
+    let kind = string(body, NFTA_CHAIN_TYPE);
+    // NAT chains do not see untracked packets.
+    let is_inbound = hook.filter(|_| kind != "nat").and_then(|hook| is_inbound(family, hook));
+
+    let priority = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
+    let priority = priority.map(u32::cast_signed);
+    let precedes_routing = [libc::NF_INET_PRE_ROUTING.cast_unsigned(), NF_INET_LOCAL_OUT];
+    let follows_alias_mark = family != NFPROTO_NETDEV
+        && hook.is_some_and(|hook| precedes_routing.contains(&hook))
+        && priority >= Some(FIRST_MARK_PRIORITY);
+
+    let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
+    Chain {
+        stage: hook.zip(priority),
+        hook: hook.filter(|hook| {
+            [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
+                && table.name != USER_TABLE
+        }),
+        is_inbound,
+        follows_alias_mark,
+        drops: integer(body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
+        rules: Vec::new(),
     }
-    let mut tables: Vec<_> = tables.into_values().collect();
-    tables.retain(|table| {
-        table.chains.values().any(|it| it.stage.is_some() || it.is_inbound.is_some())
-    });
-    for Table { family, name, chains, .. } in &mut tables {
-        let selector = [(NFTA_RULE_TABLE, name.as_str())];
-        for Response { body, .. } in dump(socket, NFT_MSG_GETRULE, *family, &selector)? {
-            let rules = decode(&body, |set| read_set(socket, *family, name, set))?;
-            if let Some(chain) = chains.get_mut(&string(&body, NFTA_RULE_CHAIN)) {
-                chain.rules.extend(rules);
-            }
+}
+
+fn read_rules(socket: &mut Netfilter, table: &mut Table) -> Result<(), NetfilterError> {
+    let Table { family, name, chains, .. } = table;
+    let selector = [(NFTA_RULE_TABLE, name.as_str())];
+    for Response { body, .. } in dump(socket, NFT_MSG_GETRULE, *family, &selector)? {
+        let rules = decode(&body, |set| read_set(socket, *family, name, set))?;
+        if let Some(chain) = chains.get_mut(&string(&body, NFTA_RULE_CHAIN)) {
+            chain.rules.extend(rules);
         }
     }
-    Ok(tables)
+    Ok(())
 }
 
 fn is_inbound(family: u8, hook: u32) -> Option<bool> {
@@ -111,6 +132,7 @@ fn read_set(
             (value(element, NFTA_SET_ELEM_KEY), flags & NFT_SET_ELEM_INTERVAL_END == 0, data)
         })
         .collect();
+
     // An interval is a start element, followed by the first value after it.
     elements.sort_unstable();
     let has_intervals = elements.iter().any(|(_, is_start, _)| !is_start);
@@ -138,17 +160,18 @@ fn decode(
         ..Rule::default()
     };
     let mut entries = Vec::new();
+
     // The value in the register, and the number of loads since the last comparison.
-    let (mut loaded, mut loads) = (Test::OTHER, 0);
+    let mut loaded = Test::OTHER;
+    let mut loads = 0;
     for (_, expression) in attributes(attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
         let name = string(expression, NFTA_EXPR_NAME);
         rule.inspects |= inspects(&name, data);
         rule.checks_source |= checks_source(&name, data);
         rule.alters |= alters(&name, data);
-        rule.sets_mark |= name == "meta"
-            && integer(data, NFTA_META_KEY) == Some(NFT_META_MARK)
-            && attribute(data, NFTA_META_SREG).is_some();
+        rule.sets_mark |= sets_mark(&name, data);
+
         match name.as_str() {
             "counter" => {}
             "objref" if integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER) => {}
@@ -166,50 +189,18 @@ fn decode(
             },
             "bitwise" => loaded.mask = Some(value(data, NFTA_BITWISE_MASK).to_vec()),
             "cmp" => {
-                let constant = value(data, NFTA_CMP_DATA).to_vec();
-                let operator = integer(data, NFTA_CMP_OP);
-                let range = match operator {
-                    Some(NFT_CMP_LT) => (Bound::Unbounded, Bound::Excluded(constant)),
-                    Some(NFT_CMP_LTE) => (Bound::Unbounded, Bound::Included(constant)),
-                    Some(NFT_CMP_GT) => (Bound::Excluded(constant), Bound::Unbounded),
-                    Some(NFT_CMP_GTE) => (Bound::Included(constant), Bound::Unbounded),
-                    _ => between(&constant, &constant),
-                };
-                let negated = operator == Some(NFT_CMP_NEQ);
-                rule.tests.push(Test { ranges: vec![range], negated, ..loaded.clone() });
+                rule.tests.push(decode_comparison(&loaded, data));
                 loads = 0;
             }
             "range" => {
-                let range =
-                    between(value(data, NFTA_RANGE_FROM_DATA), value(data, NFTA_RANGE_TO_DATA));
-                let negated = integer(data, NFTA_RANGE_OP) == Some(NFT_RANGE_NEQ);
-                rule.tests.push(Test { ranges: vec![range], negated, ..loaded.clone() });
+                rule.tests.push(decode_range(&loaded, data));
                 loads = 0;
             }
             "lookup" => {
-                let is_verdict_map = integer(data, NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT);
-                // Named address sets can be very large, and change without a notification.
-                let name = string(data, NFTA_LOOKUP_SET);
-                if matches!(loaded.key, Key::Address(_)) && !name.starts_with("__") {
-                    loaded = Test::OTHER;
-                }
-                let is_read = is_verdict_map || loaded.key != Key::Other;
-                let set = if is_read { read_set(&name)? } else { Set::new() };
-                if is_verdict_map {
-                    entries.extend(set.into_iter().map(|(range, verdict)| {
-                        let mut entry = Rule { verdict, ..rule.clone() };
-                        entry.tests.push(Test { ranges: vec![range], ..loaded.clone() });
-                        entry
-                    }));
-                    rule.tests.push(Test::OTHER);
-                } else {
-                    let ranges = set.into_iter().map(|(range, _)| range).collect();
-                    let flags = integer(data, NFTA_LOOKUP_FLAGS).unwrap_or(0);
-                    let negated = flags & NFT_LOOKUP_F_INV != 0;
-                    rule.tests.push(Test { ranges, negated, ..loaded.clone() });
-                }
+                entries.extend(decode_lookup(&mut rule, &mut loaded, data, &mut read_set)?);
                 loads = 0;
             }
+
             name => {
                 let key = loaded_key(name, data);
                 // Several loads in a row form a concatenation.
@@ -226,8 +217,65 @@ fn decode(
             }
         }
     }
+
     entries.push(rule);
     Ok(entries)
+}
+
+/// Decodes a comparison of the `loaded` value with a constant.
+fn decode_comparison(loaded: &Test, data: &[u8]) -> Test {
+    let constant = value(data, NFTA_CMP_DATA).to_vec();
+    let operator = integer(data, NFTA_CMP_OP);
+    let range = match operator {
+        Some(NFT_CMP_LT) => (Bound::Unbounded, Bound::Excluded(constant)),
+        Some(NFT_CMP_LTE) => (Bound::Unbounded, Bound::Included(constant)),
+        Some(NFT_CMP_GT) => (Bound::Excluded(constant), Bound::Unbounded),
+        Some(NFT_CMP_GTE) => (Bound::Included(constant), Bound::Unbounded),
+        _ => between(&constant, &constant),
+    };
+    Test { ranges: vec![range], negated: operator == Some(NFT_CMP_NEQ), ..loaded.clone() }
+}
+
+fn decode_range(loaded: &Test, data: &[u8]) -> Test {
+    let range = between(value(data, NFTA_RANGE_FROM_DATA), value(data, NFTA_RANGE_TO_DATA));
+    let negated = integer(data, NFTA_RANGE_OP) == Some(NFT_RANGE_NEQ);
+    Test { ranges: vec![range], negated, ..loaded.clone() }
+}
+
+/// Adds a lookup of the `loaded` value to `rule`. For a verdict map, returns a rule for each entry.
+fn decode_lookup(
+    rule: &mut Rule,
+    loaded: &mut Test,
+    data: &[u8],
+    read_set: impl FnOnce(&str) -> Result<Set, NetfilterError>,
+) -> Result<Vec<Rule>, NetfilterError> {
+    // Treat a named address set as unknown. It can be very large, and changes without a notification.
+    let name = string(data, NFTA_LOOKUP_SET);
+    if matches!(loaded.key, Key::Address(_)) && !name.starts_with("__") {
+        *loaded = Test::OTHER;
+    }
+
+    let mut entries = Vec::new();
+    if integer(data, NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT) {
+        for (range, verdict) in read_set(&name)? {
+            let mut entry = Rule { verdict, ..rule.clone() };
+            entry.tests.push(Test { ranges: vec![range], ..loaded.clone() });
+            entries.push(entry);
+        }
+        rule.tests.push(Test::OTHER);
+    } else {
+        let set = if loaded.key == Key::Other { Set::new() } else { read_set(&name)? };
+        let ranges = set.into_iter().map(|(range, _)| range).collect();
+        let negated = integer(data, NFTA_LOOKUP_FLAGS).unwrap_or(0) & NFT_LOOKUP_F_INV != 0;
+        rule.tests.push(Test { ranges, negated, ..loaded.clone() });
+    }
+    Ok(entries)
+}
+
+fn sets_mark(expression: &str, data: &[u8]) -> bool {
+    expression == "meta"
+        && integer(data, NFTA_META_KEY) == Some(NFT_META_MARK)
+        && attribute(data, NFTA_META_SREG).is_some()
 }
 
 fn inspects(expression: &str, data: &[u8]) -> bool {
@@ -317,6 +365,7 @@ fn decode_match(rule: &mut Rule, data: &[u8]) {
     let byte = |at: usize| info.get(at).copied().unwrap_or(0);
     let word = |at: usize| u16::from_ne_bytes([byte(at), byte(at + 1)]);
     let revision = integer(data, NFTA_MATCH_REV).unwrap_or(0);
+
     let test = match string(data, NFTA_MATCH_NAME).as_str() {
         // `iptables-restore` stores a saved comment as a match.
         "comment" => {
@@ -324,13 +373,18 @@ fn decode_match(rule: &mut Rule, data: &[u8]) {
             return;
         }
         "udp" => {
-            rule.tests.extend(((word(0), word(2)) != (0, u16::MAX)).then_some(Test::OTHER));
+            let limits_source_port = word(0) != 0 || word(2) != u16::MAX;
+            if limits_source_port {
+                rule.tests.push(Test::OTHER);
+            }
             Test::ports([(word(4), word(6))], byte(8) & XT_UDP_INV_DSTPT != 0)
         }
         "tcp" => {
-            // The option and the mask of the flags.
-            let has_more = (word(0), word(2), byte(8), byte(9)) != (0, u16::MAX, 0, 0);
-            rule.tests.extend(has_more.then_some(Test::OTHER));
+            let limits_source_port = word(0) != 0 || word(2) != u16::MAX;
+            let tests_option_or_flags = byte(8) != 0 || byte(9) != 0;
+            if limits_source_port || tests_option_or_flags {
+                rule.tests.push(Test::OTHER);
+            }
             Test::ports([(word(4), word(6))], byte(11) & XT_TCP_INV_DSTPT != 0)
         }
         "multiport" if revision == 1 && byte(0) != XT_MULTIPORT_SOURCE => {
@@ -341,9 +395,11 @@ fn decode_match(rule: &mut Rule, data: &[u8]) {
             Test::ports(ranges, byte(47) != 0)
         }
         "conntrack" if revision >= 2 => {
-            let flags = (0..u16::BITS).map(|bit| 1 << bit).filter(|flag| word(146) & flag != 0);
-            rule.tests.extend(flags.filter(|flag| *flag != XT_CONNTRACK_STATE_ALIAS).map(|flag| {
-                let negated = word(148) & flag != 0;
+            let match_flags = word(146) & !XT_CONNTRACK_STATE_ALIAS;
+            let invert_flags = word(148);
+            let flags = (0..u16::BITS).map(|bit| 1 << bit).filter(|flag| match_flags & flag != 0);
+            rule.tests.extend(flags.map(|flag| {
+                let negated = invert_flags & flag != 0;
                 match flag {
                     XT_CONNTRACK_STATE => Test::states(word(150), negated),
                     XT_CONNTRACK_DIRECTION => Test::equals(Key::Direction, &[0], negated),

@@ -54,22 +54,11 @@ pub struct PortDenial {
 
 impl PortFilter {
     /// Evaluates the firewalls in `host` for UDP `ports` on the underlay interface `ifname`, which
-    /// has the address `vtep`.
+    /// has the address `vtep`. Returns each chain with its explicit denial.
     ///
     /// # Errors
     ///
     /// Fails if the rules cannot be read.
-    pub fn find(
-        host: &Namespace,
-        vtep: VtepAddr,
-        ifname: &str,
-        ports: &BTreeSet<u16>,
-    ) -> Result<Vec<Self>, KernelError> {
-        let found = Self::find_with_denials(host, vtep, ifname, ports)?;
-        Ok(found.into_iter().map(|(filter, _)| filter).collect())
-    }
-
-    /// Like [`find`](Self::find), with each chain's explicit denial.
     #[doc(hidden)]
     pub fn find_with_denials(
         host: &Namespace,
@@ -80,6 +69,7 @@ impl PortFilter {
         let mut tables = nftables::read(&mut Netfilter::open(host)?)?;
         tables.extend(legacy::read(host)?);
         let interface = Some((ifname, Netlink::open(host)?.index(ifname)?));
+
         let packet = Packet { family: family(vtep), interface, port: 0, state: STATE_NEW };
         let filters = tables.iter().flat_map(|table| {
             let chains = host_chains(table, packet.family);
@@ -95,26 +85,19 @@ impl PortFilter {
         packet: Packet<'_>,
         ports: &BTreeSet<u16>,
     ) -> Option<(Self, Option<PortDenial>)> {
-        // The agent turns conntrack on for the tunnel ports if the rules need it.
-        let access = |port| {
-            let states = [STATE_NEW, STATE_UNTRACKED];
-            let [new, untracked] = states.map(|state| Packet { port, state, ..packet });
-            evaluate(table, chain, new).access.max(evaluate(table, chain, untracked).access)
-        };
-        let select = |wanted: &[Access]| -> BTreeSet<u16> {
-            ports.iter().copied().filter(|port| wanted.contains(&access(*port))).collect_tree()
-        };
-        let closed = select(&[Access::Closed, Access::Uncertain]);
-        if closed.is_empty() && access(0) == Access::Open {
+        let certain = ports_with(Access::Closed, table, chain, packet, ports);
+        let uncertain = ports_with(Access::Uncertain, table, chain, packet, ports);
+        let closed = &certain | &uncertain;
+        // Port 0 stands for any port that no rule names.
+        if closed.is_empty() && access(table, chain, Packet { port: 0, ..packet }) == Access::Open {
             return None;
         }
+
         let outbound = chain.hook == Some(NF_INET_LOCAL_OUT);
         let packets = || closed.iter().map(|&port| Packet { port, ..packet });
-        // The default verdicts of ufw and firewalld match on neither port nor protocol.
-        let rules = packets().filter_map(|it| evaluate(table, chain, it).dropped_by);
-        let is_denied =
-            rules.flat_map(|it| &it.tests).any(|it| matches!(it.key, Key::Port | Key::Protocol));
+        let is_denied = packets().any(|packet| is_denied_explicitly(table, chain, packet));
         let mut denial = is_denied.then_some(PortDenial { command: None });
+
         let (firewall, commands, persistent) = if table.name == firewalld::TABLE {
             ("firewalld".into(), firewalld_commands(table, packet, &closed), true)
         } else if evaluate(table, chain, packet).reaches_ufw {
@@ -122,9 +105,9 @@ impl PortFilter {
             let rule = format!("allow{direction} {}/udp", ranges(&closed, ':').join(","));
             ("ufw".into(), vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))], true)
         } else {
-            let certain = select(&[Access::Closed]);
+            // Any other firewall gets a rule before its default verdict, so only earlier rules deny.
             let end = table.default_verdict(chain, &Vec::from_iter(&chain.rules)).position;
-            let denies = |rule| packets().any(|it| is_final(table, rule, it));
+            let denies = |rule| packets().any(|packet| is_final(table, rule, packet));
             denial = chain.rules[..end].iter().position(denies).map(|position| {
                 let (_, (command, _)) = rule_command(table, name, position, &certain);
                 PortDenial { command: (!certain.is_empty()).then_some(command) }
@@ -132,10 +115,40 @@ impl PortFilter {
             let (firewall, command) = rule_command(table, name, end, &closed);
             (firewall, vec![command], false)
         };
+
         let commands = if closed.is_empty() { Vec::new() } else { commands };
-        let uncertain = select(&[Access::Uncertain]);
         Some((Self { firewall, outbound, closed, uncertain, commands, persistent }, denial))
     }
+}
+
+/// Returns those of `ports` to which `chain` gives the `wanted` access.
+fn ports_with(
+    wanted: Access,
+    table: &Table,
+    chain: &Chain,
+    packet: Packet<'_>,
+    ports: &BTreeSet<u16>,
+) -> BTreeSet<u16> {
+    ports
+        .iter()
+        .copied()
+        .filter(|&port| access(table, chain, Packet { port, ..packet }) == wanted)
+        .collect_tree()
+}
+
+/// Returns the better access of a tracked and an untracked packet, because the agent turns conntrack
+/// on for the tunnel ports if the rules need it.
+fn access(table: &Table, chain: &Chain, packet: Packet<'_>) -> Access {
+    let tracked = evaluate(table, chain, Packet { state: STATE_NEW, ..packet });
+    let untracked = evaluate(table, chain, Packet { state: STATE_UNTRACKED, ..packet });
+    tracked.access.max(untracked.access)
+}
+
+/// Returns whether a rule drops `packet` by its port or protocol, which the default verdicts of ufw
+/// and firewalld never do.
+fn is_denied_explicitly(table: &Table, chain: &Chain, packet: Packet<'_>) -> bool {
+    let Some(rule) = evaluate(table, chain, packet).dropped_by else { return false };
+    rule.tests.iter().any(|test| matches!(test.key, Key::Port | Key::Protocol))
 }
 
 /// Changes the runtime and the permanent settings, so that no reload is needed.
@@ -145,7 +158,8 @@ fn firewalld_commands(
     ports: &BTreeSet<u16>,
 ) -> Vec<(String, String)> {
     let dispatch = ["filter_INPUT_ZONES", "filter_INPUT_POLICIES"];
-    let rules = dispatch.iter().filter_map(|name| table.chains.get(*name)).flat_map(|it| &it.rules);
+    let rules =
+        dispatch.iter().filter_map(|name| table.chains.get(*name)).flat_map(|chain| &chain.rules);
     let mut rules = rules.filter(|rule| packet.matches(rule) == Some(true));
     let zone = rules.find_map(|rule| match &rule.verdict {
         Verdict::Jump(to) | Verdict::Goto(to) => {
@@ -154,8 +168,10 @@ fn firewalld_commands(
         _ => None,
     });
     let zone = zone.map(|zone| format!(" --zone={zone}")).unwrap_or_default();
+
     let command = |scope: &str, verb: &str| {
-        let options = ranges(ports, '-').into_iter().map(|it| format!("--{verb}-port={it}/udp"));
+        let options =
+            ranges(ports, '-').into_iter().map(|range| format!("--{verb}-port={range}/udp"));
         format!("firewall-cmd{scope}{zone} {}", options.collect::<Vec<_>>().join(" "))
     };
     ["", " --permanent"].map(|scope| (command(scope, "add"), command(scope, "remove"))).into()
@@ -191,6 +207,7 @@ fn rule_command(
             (insert, format!("{program} -D {name} {rule}")),
         );
     }
+
     let place = match table.chains[name].rules.get(position) {
         Some(rule) => format!("insert rule {table} {name} position {}", rule.handle),
         None => format!("add rule {table} {name}"),
@@ -224,6 +241,7 @@ pub(super) fn needs_tracking(table: &Table, host: &HostRules) -> bool {
         untracked.access != Access::Open
             && (new.access, new.accept_rules) > (untracked.access, untracked.accept_rules)
     };
+
     let ports = || host.sealed_ports.iter().copied().chain([host.vxlan_port]);
     host.local.iter().copied().map(family).any(|family| {
         host_chains(table, family).any(|(_, chain)| ports().any(|port| needs(chain, family, port)))
@@ -371,6 +389,7 @@ impl<'a> Evaluation<'a> {
                 Some(false) => continue,
                 matches => matches.is_some(),
             };
+
             let path = Path {
                 is_certain: path.is_certain && is_certain,
                 names_port: path.names_port
@@ -379,6 +398,7 @@ impl<'a> Evaluation<'a> {
             };
             self.reaches_ufw |=
                 matches!(&rule.verdict, Verdict::Jump(to) if UFW_RULES.contains(&to.as_str()));
+
             let mut enter = |name: &str| match table.chains.get(name) {
                 Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
                 _ => true,
@@ -397,6 +417,7 @@ impl<'a> Evaluation<'a> {
                     self.accept_rules += 1;
                 }
             }
+
             if is_certain {
                 return returns;
             }

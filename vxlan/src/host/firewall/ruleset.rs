@@ -250,9 +250,11 @@ impl Table {
             Some(0) if chain.drops && roles[0] == Role::Drop && roles.len() > 1 => roles.len(),
             end => end.unwrap_or(roles.len()),
         };
+
         let before = roles[..end].iter().enumerate().rev();
         let passive = before.take_while(|(_, role)| matches!(role, Role::Empty | Role::Log));
         let position = passive.filter(|(_, role)| **role == Role::Log).map(|(at, _)| at).min();
+
         DefaultVerdict {
             position: position.unwrap_or(end),
             drops: roles.get(end).map_or(chain.drops, |role| *role == Role::Drop),

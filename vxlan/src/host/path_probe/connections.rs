@@ -36,15 +36,17 @@ impl Connections {
         if peers.is_empty() {
             return peers;
         }
-        let all: Vec<_> = peers.iter().map(|to| (*to, takes_shortcut(*to))).collect();
+
+        let probes: Vec<_> = peers.iter().map(|to| (*to, takes_shortcut(*to))).collect();
         let started = namespace.run_async(move || {
-            let sockets = all.into_iter().filter_map(|(to, takes_shortcut)| {
+            let sockets = probes.into_iter().filter_map(|(to, takes_shortcut)| {
                 let failed =
                     |error: &io::Error| tracing::debug!(%to, %error, "failed to send TCP probe");
                 Some((to, connect(to, takes_shortcut).inspect_err(failed).ok()?))
             });
             Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect_tree())
         });
+
         let started = started.await.unwrap_or_default();
         peers.retain(|peer| !started.contains_key(peer));
         self.0.extend(started);
@@ -60,12 +62,15 @@ impl Connections {
         if polled.is_empty() || poll(&mut polled, PollTimeout::ZERO).is_err() {
             return Vec::new();
         }
+
         let ready = self.0.iter().zip(polled).filter(|(_, polled)| polled.any() == Some(true));
-        let result = |socket: &Socket| match socket.take_error() {
-            Ok(error) => error.is_none_or(|it| it.kind() == io::ErrorKind::ConnectionRefused),
+        let has_responded = |socket: &Socket| match socket.take_error() {
+            Ok(error) => error.is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused),
             Err(_) => false,
         };
-        let ended: Vec<_> = ready.map(|((peer, socket), _)| (*peer, result(socket))).collect();
+        let ended: Vec<_> =
+            ready.map(|((peer, socket), _)| (*peer, has_responded(socket))).collect();
+
         for (peer, _) in &ended {
             self.0.remove(peer);
         }

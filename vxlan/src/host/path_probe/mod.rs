@@ -60,6 +60,19 @@ pub(crate) struct ProbeTask {
     pub(crate) programs: SharedPrograms,
 }
 
+/// The hosts to probe, and the cached state of the underlay towards them.
+struct Targets {
+    hosts: BTreeMap<NodeId, ProbedHost>,
+    /// The same hosts, with their first hops and MTUs.
+    resolved: BTreeMap<NodeId, Target>,
+    /// The routes of the failed paths.
+    routes: BTreeMap<NodeId, HostRoute>,
+    underlay: Option<UnderlayChanges>,
+    next_poll: Instant,
+    /// The time at which `resolved` is read again even without a change.
+    next_refresh: Instant,
+}
+
 /// The probe network's namespace and the sockets in it.
 struct Opened {
     namespace: Namespace,
@@ -77,6 +90,7 @@ impl Opened {
             prober.connection_ended(peer, false);
         }
         self.connections.retain(|peer| prober.is_connecting(peer));
+
         // Pings go last, so that their replies wake the task after the TCP responses have arrived.
         let now = self.receive(prober);
         prober.due(now).into_iter().for_each(|probe| self.socket.send(probe));
@@ -106,43 +120,25 @@ impl ProbeTask {
             return;
         }
         let mut prober = Prober::default();
-        let (mut opened, mut hosts) = (None::<Opened>, BTreeMap::new());
-        let (mut next_poll, mut published_at) = (Instant::now(), Instant::now());
-        let underlay = UnderlayChanges::follow(&self.host).ok();
-        let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
-        let mut routes = BTreeMap::new();
+        let mut opened: Option<Opened> = None;
+        let mut targets = Targets {
+            hosts: BTreeMap::new(),
+            resolved: BTreeMap::new(),
+            routes: BTreeMap::new(),
+            underlay: UnderlayChanges::follow(&self.host).ok(),
+            next_poll: Instant::now(),
+            next_refresh: Instant::now(),
+        };
+        let mut published_at = Instant::now();
         let mut silent = Vec::new();
+
         loop {
-            let desired = self.desired.borrow_and_update().core.clone();
-            let changed = desired.filter(|desired| desired.probed != hosts);
-            if next_poll <= Instant::now() || changed.is_some() {
-                let underlay_changed =
-                    underlay.as_ref().is_none_or(UnderlayChanges::have_come) || changed.is_some();
-                hosts = changed.map_or(hosts, |desired| desired.probed.clone());
-                next_poll = Instant::now() + POLL_INTERVAL;
-                // Changes of routing rules are not followed, so look the routes up again.
-                routes.clear();
-                if underlay_changed || stale <= Instant::now() {
-                    (targets, stale) =
-                        (self.targets(&hosts).await, Instant::now() + REFRESH_INTERVAL);
-                }
-                opened = if targets.is_empty() { None } else { self.opened(opened).await };
-                if opened.is_none() {
-                    // The probe network may not have been created yet, so retry soon.
-                    next_poll =
-                        Instant::now() + if targets.is_empty() { POLL_INTERVAL } else { RETRY };
-                }
-                let targets = if opened.is_some() { &targets } else { &BTreeMap::new() };
-                prober.set_targets(Instant::now().into_std(), targets);
-                if prober.rotates() {
-                    let active = self.active_vteps().await;
-                    prober.set_active(Instant::now().into_std(), &active);
-                }
-            }
+            self.follow_targets(&mut targets, &mut opened, &mut prober).await;
             prober.set_liveness(Instant::now().into_std(), &self.liveness.borrow_and_update());
             for node in silent.drain(..) {
                 prober.check_host(Instant::now().into_std(), node);
             }
+
             if let Some(opened) = &mut opened {
                 opened.exchange(&mut prober).await;
             }
@@ -153,27 +149,10 @@ impl ProbeTask {
 
             if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
                 published_at = Instant::now();
-                let (faults, paths) =
-                    (self.faults(&prober, &hosts, &mut routes).await, prober.paths());
-                let forwarding = prober.forwarding();
-                self.status
-                    .forwarding
-                    .send_if_modified(|known| mem::replace(known, forwarding) != *known);
-                self.status.lossy.send_replace(prober.lossy());
-                let checksummed = prober.checksummed();
-                if let Err(error) = self.programs.require_checksums(&checksummed) {
-                    tracing::warn!(%error, "failed to turn the tunnel shortcut off for a peer");
-                }
-                self.status.update(|status| {
-                    status.checksummed = checksummed;
-                    status.path_faults = Arc::new(faults);
-                    // A new value wakes the subscribers.
-                    if *status.paths != paths {
-                        status.paths = Arc::new(paths);
-                    }
-                });
+                self.publish(&prober, &mut targets).await;
             }
 
+            let next_poll = targets.next_poll;
             let due = prober.deadline().map_or(next_poll, |due| next_poll.min(due.into()));
             let readable = async {
                 match &opened {
@@ -193,6 +172,69 @@ impl ProbeTask {
         }
     }
 
+    /// Updates the sockets and the prober's peers, if the hosts have changed or a poll is due.
+    async fn follow_targets(
+        &mut self,
+        targets: &mut Targets,
+        opened: &mut Option<Opened>,
+        prober: &mut Prober,
+    ) {
+        let desired = self.desired.borrow_and_update().core.clone();
+        let changed = desired.filter(|desired| desired.probed != targets.hosts);
+        if changed.is_none() && Instant::now() < targets.next_poll {
+            return;
+        }
+
+        let has_underlay_changed = targets.underlay.as_ref().is_none_or(UnderlayChanges::have_come);
+        if let Some(desired) = &changed {
+            targets.hosts.clone_from(&desired.probed);
+        }
+        targets.next_poll = Instant::now() + POLL_INTERVAL;
+        // Changes of routing rules are not followed, so look the routes up again.
+        targets.routes.clear();
+        if has_underlay_changed || changed.is_some() || targets.next_refresh <= Instant::now() {
+            targets.resolved = self.targets(&targets.hosts).await;
+            targets.next_refresh = Instant::now() + REFRESH_INTERVAL;
+        }
+
+        let is_idle = targets.resolved.is_empty();
+        *opened = if is_idle { None } else { self.opened(opened.take()).await };
+        if opened.is_none() {
+            // The probe network may not have been created yet, so retry soon.
+            targets.next_poll = Instant::now() + if is_idle { POLL_INTERVAL } else { RETRY };
+        }
+
+        let peers = if opened.is_some() { &targets.resolved } else { &BTreeMap::new() };
+        prober.set_targets(Instant::now().into_std(), peers);
+        if prober.rotates() {
+            let active = self.active_vteps().await;
+            prober.set_active(Instant::now().into_std(), &active);
+        }
+    }
+
+    /// Passes the prober's results to the status and the fast path.
+    async fn publish(&self, prober: &Prober, targets: &mut Targets) {
+        let faults = self.faults(prober, &targets.hosts, &mut targets.routes).await;
+        let paths = prober.paths();
+        let forwarding = prober.forwarding();
+        self.status.forwarding.send_if_modified(|known| mem::replace(known, forwarding) != *known);
+        self.status.lossy.send_replace(prober.lossy());
+
+        let checksummed = prober.checksummed();
+        if let Err(error) = self.programs.require_checksums(&checksummed) {
+            tracing::warn!(%error, "failed to turn the tunnel shortcut off for a peer");
+        }
+
+        self.status.update(|status| {
+            status.checksummed = checksummed;
+            status.path_faults = Arc::new(faults);
+            // Keep an equal value, because a new one wakes the subscribers.
+            if *status.paths != paths {
+                status.paths = Arc::new(paths);
+            }
+        });
+    }
+
     /// Returns the failed paths, each with its route. `routes` caches the lookups.
     async fn faults(
         &self,
@@ -201,13 +243,15 @@ impl ProbeTask {
         routes: &mut BTreeMap<NodeId, HostRoute>,
     ) -> PathFaults {
         let faults = prober.faults();
-        let own = self.desired.borrow().core.as_ref().and_then(|it| it.host.local.first().copied());
+        let local =
+            self.desired.borrow().core.as_ref().and_then(|core| core.host.local.first().copied());
         let unknown = faults.keys().filter(|node| !routes.contains_key(node));
         let queries = unknown.filter_map(|node| {
             let ProbedHost { vtep, port, .. } = *hosts.get(node)?;
-            Some((*node, RouteQuery::Udp { from: own?.ip(), to: vtep.ip(), port }))
+            Some((*node, RouteQuery::Udp { from: local?.ip(), to: vtep.ip(), port }))
         });
         let (nodes, queries): (Vec<_>, Vec<_>) = queries.unzip();
+
         if !nodes.is_empty() {
             let host = self.host.clone();
             // A fault is also reported without its route.
@@ -216,6 +260,7 @@ impl ProbeTask {
                 routes.extend(nodes.into_iter().zip(found));
             }
         }
+
         let fault = |(node, tcp_lost_since)| {
             let route = routes.get(&node).cloned().unwrap_or_default();
             (node, PathFault { tcp_lost_since, route })
@@ -235,6 +280,7 @@ impl ProbeTask {
             }
             Err(_) => BTreeMap::new(),
         };
+
         let target =
             |(&node, &ProbedHost { vtep, port, interface_mtu }): (&NodeId, &ProbedHost)| {
                 let hop = hops.get(&vtep).copied();
@@ -248,7 +294,8 @@ impl ProbeTask {
     async fn active_vteps(&self) -> BTreeSet<VtepAddr> {
         let desired = self.desired.borrow().core.clone();
         let networks = desired.iter().flat_map(|desired| desired.networks.values());
-        let plain = networks.filter(|one| one.id != PROBE_NETWORK && one.transport.vni().is_some());
+        let plain = networks
+            .filter(|network| network.id != PROBE_NETWORK && network.transport.vni().is_some());
         let plain: Vec<NetworkId> = plain.map(|network| network.id).collect();
         let directory = self.directory.clone();
         // A network that cannot be read has no traffic, or has its own finding.
@@ -256,24 +303,25 @@ impl ProbeTask {
             let namespace = directory.open(&namespace_name(network)).ok()?;
             used_vteps(&mut Netlink::open(&namespace).ok()?, ACTIVE_WINDOW).ok()
         };
-        let all =
+        let vteps =
             spawn_blocking(move || plain.into_iter().filter_map(used).flatten().collect_tree());
-        all.await.unwrap_or_default()
+        vteps.await.unwrap_or_default()
     }
 
     /// Returns the open namespace and socket, reopening them if the namespace was recreated.
     async fn opened(&self, opened: Option<Opened>) -> Option<Opened> {
-        let now = self.directory.open(&namespace_name(PROBE_NETWORK)).ok()?;
-        if let Some(opened) = opened.filter(|opened| opened.namespace.is(&now)) {
+        let current = self.directory.open(&namespace_name(PROBE_NETWORK)).ok()?;
+        if let Some(opened) = opened.filter(|opened| opened.namespace.is(&current)) {
             return Some(opened);
         }
-        let made = now.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
-        let made = made.and_then(|socket| Ok(PingSocket::new(socket)?));
-        let error = made.as_ref().err().map(|error| Chain(error).to_string());
+
+        let socket = current.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
+        let socket = socket.and_then(|socket| Ok(PingSocket::new(socket)?));
+        let error = socket.as_ref().err().map(|error| Chain(error).to_string());
         self.status.update(|status| status.probe_error = error);
-        match made {
+        match socket {
             Ok(socket) => {
-                Some(Opened { namespace: now, socket, connections: Connections::default() })
+                Some(Opened { namespace: current, socket, connections: Connections::default() })
             }
             Err(error) => {
                 tracing::warn!(error = %Chain(&error), "cannot probe VXLAN paths to other hosts");

@@ -82,8 +82,10 @@ struct Peer {
     state: VxlanPathState,
     since: Instant,
     mtu: Mtu,
-    /// The path's packet size at the last step, and the time until which it counts as new.
-    size: (u16, Instant),
+    /// The path's packet size at the last step.
+    size: u16,
+    /// The time until which that size counts as new.
+    size_settles: Instant,
     tcp: TcpProbes,
 }
 
@@ -118,9 +120,9 @@ impl Prober {
     }
 
     /// Sets the failure detector's results. A peer that is missing counts as unreachable.
-    pub(super) fn set_liveness(&mut self, now: Instant, all: &BTreeMap<NodeId, AgentLiveness>) {
+    pub(super) fn set_liveness(&mut self, now: Instant, agents: &BTreeMap<NodeId, AgentLiveness>) {
         for peer in self.peers.values_mut() {
-            let liveness = all.get(&peer.node).copied().unwrap_or(AgentLiveness::Unreachable);
+            let liveness = agents.get(&peer.node).copied().unwrap_or(AgentLiveness::Unreachable);
             let before = mem::replace(&mut peer.liveness, liveness);
             if liveness == AgentLiveness::Unreachable && before != liveness {
                 peer.suspected = Some(now);
@@ -272,6 +274,7 @@ impl Peer {
         let overhead = overhead(target.vtep);
         let floor = if target.vtep.ip().is_ipv4() { MIN_MTU_V4 } else { MIN_MTU_V6 };
         let ceiling = target.link_mtu.max(floor).saturating_sub(overhead).min(PROBE_MTU);
+
         Self {
             node,
             target,
@@ -295,7 +298,8 @@ impl Peer {
             state: VxlanPathState::Unknown,
             since: now,
             mtu: Mtu::new(now, floor - overhead, ceiling, overhead),
-            size: (ceiling, now),
+            size: ceiling,
+            size_settles: now,
             tcp: TcpProbes::default(),
         }
     }
@@ -304,7 +308,7 @@ impl Peer {
         let works = self.state == VxlanPathState::Works && self.tcp.failed_since().is_none();
         if self.is_active {
             Class::Busy
-        } else if works && self.liveness.is_running() && now >= self.size.1 {
+        } else if works && self.liveness.is_running() && now >= self.size_settles {
             Class::Quiet
         } else {
             Class::Watched
@@ -322,12 +326,9 @@ impl Peer {
     fn replied(&mut self, now: Instant, sequence: u16) {
         self.answered = Some(now);
         self.loss.replied(sequence.into());
+
         if !self.mtu.reply(now, sequence.into()) {
-            let take = |probes: &mut Vec<(u16, Instant)>| {
-                let at = probes.iter().position(|(sent, _)| *sent == sequence)?;
-                Some(probes.remove(at).1)
-            };
-            let Some(sent) = take(&mut self.pending).or_else(|| take(&mut self.expired)) else {
+            let Some(sent) = self.take_send_time(sequence) else {
                 return;
             };
             self.rtt = Some(now - sent);
@@ -337,14 +338,37 @@ impl Peer {
             }
             self.count(false);
         }
+
         if self.lost > 0 {
             self.next = self.next.min(now + INTERVAL);
         }
-        (self.unanswered_since, self.lost) = (None, 0);
+        self.unanswered_since = None;
+        self.lost = 0;
         self.enter(now, VxlanPathState::Works);
     }
 
+    /// Removes an outstanding or expired small probe, and returns the time at which it was sent.
+    fn take_send_time(&mut self, sequence: u16) -> Option<Instant> {
+        for probes in [&mut self.pending, &mut self.expired] {
+            if let Some(index) = probes.iter().position(|(number, _)| *number == sequence) {
+                let (_, sent) = probes.remove(index);
+                return Some(sent);
+            }
+        }
+        None
+    }
+
+    /// Returns the sequence number and size of each probe to send now.
     fn due(&mut self, now: Instant, pace: Pace) -> impl Iterator<Item = (u16, u16)> + use<> {
+        self.expire_small_probes(now);
+        self.check_failure(now, pace.inbound);
+
+        let mtu_probes = self.due_mtu_probes(now, pace);
+        let small = (now >= self.next).then(|| (self.start_small_probe(now, pace), SMALL));
+        mtu_probes.into_iter().chain(small)
+    }
+
+    fn expire_small_probes(&mut self, now: Instant) {
         self.expired.retain(|(_, sent)| now < *sent + FAILURE_TIMEOUT);
         while self.pending.first().is_some_and(|(_, sent)| now >= *sent + self.reply_timeout()) {
             self.expired.push(self.pending.remove(0));
@@ -354,39 +378,47 @@ impl Peer {
                 self.next = now;
             }
         }
-        self.check_failure(now, pace.inbound);
+    }
 
-        let mut full = Vec::new();
-        if self.state == VxlanPathState::Works {
-            self.mtu.expire(now, self.answered);
-            if self.mtu.packet() != self.size.0 {
-                self.size = (self.mtu.packet(), now + MTU_SETTLING_TIME);
-            }
-            if let Some(size) = self.mtu.due(now, pace.full_size.delay) {
-                self.mtu.send_round(now, size, self.rtt, |size| {
-                    self.sequence = self.sequence.wrapping_add(1);
-                    full.push((self.sequence, size));
-                    self.sequence.into()
-                });
-                // Send a small probe too, to distinguish an MTU problem from a dead path.
-                self.next = now;
-            }
+    fn due_mtu_probes(&mut self, now: Instant, pace: Pace) -> Vec<(u16, u16)> {
+        if self.state != VxlanPathState::Works {
+            return Vec::new();
         }
-        let small = (now >= self.next).then(|| {
-            self.sequence = self.sequence.wrapping_add(1);
-            self.pending.push((self.sequence, now));
-            if self.state == VxlanPathState::Works {
-                self.loss.sent(self.sequence.into());
-            }
-            self.unanswered_since.get_or_insert(now);
-            let retrying = (1..MAX_LOSSES).contains(&self.lost);
-            self.next = now + if retrying { RETRY } else { pace.small.delay };
-            if let Some(retry) = self.host_check.and_then(|check| check.retry(now)) {
-                self.next = self.next.min(retry);
-            }
-            (self.sequence, SMALL)
-        });
-        full.into_iter().chain(small)
+
+        self.mtu.expire(now, self.answered);
+        if self.mtu.packet() != self.size {
+            self.size = self.mtu.packet();
+            self.size_settles = now + MTU_SETTLING_TIME;
+        }
+
+        let mut probes = Vec::new();
+        if let Some(size) = self.mtu.due(now, pace.full_size.delay) {
+            self.mtu.send_round(now, size, self.rtt, |size| {
+                self.sequence = self.sequence.wrapping_add(1);
+                probes.push((self.sequence, size));
+                self.sequence.into()
+            });
+            // Send a small probe too, to distinguish an MTU problem from a dead path.
+            self.next = now;
+        }
+        probes
+    }
+
+    /// Records a small probe and schedules the next. Returns its sequence number.
+    fn start_small_probe(&mut self, now: Instant, pace: Pace) -> u16 {
+        self.sequence = self.sequence.wrapping_add(1);
+        self.pending.push((self.sequence, now));
+        if self.state == VxlanPathState::Works {
+            self.loss.sent(self.sequence.into());
+        }
+        self.unanswered_since.get_or_insert(now);
+
+        let retrying = (1..MAX_LOSSES).contains(&self.lost);
+        self.next = now + if retrying { RETRY } else { pace.small.delay };
+        if let Some(retry) = self.host_check.and_then(|check| check.retry(now)) {
+            self.next = self.next.min(retry);
+        }
+        self.sequence
     }
 
     fn is_connection_due(&mut self, now: Instant, pace: Pace) -> bool {
@@ -410,6 +442,7 @@ impl Peer {
         else {
             return;
         };
+
         let timeout = match self.state {
             VxlanPathState::Unknown => INITIAL_FAILURE_TIMEOUT,
             VxlanPathState::Works | VxlanPathState::NotReceived | VxlanPathState::NotDelivered => {
@@ -420,6 +453,7 @@ impl Peer {
             self.next = self.next.min(now + RETRY);
             return;
         }
+
         self.loss.path_failed();
         // A recent request shows that the inbound path works.
         let request_seen =

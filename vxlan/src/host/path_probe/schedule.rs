@@ -61,6 +61,7 @@ impl Schedule {
     pub(super) fn pace(&self, rank: u32, class: Class) -> Pace {
         let seconds = |count: u32, rate| Duration::from_secs(count.div_ceil(rate).into());
         let turn = |period| self.turn(rank, period);
+
         let (small, full_size) = match class {
             Class::Watched if rotates(self.peers as usize) => {
                 let rotation = seconds(self.watched, WATCHED_RATE);
@@ -77,6 +78,7 @@ impl Schedule {
                 (self.aligned(INTERVAL), self.aligned(full_size))
             }
         };
+
         Pace { small, full_size, inbound: seconds(self.peers, WATCHED_RATE).max(INTERVAL) }
     }
 
@@ -90,7 +92,8 @@ impl Schedule {
 
     /// Spreads the paths evenly over `period`, which is in whole seconds.
     fn turn(&self, rank: u32, period: Duration) -> Interval {
-        let (now, length) = (self.age.as_secs(), period.as_secs());
+        let now = self.age.as_secs();
+        let length = period.as_secs();
         let turn = u64::from(rank) * length / u64::from(self.peers);
         let next = now + length - (now + length - turn) % length;
         Interval { period, delay: Duration::from_secs(next) - self.age }

@@ -40,7 +40,8 @@ impl TcpProbes {
     }
 
     pub(super) fn sent(&mut self, now: Instant, timeout: Duration, interval: Duration) {
-        (self.pending, self.next) = (Some((now, now + timeout)), Some(now + interval));
+        self.pending = Some((now, now + timeout));
+        self.next = Some(now + interval);
     }
 
     /// Makes the first ping after `latest` carry a probe, unless one is due earlier.
@@ -54,8 +55,11 @@ impl TcpProbes {
         if answered && self.failed_since.is_none() {
             self.needs_checksum = !self.takes_shortcut();
         }
-        (self.pending, self.lost) = (None, 0);
-        self.failed_since.take_if(|_| answered);
+        self.pending = None;
+        self.lost = 0;
+        if answered {
+            self.failed_since = None;
+        }
     }
 
     /// Returns whether the next or outstanding probe imitates the tunnel shortcut.

@@ -75,15 +75,20 @@ impl Containers {
         let Some(ranges) = ranges else { return true };
         let is_listed = |ip| ranges.iter().any(|range| range.contains(ip));
         let is_in = |nets: &[IpNet]| nets.iter().any(|net| net.contains(&client));
-        is_listed(client) && !is_in(&self.aliases)
-            || is_in(&self.sources) && self.host.contains(&to) && is_listed(to)
+
+        let is_listed_client = is_listed(client) && !is_in(&self.aliases);
+        let is_local_container = is_in(&self.sources) && self.host.contains(&to);
+        is_listed_client || (is_local_container && is_listed(to))
     }
 
     /// Returns whether `connection` is a forwarded UDP flow whose client is no longer admitted.
     pub(super) fn is_revoked(&self, connection: &Connection, restrictions: &Restrictions) -> bool {
         let Connection { protocol, client, to, .. } = *connection;
-        let (family, port) = (Family::of(to.ip()), to.port());
+        let family = Family::of(to.ip());
+        let port = to.port();
         let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
+
+        // A client of the site is no container, even if its address is in the alias range.
         let none = Self::default();
         let local = if connection.mark & SITE_CLIENT == 0 { self } else { &none };
         protocol == Protocol::Udp
@@ -98,8 +103,10 @@ pub(super) const CHAIN: &str = "allow-from";
 /// Builds [`CHAIN`] and its counterpart for local containers.
 pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [Chain; 2] {
     let links = [format!("{HOST_PREFIX}*"), DOCKER_GATEWAY.to_owned()];
-    let mut all = Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
-    let mut local = Vec::new();
+    let mut client_rules =
+        Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
+    let mut container_rules = Vec::new();
+
     for (at, port, ranges) in port_runs(restrictions) {
         let Some(nets) = merged(ranges) else { continue };
         let (ip, nfproto) = family_names(at.family);
@@ -108,20 +115,24 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
             None => format!("meta nfproto {nfproto}"),
         };
         let protocol = at.protocol;
-        let drop = |clients: String| {
+        let drop_rule = |clients: String| {
             format!("{host} {protocol} dport {port} {clients}fib daddr type local counter drop")
         };
         let others = except(ip, "saddr", &nets);
-        let listed = containers.host.iter().filter(|own| nets.iter().any(|it| it.contains(*own)));
+
+        // A container passes if it connects to a listed address of the host, but never by its alias.
+        let listed =
+            containers.host.iter().filter(|address| nets.iter().any(|net| net.contains(*address)));
         let elsewhere = except(ip, "daddr", &listed.collect::<Vec<_>>());
         let overlaps =
-            |range: &&IpNet| nets.iter().any(|it| it.contains(*range) || range.contains(it));
+            |range: &&IpNet| nets.iter().any(|net| net.contains(*range) || range.contains(net));
         let aliases = containers.aliases.iter().filter(overlaps);
-        local.extend(aliases.map(|range| drop(format!("{elsewhere}{ip} saddr {range} "))));
-        local.push(drop(format!("{elsewhere}{others}")));
-        all.push(drop(others));
+        container_rules
+            .extend(aliases.map(|range| drop_rule(format!("{elsewhere}{ip} saddr {range} "))));
+        container_rules.push(drop_rule(format!("{elsewhere}{others}")));
+        client_rules.push(drop_rule(others));
     }
-    [Chain::new(TABLE, "allow-containers", local), Chain::new(TABLE, CHAIN, all)]
+    [Chain::new(TABLE, "allow-containers", container_rules), Chain::new(TABLE, CHAIN, client_rules)]
 }
 
 /// Builds the SNAT rules that keep a backend from reopening a revoked UDP flow.
@@ -133,8 +144,10 @@ pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<Str
     let unchanged = udp.filter_map(|(at, ranges)| {
         Some((at, (ranges, ports.get(at).filter(|to| to.port() == at.port)?.ip())))
     });
+
     let rules = port_runs(unchanged).into_iter().filter_map(|(at, port, (ranges, backend))| {
-        let ((ip, _), nets) = (family_names(at.family), merged(ranges)?);
+        let (ip, _) = family_names(at.family);
+        let nets = merged(ranges)?;
         Some(format!(
             "udp sport {port} {ip} saddr {backend} {}oifname != \"{HOST_PREFIX}*\" masquerade random",
             except(ip, "daddr", &nets)

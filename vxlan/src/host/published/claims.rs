@@ -84,6 +84,7 @@ impl Claims {
         } else {
             owner::find(&claimed.iter().copied().collect_tree(), &self.own)
         };
+
         let mut left = BTreeMap::new();
         for port in claimed {
             if let Some(PortUse::Serving(owner)) = uses.remove(&port) {
@@ -91,6 +92,7 @@ impl Claims {
             }
             left.insert(port, self.taken(port, now));
         }
+
         let attempts = attempt(&free, &self.own, open);
         for (port, outcome) in &attempts {
             if let Err((Some(PortUse::Serving(owner)), _)) = outcome {
@@ -128,6 +130,7 @@ pub(super) fn attempt<S: AsFd>(
         (error.kind() == io::ErrorKind::AddrInUse).then_some(*port)
     };
     let mut uses = owner::find(&opened.iter().filter_map(in_use).collect_tree(), own);
+
     let attempts = opened.into_iter();
     attempts
         .map(|(port, opened)| (port, opened.map_err(|error| (uses.remove(&port), error))))

@@ -104,14 +104,17 @@ impl PublishedPorts {
     ) -> Outcome {
         self.containers = Arc::new(containers);
         self.delete_unreplied(nft);
+
         let held = match self.holder.follow(&self.namespace, desired) {
             Ok(held) => held,
             Err(error) => {
                 let error = Some(Chain(&error).to_string());
-                let (held, open) = (Reservations::default(), BTreeSet::new());
+                let held = Reservations::default();
+                let open = BTreeSet::new();
                 return Outcome { held, open, repaired: false, error, pending: true };
             }
         };
+
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect_tree();
         let mut restrictions = desired.allow_from.clone();
@@ -119,25 +122,21 @@ impl PublishedPorts {
         let rules = table::rules(&open, ranges, &restrictions, &self.containers);
         self.restrictions = restrictions;
         if self.rules != rules {
-            (self.rules, self.applied) = (rules, None);
+            self.rules = rules;
+            self.applied = None;
         }
+
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
         let is_unchanged = self.applied.as_ref() == Some(&open);
         let repaired = applied > 0 && is_unchanged;
         self.applied = errors.is_empty().then(|| open.clone());
-        // The previous agent may have exited between its change of the table and the flush.
+
+        // Also flush in the first pass, because the previous agent may have exited before its flush.
         self.flush_pending |= applied > 0 || !is_unchanged;
         if self.flush_pending && errors.is_empty() {
-            match self.flush_misdirected(nft, &open) {
-                Ok(()) => {
-                    (self.flush_pending, self.has_flushed) = (false, true);
-                    self.gone.clear();
-                }
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to flush stale conntrack entries of published ports");
-                }
-            }
+            self.flush(nft, &open);
         }
+
         let error = errors.first().map(|error| Chain(error).to_string());
         let pending = self.flush_pending || held.is_incomplete() || error.is_some();
         Outcome { held, open: open.into_keys().collect_tree(), repaired, error, pending }
@@ -166,6 +165,7 @@ impl PublishedPorts {
         let is_needed = !open.is_empty() || !self.restrictions.is_empty();
         let mut kernel =
             KernelRules { nft, known: &mut self.known, tables: [TABLE].into(), desired: wanted };
+
         let mut before = Ports::new();
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
@@ -176,10 +176,22 @@ impl PublishedPorts {
                 nft::plan(wanted, held, &[])
             }
         });
+
         if pass.applied > 0 {
             self.gone.extend(before.into_iter().filter(|(port, to)| open.get(port) != Some(to)));
         }
         pass
+    }
+
+    /// Runs the pending flush. After a failure, it stays pending.
+    fn flush(&mut self, nft: &mut Nft, open: &Ports) {
+        if let Err(error) = self.flush_misdirected(nft, open) {
+            tracing::warn!(error = %Chain(&error), "failed to flush stale conntrack entries of published ports");
+            return;
+        }
+        self.flush_pending = false;
+        self.has_flushed = true;
+        self.gone.clear();
     }
 
     /// Deletes UDP conntrack entries that disagree with `ports` or their restrictions. An entry
@@ -190,14 +202,17 @@ impl PublishedPorts {
         if self.has_flushed && self.gone.is_empty() && !ports.keys().any(udp) {
             return Ok(());
         }
-        let own = Netlink::open(&self.namespace)?.all_addresses()?;
-        let own: BTreeSet<_> = own.iter().map(|(_, prefix)| prefix.ip).collect_tree();
-        let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
+
+        let host_addresses = Netlink::open(&self.namespace)?.all_addresses()?;
+        let host_addresses: BTreeSet<_> =
+            host_addresses.iter().map(|(_, prefix)| prefix.ip).collect_tree();
+        let is_local = |ip: IpAddr| ip.is_loopback() || host_addresses.contains(&ip);
         let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
         let gone: BTreeSet<_> = self.gone.values().collect_tree();
         let is_target = |to: SocketAddr| {
             gone.contains(&to) || self.containers.pools.iter().any(|pool| pool.contains(&to.ip()))
         };
+
         let connections = conntrack::read(&mut nft.socket)?;
         let misdirected = |connection: &&Connection| {
             conntrack::is_misdirected(connection, ports, is_target, is_local)
@@ -205,10 +220,13 @@ impl PublishedPorts {
                 || is_local(connection.to.ip())
                     && self.containers.is_revoked(connection, &self.restrictions)
         };
-        let (tcp, flows): (Vec<&Connection>, _) =
-            connections.iter().filter(misdirected).partition(|it| it.protocol == Protocol::Tcp);
+        let (tcp, flows): (Vec<&Connection>, _) = connections
+            .iter()
+            .filter(misdirected)
+            .partition(|entry| entry.protocol == Protocol::Tcp);
+
         let deadline = Instant::now() + REPLY_TIMEOUT;
-        self.unreplied.extend(tcp.into_iter().map(|it| (deadline, it.clone())));
+        self.unreplied.extend(tcp.into_iter().map(|entry| (deadline, entry.clone())));
         Ok(conntrack::delete(&mut nft.socket, &flows).map(drop)?)
     }
 
@@ -216,10 +234,11 @@ impl PublishedPorts {
     fn delete_unreplied(&mut self, nft: &mut Nft) {
         let now = Instant::now();
         let count = self.unreplied.partition_point(|(deadline, _)| *deadline <= now);
-        let due = Vec::from_iter(self.unreplied.drain(..count).map(|(_, it)| it));
+        let due = Vec::from_iter(self.unreplied.drain(..count).map(|(_, entry)| entry));
         if let Err(error) = conntrack::delete(&mut nft.socket, &Vec::from_iter(&due)) {
             tracing::warn!(error = %Chain(&error), "failed to delete unreplied conntrack entries of published ports");
-            (self.flush_pending, self.has_flushed) = (true, false);
+            self.flush_pending = true;
+            self.has_flushed = false;
         }
     }
 }

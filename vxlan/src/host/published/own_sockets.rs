@@ -69,7 +69,9 @@ impl OwnSockets {
 impl Drop for InUse {
     fn drop(&mut self) {
         if let Some(records) = self.records.upgrade() {
-            lock(&records).entry(self.key).and_modify(|it| it.dropped = Some(Instant::now()));
+            lock(&records)
+                .entry(self.key)
+                .and_modify(|record| record.dropped = Some(Instant::now()));
         }
     }
 }

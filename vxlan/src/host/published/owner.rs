@@ -28,7 +28,8 @@ pub(super) enum PortUse {
 /// process's descriptors at most once, because this is slow on a large host.
 pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<HostPort, PortUse> {
     let mut tables = BTreeMap::new();
-    let mut found = BTreeMap::new();
+    let mut uses = BTreeMap::new();
+    let mut serving_inodes = BTreeMap::new();
     for port in ports {
         let files: &[&str] = match (port.protocol, port.family) {
             (Protocol::Tcp, Family::V4) => &["tcp", "tcp6"],
@@ -39,30 +40,38 @@ pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<Hos
         for file in files {
             tables.entry(*file).or_insert_with(|| Socket::table(file));
         }
+
         let of_port =
             files.iter().flat_map(|file| tables[file].get(&port.port).into_iter().flatten());
         let matching = of_port.filter(|socket| {
-            socket.ip.is_unspecified() || port.ip.is_none_or(|own| own == socket.ip)
+            socket.ip.is_unspecified() || port.ip.is_none_or(|ip| ip == socket.ip)
         });
         let mut matching = matching.peekable();
-        let own = own.on(port.port);
-        let overlaps = |own: &HostPort| {
-            (own.family, own.protocol) == (port.family, port.protocol)
-                && own.ip.zip(port.ip).is_none_or(|(own, other)| own == other)
+
+        let agent_sockets = own.on(port.port);
+        let overlaps = |bound: &HostPort| {
+            bound.family == port.family
+                && bound.protocol == port.protocol
+                && bound.ip.zip(port.ip).is_none_or(|(bound, wanted)| bound == wanted)
         };
         // A TCP socket of the agent that is only bound is in no table.
-        let any = matching.peek().is_some() || own.values().any(overlaps);
-        let serving = matching.find(|socket| socket.serves && !own.contains_key(&socket.inode));
-        found.insert(*port, (any, serving.map(|socket| socket.inode)));
+        let has_socket = matching.peek().is_some() || agent_sockets.values().any(overlaps);
+        if let Some(socket) =
+            matching.find(|socket| socket.serves && !agent_sockets.contains_key(&socket.inode))
+        {
+            serving_inodes.insert(*port, socket.inode);
+        } else if has_socket {
+            uses.insert(*port, PortUse::Transient);
+        } else {
+            uses.insert(*port, PortUse::BoundOnly);
+        }
     }
-    let inodes: BTreeSet<u64> = found.values().filter_map(|(_, serving)| *serving).collect_tree();
-    let owners = owners(&inodes);
-    let port_use = |(any, serving): (bool, Option<u64>)| match serving {
-        Some(inode) => PortUse::Serving(owners.get(&inode).cloned()),
-        None if any => PortUse::Transient,
-        None => PortUse::BoundOnly,
-    };
-    found.into_iter().map(|(port, found)| (port, port_use(found))).collect_tree()
+
+    let owners = owners(&serving_inodes.values().copied().collect_tree());
+    for (port, inode) in serving_inodes {
+        uses.insert(port, PortUse::Serving(owners.get(&inode).cloned()));
+    }
+    uses
 }
 
 /// An entry in `/proc/net/tcp` or a similar table (`proc_net_tcp.txt` in the kernel documentation).
@@ -120,6 +129,7 @@ fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
     if inodes.is_empty() {
         return BTreeMap::new();
     }
+
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
@@ -131,8 +141,9 @@ fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
             holders.entry(inode).or_default().push(pid);
         }
     }
+
     let owned = holders.into_iter();
-    owned.filter_map(|(inode, holders)| Some((inode, first(&holders)?))).collect_tree()
+    owned.filter_map(|(inode, holders)| Some((inode, original_owner(&holders)?))).collect_tree()
 }
 
 /// Parses the inode from a `socket:[INODE]` link target.
@@ -141,7 +152,7 @@ fn inode(link: &Path) -> Option<u64> {
 }
 
 /// Returns the process from which the other holders of a socket inherited it.
-fn first(holders: &[u32]) -> Option<Owner> {
+fn original_owner(holders: &[u32]) -> Option<Owner> {
     let read = |pid: u32, file: &str| {
         let bytes = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
         String::from_utf8_lossy(&bytes).into_owned()
@@ -150,6 +161,7 @@ fn first(holders: &[u32]) -> Option<Owner> {
         |pid: &u32| parent(&read(*pid, "stat")).is_some_and(|parent| holders.contains(&parent));
     let pid =
         holders.iter().copied().find(|pid| !is_child(pid)).or_else(|| holders.first().copied())?;
+
     Some(Owner {
         process: read(pid, "comm").trim().to_owned(),
         pid,

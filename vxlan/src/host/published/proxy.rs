@@ -123,6 +123,7 @@ impl Proxies {
             allow_from: wanted.allow_from.get(&port).cloned(),
             containers: Arc::clone(&containers),
         };
+
         let wanted = &wanted.proxies;
         self.listeners.retain(|port, _| wanted.contains_key(port));
         let mut missing = Vec::new();
@@ -135,6 +136,7 @@ impl Proxies {
         if missing.is_empty() {
             return Ok(Reservations::default());
         }
+
         let mut claims = self.claims.clone();
         let attempt = move || {
             let tried = claims.attempt(&missing, now, listen);
@@ -142,6 +144,7 @@ impl Proxies {
         };
         let (claims, BindResults { attempts, left }) = self.namespace.run_async(attempt).await?;
         self.claims = claims;
+
         let mut held = Reservations { taken: left, pending: false };
         for (port, opened) in attempts {
             let started = opened.and_then(|socket| {
@@ -170,6 +173,7 @@ impl Proxies {
             let _inside = threads.enter();
             TcpListener::from_std(listener)?
         };
+
         let (route, followed) = watch::channel(route);
         let Self { namespace, is_own, shared_slots, tracker, stop, .. } = self;
         let context = Context {
@@ -177,6 +181,7 @@ impl Proxies {
             is_own: *is_own,
             slots: Slots::new(port, shared_slots, self.status.clone()),
         };
+
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);
         self.listeners.insert(port, Listening { route, _socket: in_use });
@@ -229,13 +234,17 @@ async fn accept(
                 continue;
             }
         };
+
         // Only a relay that completes closes the connection normally. Any other end resets it.
         let _ = client.set_zero_linger();
         // The kernel drops other clients first, unless its rules are not installed yet.
         if !client.local_addr().is_ok_and(|local| route.borrow().admits(peer.ip(), local.ip())) {
             continue;
         }
-        let (to, context, stop) = (route.borrow().to, context.clone(), stop.clone());
+
+        let to = route.borrow().to;
+        let context = context.clone();
+        let stop = stop.clone();
         tracker.spawn(async move {
             let relayed = serve(client, peer, to, &context);
             let outcome = tokio::select! {
@@ -311,6 +320,7 @@ fn header(client: SocketAddr, at: SocketAddr) -> Vec<u8> {
             header.extend([v6(client), v6(at)].concat());
         }
     }
+
     header.extend(client.port().to_be_bytes());
     header.extend(at.port().to_be_bytes());
     header

@@ -50,15 +50,18 @@ impl HostPorts {
         ports: &BTreeSet<HostPort>,
     ) -> Result<BTreeMap<HostPort, Taken>, NamespaceError> {
         let place = |port: &HostPort| (port.family, port.protocol, port.port);
-        let ours: BTreeSet<_> =
+        let published: BTreeSet<_> =
             self.status.latest().reconcilers.services.host.open.iter().map(place).collect_tree();
         let others: Vec<HostPort> =
-            ports.iter().filter(|port| !ours.contains(&place(port))).copied().collect();
+            ports.iter().filter(|port| !published.contains(&place(port))).copied().collect();
+
         let failures = self.namespace.run(|| {
-            let attempts = others.chunks(batch_size()).flat_map(|it| attempt(it, &self.own, bind));
+            let attempts =
+                others.chunks(batch_size()).flat_map(|batch| attempt(batch, &self.own, bind));
             let failures = attempts.filter_map(|(port, attempt)| Some((port, attempt.err()?)));
             Ok::<_, NamespaceError>(Vec::from_iter(failures))
         })?;
+
         let taken = failures.into_iter().filter_map(|(port, why)| match why {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
             (Some(PortUse::BoundOnly), _) => Some((port, in_use(port, None))),
@@ -141,12 +144,15 @@ impl Reserver {
         let now = Instant::now();
         claims.renew(wanted, now);
         sockets.retain(|port, _| wanted.ports.contains_key(port));
+
         let wanted = wanted.ports.keys().copied();
         let missing: Vec<_> = wanted.filter(|port| !sockets.contains_key(port)).collect();
         if missing.is_empty() {
             return Ok(Reservations::default());
         }
-        let (mut held, budget) = (Reservations::default(), open_file_limit() / 2);
+
+        let mut held = Reservations::default();
+        let budget = open_file_limit() / 2;
         for batch in missing.chunks(batch_size()) {
             let BindResults { attempts, left } =
                 namespace.run(|| Ok::<_, NamespaceError>(claims.attempt(batch, now, bind)))?;
@@ -186,6 +192,7 @@ pub(super) fn bind_with(port: &HostPort, reuses_address: bool) -> io::Result<Soc
         Protocol::Udp => Type::DGRAM,
     };
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
+
     socket.set_reuse_address(reuses_address)?;
     if port.family == Family::V6 {
         socket.set_only_v6(true)?;
@@ -198,6 +205,7 @@ pub(super) fn bind_with(port: &HostPort, reuses_address: bool) -> io::Result<Soc
         // The socket is never read, so keep its queue minimal.
         socket.set_recv_buffer_size(0)?;
     }
+
     socket.bind(&address.into())?;
     Ok(socket)
 }

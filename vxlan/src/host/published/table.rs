@@ -38,12 +38,45 @@ pub(super) fn rules(
     restrictions: &Restrictions,
     containers: &Containers,
 ) -> Ruleset {
-    let sets = SETS.map(|(set, family, bound)| {
-        let ip = &format!("{}_addr", family_names(family).1);
+    let jump = "jump published".to_owned();
+    let prerouting = vec![
+        "ip daddr 127.0.0.0/8 accept".into(),
+        "ip6 daddr ::1 accept".into(),
+        // From an exposed network, translate only the host's address there, which policies check.
+        format!("iifname \"{EXPOSED_PREFIX}*\" fib daddr . iif type != local accept"),
+        jump.clone(),
+    ];
+
+    let mut published = Vec::new();
+    if !restrictions.is_empty() {
+        published.push(format!("jump {}", allow_from::CHAIN));
+    }
+    published.extend(dnat_rules());
+
+    let mut postrouting = masquerade_rules(ranges);
+    postrouting.extend(allow_from::reply_rules(restrictions, ports));
+
+    let mut chains = Vec::from(allow_from::chains(restrictions, containers));
+    chains.extend([
+        Chain::new(TABLE, "published", published),
+        Chain::hooked(TABLE, "prerouting", ["nat", "prerouting", "dstnat - 5"], prerouting),
+        Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
+        Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
+    ]);
+    Ruleset::new(dnat_maps().into(), chains).with_extra_script(USER)
+}
+
+fn dnat_maps() -> [Declaration; 6] {
+    SETS.map(|(set, family, bound)| {
+        let (_, nfproto) = family_names(family);
+        let ip = &format!("{nfproto}_addr");
         let first = if bound.is_some() { ip } else { "inet_proto" };
         Declaration::map(set, &format!("type {first} . inet_service : {ip} . inet_service"))
-    });
-    let published = SETS.map(|((_, map), family, bound)| {
+    })
+}
+
+fn dnat_rules() -> [String; 6] {
+    SETS.map(|((_, map), family, bound)| {
         let (ip, nfproto) = family_names(family);
         let (protocols, key) = match bound {
             Some(protocol) => (protocol.to_string(), format!("{ip} daddr . {protocol} dport")),
@@ -53,36 +86,23 @@ pub(super) fn rules(
             "meta nfproto {nfproto} meta l4proto {protocols} fib daddr type local \
              dnat {ip} addr . port to {key} map @{map}"
         )
-    });
-    let check = (!restrictions.is_empty()).then(|| format!("jump {}", allow_from::CHAIN));
-    let published = check.into_iter().chain(published).collect();
-    let jump = "jump published".to_owned();
-    let prerouting = vec![
-        "ip daddr 127.0.0.0/8 accept".into(),
-        "ip6 daddr ::1 accept".into(),
-        // On an exposed network, policies check only packets for the host's address there.
-        format!("iifname \"{EXPOSED_PREFIX}*\" fib daddr . iif type != local accept"),
-        jump.clone(),
-    ];
-    let mut postrouting = vec![
+    })
+}
+
+fn masquerade_rules(ranges: &Ranges) -> Vec<String> {
+    let mut rules = vec![
         format!("oifname \"{HOST_PREFIX}*\" ct status dnat fib saddr type local masquerade"),
         format!("iifname \"{HOST_PREFIX}*\" oifname \"{HOST_PREFIX}*\" ct status dnat masquerade"),
     ];
-    postrouting.extend(ranges.iter().flat_map(|(uplink, subnets)| {
-        subnets.iter().map(move |subnet| {
+    for (uplink, subnets) in ranges {
+        for subnet in subnets {
             let ip = if subnet.addr().is_ipv4() { "ip" } else { "ip6" };
-            format!("oifname \"{uplink}\" ct status dnat {ip} saddr {subnet} masquerade")
-        })
-    }));
-    postrouting.extend(allow_from::reply_rules(restrictions, ports));
-    let mut chains = Vec::from(allow_from::chains(restrictions, containers));
-    chains.extend([
-        Chain::new(TABLE, "published", published),
-        Chain::hooked(TABLE, "prerouting", ["nat", "prerouting", "dstnat - 5"], prerouting),
-        Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
-        Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
-    ]);
-    Ruleset::new(sets.into(), chains).with_extra_script(USER)
+            rules.push(format!(
+                "oifname \"{uplink}\" ct status dnat {ip} saddr {subnet} masquerade"
+            ));
+        }
+    }
+    rules
 }
 
 /// Returns the map elements that forward `ports`.
@@ -120,7 +140,8 @@ fn decode(
         }
         None => (None, protocol_of(*key.first()?)?, key.get(4..)?),
     };
-    // Keys of release 0.1.0 can be longer.
+
+    // Skip the longer keys of release 0.1.0.
     let &[high, low, _, _] = rest else { return None };
     let port = HostPort { ip, family, protocol, port: u16::from_be_bytes([high, low]) };
     let (to, rest) = split_address(family, value)?;

@@ -65,25 +65,35 @@ pub struct UnstableAddresses {
 
 impl UnstableAddresses {
     pub fn read(host: &Namespace) -> Result<Self, UnderlayError> {
-        let all = Netlink::open(host)?.flagged_addresses()?;
-        let superseded = all.iter().filter(|it| is_superseded(it, &all));
+        let addresses = Netlink::open(host)?.flagged_addresses()?;
+        let superseded = addresses.iter().filter(|address| is_superseded(address, &addresses));
         Ok(Self {
-            superseded: superseded.map(|it| it.prefix.ip).collect(),
-            tentative: all.iter().filter(|it| it.is_tentative()).map(|it| it.prefix.ip).collect(),
+            superseded: superseded.map(|address| address.prefix.ip).collect(),
+            tentative: addresses
+                .iter()
+                .filter(|address| address.is_tentative())
+                .map(|address| address.prefix.ip)
+                .collect(),
         })
     }
 }
 
 /// Returns the addresses that are not [superseded](UnstableAddresses::superseded), with their links.
 pub(super) fn candidates(netlink: &mut Netlink) -> Result<Vec<(u32, Prefix)>, UnderlayError> {
-    let all = netlink.flagged_addresses()?;
-    Ok(all.iter().filter(|it| !is_superseded(it, &all)).map(|it| (it.link, it.prefix)).collect())
+    let addresses = netlink.flagged_addresses()?;
+    Ok(addresses
+        .iter()
+        .filter(|address| !is_superseded(address, &addresses))
+        .map(|address| (address.link, address.prefix))
+        .collect())
 }
 
-fn is_superseded(address: &FlaggedAddress, all: &[FlaggedAddress]) -> bool {
-    let place = |it: &FlaggedAddress| (it.link, it.prefix.ip.is_ipv4());
-    let mut siblings = all.iter().filter(|it| place(it) == place(address));
-    !address.is_stable() && siblings.any(|it| it.is_stable() && is_global(it.prefix.ip))
+fn is_superseded(address: &FlaggedAddress, addresses: &[FlaggedAddress]) -> bool {
+    let mut siblings = addresses.iter().filter(|other| {
+        other.link == address.link && other.prefix.ip.is_ipv4() == address.prefix.ip.is_ipv4()
+    });
+    !address.is_stable()
+        && siblings.any(|sibling| sibling.is_stable() && is_global(sibling.prefix.ip))
 }
 
 fn kind(link: &Link) -> InterfaceKind {

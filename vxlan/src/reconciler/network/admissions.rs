@@ -27,7 +27,7 @@ impl NetworkKernel {
             self.admissions = None;
             return;
         }
-        // Without the rules, the maps may be missing.
+        // Skip the update if the rules have failed, because the maps may be missing.
         let errors = &mut passes.entry(Table::Rules).or_default().errors;
         if errors.is_empty()
             && let Err(source) = self.update_admissions(goal, is_reloaded)

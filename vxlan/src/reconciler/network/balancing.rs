@@ -29,9 +29,13 @@ impl NetworkKernel {
         let (fast_path, kernel) = self.shortcuts();
         fast_path.before_services(kernel, target.services.as_ref());
         let (pass, next_sweep) = self.reconcile_tables(target, scope);
-        let is_applied =
-            target.services.as_ref().map_or(!self.has_services, |it| self.services.has(it));
-        // Conntrack must see the next packets of connections that it is to reset, or that are suspect.
+
+        let is_applied = target
+            .services
+            .as_ref()
+            .map_or(!self.has_services, |services| self.services.has(services));
+        // Both branches empty the flow cache, so that conntrack sees the next packets of the
+        // connections that it is to reset, or that are suspect.
         if is_applied && (pass.is_some() || self.fast_path.lacks_backends()) {
             let backends = self.services.tcp_backends();
             let (fast_path, kernel) = self.shortcuts();
@@ -56,10 +60,13 @@ impl NetworkKernel {
             let error = cleared.err().map(|error| Chain(&error).to_string());
             return (Some(ServicesPass { error, ..ServicesPass::default() }), None);
         };
+
         self.has_services = true;
         let repaired = (scope.services || scope.all) && !self.services.is_untouched(&mut self.nft);
         let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
-        let (mut next_sweep, mut idle) = (None, true);
+        let mut next_sweep = None;
+        let mut idle = true;
+
         if repaired || !self.services.has(desired) {
             let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
             let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect_tree();
@@ -77,13 +84,15 @@ impl NetworkKernel {
             }
             idle = false;
         }
+
         if scope.connections {
             match self.services.sweep(&mut self.nft, target.network.as_deref()) {
                 Ok(outcome) => {
                     if outcome.reset > 0 {
                         tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to dead backends");
                     }
-                    (pass.forgotten, next_sweep) = (outcome.deleted, outcome.next_sweep);
+                    pass.forgotten = outcome.deleted;
+                    next_sweep = outcome.next_sweep;
                 }
                 Err(error) => pass.error = Some(Chain(&error).to_string()),
             }

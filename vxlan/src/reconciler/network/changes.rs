@@ -37,18 +37,25 @@ pub(super) struct Baseline {
 #[derive(Debug)]
 pub(super) struct Changes {
     scope: Scope,
-    before: (OverlayNetwork, Ports),
-    after: (OverlayNetwork, Ports),
+    before: Excerpt,
+    after: Excerpt,
+}
+
+/// A network's settings, with only some of its endpoints and ports.
+#[derive(Debug)]
+struct Excerpt {
+    network: OverlayNetwork,
+    ports: Ports,
 }
 
 impl Changes {
     /// Returns the part as the last pass has left it in the kernel.
     pub(super) fn before(&self) -> Part<'_> {
-        Part { scope: &self.scope, network: &self.before.0, ports: &self.before.1 }
+        Part { scope: &self.scope, network: &self.before.network, ports: &self.before.ports }
     }
 
     pub(super) fn after(&self) -> Part<'_> {
-        Part { scope: &self.scope, network: &self.after.0, ports: &self.after.1 }
+        Part { scope: &self.scope, network: &self.after.network, ports: &self.after.ports }
     }
 }
 
@@ -59,29 +66,37 @@ impl Baseline {
         if network.provisional || !has_same_settings(&self.network, network) {
             return None;
         }
+
         let versions = [(&*self.network, &self.ports), (network, ports)];
         let mut addresses = Addresses::changed(versions);
         while addresses.extend_to_sharers(versions) {}
         let scope = Scope::Only { macs: addresses.macs, ips: addresses.ips };
-        let [before, after] = versions.map(|(network, ports)| {
-            let part = restrict(network, ports, &scope);
-            let is_independent = has_policies(&part.0) == has_policies(network)
-                && (part.1.is_empty() || !targets_collide(ports.values().map(|it| &it.identity)));
-            is_independent.then_some(part)
-        });
-        Some(Changes { scope, before: before?, after: after? })
+
+        let before = independent_excerpt(&self.network, &self.ports, &scope)?;
+        let after = independent_excerpt(network, ports, &scope)?;
+        Some(Changes { scope, before, after })
     }
 
     /// Returns the ports after `changes`, without copying the unchanged ones.
     pub(super) fn into_ports(mut self, changes: Changes) -> Ports {
-        for endpoint in changes.before.1.keys() {
+        for endpoint in changes.before.ports.keys() {
             self.ports.remove(endpoint);
         }
-        self.ports.extend(changes.after.1);
+        self.ports.extend(changes.after.ports);
         self.ports
     }
 }
 
+/// Returns the excerpt for `scope`, unless its rules depend on the endpoints outside it.
+fn independent_excerpt(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> Option<Excerpt> {
+    let excerpt = restrict(network, ports, scope);
+    let is_independent = has_policies(&excerpt.network) == has_policies(network)
+        && (excerpt.ports.is_empty()
+            || !targets_collide(ports.values().map(|port| &port.identity)));
+    is_independent.then_some(excerpt)
+}
+
+/// The network and its ports, before and after the change.
 type Versions<'a> = [(&'a OverlayNetwork, &'a Ports); 2];
 
 #[derive(Default)]
@@ -93,30 +108,38 @@ struct Addresses {
 impl Addresses {
     /// Collects the addresses in all entries that differ.
     fn changed([(old, old_ports), (new, new_ports)]: Versions<'_>) -> Self {
-        let mut all = Self::default();
+        let mut changed = Self::default();
         for (_, old, new) in differences(old_ports, new_ports) {
-            old.into_iter().chain(new).for_each(|it| all.add(it.identity.mac, &it.identity.ips));
+            old.into_iter()
+                .chain(new)
+                .for_each(|port| changed.add(port.identity.mac, &port.identity.ips));
         }
         for (_, old, new) in differences(&old.ports, &new.ports) {
-            old.into_iter().chain(new).for_each(|port| all.add(port.mac, &port.ips));
+            old.into_iter().chain(new).for_each(|port| changed.add(port.mac, &port.ips));
         }
-        all.macs.extend(changed_keys(&old.remotes, &new.remotes));
-        let (old, new) = (&old.policy, &new.policy);
-        all.macs.extend(changed_keys(&old.egress.groups, &new.egress.groups));
-        all.ips.extend(changed_keys(&old.groups, &new.groups));
-        all.ips.extend(changed_keys(&old.owners, &new.owners));
+        changed.macs.extend(changed_keys(&old.remotes, &new.remotes));
+
+        let old = &old.policy;
+        let new = &new.policy;
+        changed.macs.extend(changed_keys(&old.egress.groups, &new.egress.groups));
+        changed.ips.extend(changed_keys(&old.groups, &new.groups));
+        changed.ips.extend(changed_keys(&old.owners, &new.owners));
         let connections = changed_keys(&old.denied, &new.denied)
             .chain(changed_keys(&old.audited, &new.audited))
             .chain(changed_keys(&old.allowed_by, &new.allowed_by))
             .chain(old.allowed.symmetric_difference(&new.allowed).copied());
-        all.ips.extend(connections.map(|connection| connection.to));
-        all
+        changed.ips.extend(connections.map(|connection| connection.to));
+        changed
     }
 
     /// Adds the other addresses of each endpoint that has one of these. Returns whether any is new.
     fn extend_to_sharers(&mut self, versions: Versions<'_>) -> bool {
         let count = self.macs.len() + self.ips.len();
-        for (network, ports) in versions.into_iter().filter(|_| count > 0) {
+        if count == 0 {
+            return false;
+        }
+
+        for (network, ports) in versions {
             let local = ports.values().map(|port| &port.identity).chain(network.ports.values());
             let remote = network.remotes.iter().map(|(mac, remote)| (mac, &remote.ips));
             for (mac, ips) in local.map(|port| (&port.mac, &port.ips)).chain(remote) {
@@ -137,7 +160,7 @@ impl Addresses {
 /// Compares the fields that [`restrict`] does not filter by address, and the entries that need chains.
 fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
     let none = Scope::Only { macs: BTreeSet::new(), ips: BTreeSet::new() };
-    let settings = |network| restrict(network, &Ports::new(), &none).0;
+    let settings = |network| restrict(network, &Ports::new(), &none).network;
     let EgressPolicy { groups: _, classes, decisions } = &old.policy.egress;
     (classes, decisions) == (&new.policy.egress.classes, &new.policy.egress.decisions)
         && has_policies(old) == has_policies(new)
@@ -147,11 +170,12 @@ fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
 
 /// Copies the settings of `network` and the entries in `scope`. Omits the egress ranges and their
 /// verdicts, which are large and belong to no endpoint.
-fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> (OverlayNetwork, Ports) {
+fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> Excerpt {
     let policy = &network.policy;
     let is_to = |connection: &Connection| scope.has_ip(&connection.to);
-    let is_kept = |it: &Connection| is_to(it) || *it == NetworkPolicy::HOST_ACCESS;
-    let verdicts = |all| filtered(all, |connection, _| is_to(connection));
+    let is_kept =
+        |connection: &Connection| is_to(connection) || *connection == NetworkPolicy::HOST_ACCESS;
+    let verdicts = |entries| filtered(entries, |connection, _| is_to(connection));
     let policy = NetworkPolicy {
         groups: scope.by_ip(&policy.groups),
         denied: verdicts(&policy.denied),
@@ -163,6 +187,7 @@ fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> (OverlayN
         record: policy.record,
         owners: scope.by_ip(&policy.owners),
     };
+
     let network = OverlayNetwork {
         name: network.name.clone(),
         gateways: network.gateways.clone(),
@@ -177,14 +202,14 @@ fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> (OverlayN
         ingress: network.ingress.clone(),
         ..*network
     };
-    (network, filtered(ports, |_, port| scope.has_mac(&port.identity.mac)))
+    Excerpt { network, ports: filtered(ports, |_, port| scope.has_mac(&port.identity.mac)) }
 }
 
 fn filtered<K: Copy + Ord, V: Clone>(
-    all: &BTreeMap<K, V>,
+    entries: &BTreeMap<K, V>,
     keep: impl Fn(&K, &V) -> bool,
 ) -> BTreeMap<K, V> {
-    let kept = all.iter().filter(|(key, value)| keep(key, value));
+    let kept = entries.iter().filter(|(key, value)| keep(key, value));
     kept.map(|(key, value)| (*key, value.clone())).collect_tree()
 }
 

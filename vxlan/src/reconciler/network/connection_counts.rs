@@ -38,7 +38,8 @@ impl NetworkKernel {
         &mut self,
         has_left: impl Fn(IpAddr) -> bool,
     ) -> Result<(), KernelError> {
-        for (set, width) in [LISTS, LIMITED].into_iter().flat_map(|it| it.into_iter().zip([4, 16]))
+        for (set, width) in
+            [LISTS, LIMITED].into_iter().flat_map(|sets| sets.into_iter().zip([4, 16]))
         {
             let mut stale = self.nft.keys(set)?;
             stale.retain(|key| key.get(..width).and_then(address_of).is_some_and(&has_left));

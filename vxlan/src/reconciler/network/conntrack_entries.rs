@@ -36,7 +36,7 @@ impl NetworkKernel {
             // Containers may have exited while no agent ran. The first pass precedes any attach,
             // so a port that exists now also existed then.
             let attached: BTreeSet<_> =
-                ports.values().flat_map(|it| &it.identity.ips).collect_tree();
+                ports.values().flat_map(|port| &port.identity.ips).collect_tree();
             self.delete_connections(|ip| {
                 is_endpoint_address(network, ip) && !attached.contains(&ip)
             })?;
@@ -61,10 +61,11 @@ impl NetworkKernel {
 /// is neither desired nor has a port, or another endpoint is to get its address.
 pub(super) fn local_owners(network: &OverlayNetwork, ports: &Ports) -> LocalOwners {
     let present = ports.iter().map(|(id, port)| (id, &port.identity));
-    let all = present.chain(&network.ports);
-    let all = all.flat_map(|(id, port)| port.ips.iter().map(|ip| (*ip, *id)));
     let mut owners = LocalOwners::new();
-    owners.extend(all.filter(|(ip, _)| !network.floating.contains_key(ip)));
+    for (id, port) in present.chain(&network.ports) {
+        let fixed = port.ips.iter().filter(|ip| !network.floating.contains_key(ip));
+        owners.extend(fixed.map(|ip| (*ip, *id)));
+    }
     owners
 }
 

@@ -39,14 +39,14 @@ pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<Endpoin
 pub(crate) fn present_networks(
     directory: &Directory,
 ) -> Result<Vec<(NetworkId, Netlink)>, KernelError> {
-    let mut found = Vec::new();
+    let mut networks = Vec::new();
     for name in directory.names()? {
         let Some(mut inside) = open(directory, &name)? else { continue };
         if let Some(id) = marked_network(&mut inside)? {
-            found.push((id, inside));
+            networks.push((id, inside));
         }
     }
-    Ok(found)
+    Ok(networks)
 }
 
 /// Returns the networks whose namespaces are in `directory` but not in `known`. Deletes namespaces
@@ -55,7 +55,7 @@ pub(crate) fn leftovers(
     directory: &Directory,
     known: &BTreeSet<String>,
 ) -> Result<Vec<NetworkId>, KernelError> {
-    let mut found = Vec::new();
+    let mut networks = Vec::new();
     for name in directory.names()?.into_iter().filter(|name| !known.contains(name)) {
         let marked = match directory.open(&name) {
             Ok(namespace) => marked_network(&mut Netlink::open(&namespace)?)?,
@@ -65,14 +65,14 @@ pub(crate) fn leftovers(
             Err(error) => return Err(error.into()),
         };
         match marked {
-            Some(id) => found.push(id),
+            Some(id) => networks.push(id),
             None => {
                 directory.remove(&name)?;
                 tracing::warn!(%name, "deleted orphaned namespace that belongs to no network");
             }
         }
     }
-    Ok(found)
+    Ok(networks)
 }
 
 /// Returns the ports of network `id` with their addresses. Each port's sandbox is looked up in
@@ -82,27 +82,34 @@ pub(crate) fn found_ports(
     inside: &mut Netlink,
     visible: &[Namespace],
 ) -> Result<Vec<FoundPort>, KernelError> {
-    let found: Vec<_> = if is_macvlan(inside)? {
-        let numbers = macvlan::endpoints(inside)?.into_iter();
-        numbers.map(|(endpoint, nsid)| (endpoint, None, Vec::new(), Some(nsid))).collect()
+    let mut ports_with_nsid = Vec::new();
+    if is_macvlan(inside)? {
+        for (endpoint, nsid) in macvlan::endpoints(inside)? {
+            let port =
+                FoundPort { network: id, endpoint, mac: None, ips: Vec::new(), sandbox: None };
+            ports_with_nsid.push((port, Some(nsid)));
+        }
     } else {
-        let ports = ports::read(inside)?.into_iter();
-        let ips = |port: &ports::PortLink| port.identity.ips.iter().copied().collect();
-        ports
-            .map(|(endpoint, port)| (endpoint, Some(port.identity.mac), ips(&port), port.nsid))
-            .collect()
-    };
-    let mut numbered = BTreeMap::new();
-    for namespace in visible {
-        if let Some(nsid) = inside.nsid(namespace)? {
-            numbered.entry(nsid).or_insert_with(|| namespace.path().to_owned());
+        for (endpoint, link) in ports::read(inside)? {
+            let mac = Some(link.identity.mac);
+            let ips = link.identity.ips.iter().copied().collect();
+            let port = FoundPort { network: id, endpoint, mac, ips, sandbox: None };
+            ports_with_nsid.push((port, link.nsid));
         }
     }
-    let port = |(endpoint, mac, ips, nsid): (_, _, _, Option<i32>)| {
-        let sandbox = nsid.and_then(|nsid| numbered.get(&nsid).cloned());
-        FoundPort { network: id, endpoint, mac, ips, sandbox }
-    };
-    Ok(found.into_iter().map(port).collect())
+
+    let mut paths = BTreeMap::new();
+    for namespace in visible {
+        if let Some(nsid) = inside.nsid(namespace)? {
+            paths.entry(nsid).or_insert_with(|| namespace.path().to_owned());
+        }
+    }
+
+    let ports = ports_with_nsid.into_iter().map(|(port, nsid)| FoundPort {
+        sandbox: nsid.and_then(|nsid| paths.get(&nsid).cloned()),
+        ..port
+    });
+    Ok(ports.collect())
 }
 
 pub(super) fn is_macvlan(inside: &mut Netlink) -> Result<bool, NetlinkError> {
@@ -117,13 +124,13 @@ fn bridge_mark(inside: &mut Netlink) -> Result<Option<String>, NetlinkError> {
 /// Returns the VNIs in use by the namespaces in `directory`, including those of networks that are
 /// no longer desired.
 pub(crate) fn present_vnis(directory: &Directory) -> Result<BTreeSet<Vni>, KernelError> {
-    let mut found = BTreeSet::new();
+    let mut vnis = BTreeSet::new();
     for name in directory.names()? {
         let Some(mut inside) = open(directory, &name)? else { continue };
         let device = inside.find_link(VXLAN)?;
-        found.extend(device.and_then(|link| vtep::carried_vni(&link)));
+        vnis.extend(device.and_then(|link| vtep::carried_vni(&link)));
     }
-    Ok(found)
+    Ok(vnis)
 }
 
 fn open(directory: &Directory, name: &str) -> Result<Option<Netlink>, KernelError> {

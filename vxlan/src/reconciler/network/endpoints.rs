@@ -35,33 +35,44 @@ impl NetworkKernel {
             Ok(present) => {
                 let before = std::mem::replace(&mut self.present, present);
                 let gone = differences(&before, &self.present).filter(|(.., now)| now.is_none());
-                let gone: Vec<_> = gone.filter_map(|(id, nsid, _)| Some((id, nsid?))).collect();
-                if !gone.is_empty() {
-                    // The kernel releases a sandbox's nsid before deleting its links, so a missing
-                    // nsid means that the sandbox exited. A macvlan is listed through its sandbox,
-                    // which refuses that as soon as it has exited, while it still has its nsid.
-                    let nsids = self.inside.nsids().unwrap_or_default();
-                    let host = self.inside.nsid(&self.host_namespace).ok().flatten();
-                    let mut is_running = |nsid| {
-                        nsids.contains(&nsid)
-                            && (!self.macvlan || self.inside.links_in(nsid).is_ok())
-                    };
-                    let mut state = |nsid: &Option<i32>| match nsid {
-                        // A peer in the host's namespace was still waiting for the engine, so no
-                        // container was attached.
-                        Some(nsid) if is_running(*nsid) && host != Some(*nsid) => {
-                            SandboxState::Running
-                        }
-                        _ => SandboxState::Ended,
-                    };
-                    lost.extend(gone.into_iter().map(|(id, nsid)| (*id, state(nsid))));
-                }
+                let gone = gone.filter_map(|(id, nsid, _)| Some((*id, *nsid?))).collect();
+                lost = self.sandbox_states(gone);
             }
             Err(error) => {
                 tracing::warn!(network = %self.id, error = %Chain(&error), "failed to list the network's ports");
             }
         }
         (self.present.keys().copied().collect_tree(), lost)
+    }
+
+    /// Finds out whether the sandbox of each lost port still runs, given its nsid.
+    fn sandbox_states(
+        &mut self,
+        lost: Vec<(EndpointId, Option<i32>)>,
+    ) -> Vec<(EndpointId, SandboxState)> {
+        if lost.is_empty() {
+            return Vec::new();
+        }
+        let nsids = self.inside.nsids().unwrap_or_default();
+        let host = self.inside.nsid(&self.host_namespace).ok().flatten();
+
+        let mut states = Vec::new();
+        for (endpoint, nsid) in lost {
+            let state = match nsid {
+                // The kernel releases an exited sandbox's nsid before it deletes the links.
+                Some(nsid) if !nsids.contains(&nsid) => SandboxState::Ended,
+                // A macvlan is missed earlier than that, because its sandbox can no longer be listed.
+                Some(nsid) if self.macvlan && self.inside.links_in(nsid).is_err() => {
+                    SandboxState::Ended
+                }
+                // A peer in the host's namespace was still waiting for the engine, and had no container.
+                Some(nsid) if host == Some(nsid) => SandboxState::Ended,
+                Some(_) => SandboxState::Running,
+                None => SandboxState::Ended,
+            };
+            states.push((endpoint, state));
+        }
+        states
     }
 
     /// Returns the traffic counters of each local endpoint.
@@ -97,6 +108,7 @@ impl NetworkKernel {
         let Ok(present) = self.read_present() else { return };
         let orphans = present.into_keys().filter(|id| !is_wanted(network, id)).collect_tree();
         let before = std::mem::replace(&mut self.orphans, orphans);
+
         for endpoint in before.intersection(&self.orphans.clone()).copied() {
             match self.detach(endpoint) {
                 Ok(()) => {
@@ -117,7 +129,8 @@ impl NetworkKernel {
         if names.is_empty() {
             return;
         }
-        // The link event reports the port as lost.
+
+        // Do not detach the ports, so that the next pass reports them as lost.
         let deleted = Netlink::open(&self.host_namespace)
             .and_then(|mut host| names.iter().try_for_each(|name| host.delete_link(name)));
         if let Err(error) = deleted {
@@ -140,12 +153,14 @@ impl NetworkKernel {
             let ready = self.readiness(&passes, &[Table::Links]);
             return (ready.and_then(|()| self.attach_to_parent(parent, mode, mtu, spec)), passes);
         }
+
         // After a clean pass the links exist. If they were deleted since, the next pass recreates
         // them.
         let ready = if self.settled { Passes::new() } else { self.reconcile(goal) };
         if let Err(error) = self.readiness(&ready, &[Table::Links]) {
             return (Err(error), ready);
         }
+
         let sandbox_link = SandboxLink::ensure(
             spec,
             goal.network,
@@ -166,6 +181,7 @@ impl NetworkKernel {
         {
             self.cache.ports = None;
         }
+
         let mut passes = self.reconcile(goal);
         if self.readiness(&passes, PROTECTION).is_err() {
             // Retry once: another sandbox that exits during a pass takes its port with it, which
@@ -173,6 +189,7 @@ impl NetworkKernel {
             self.cache.ports = None;
             passes = merge(passes, self.reconcile(goal));
         }
+
         let protected = self.readiness(&passes, PROTECTION);
         let result = protected.and_then(|()| sandbox_link.configure(spec, &mut self.inside));
         let passes = merge(ready, passes);
@@ -181,17 +198,14 @@ impl NetworkKernel {
                 let SandboxLink { ifname, host_ifname, .. } = sandbox_link;
                 (Ok(Attached { ifname, host_ifname }), passes)
             }
-            Err(error) => {
-                if sandbox_link.new {
-                    if let Err(error) = self.detach(spec.endpoint) {
-                        let port = &sandbox_link.host_ifname;
-                        tracing::warn!(%port, error = %Chain(&error), "failed to delete port after a failed attach");
-                    }
-                    let passes = merge(passes, self.reconcile(goal));
-                    return (Err(error), passes);
+            Err(error) if sandbox_link.new => {
+                if let Err(error) = self.detach(spec.endpoint) {
+                    let port = &sandbox_link.host_ifname;
+                    tracing::warn!(%port, error = %Chain(&error), "failed to delete port after a failed attach");
                 }
-                (Err(error), passes)
+                (Err(error), merge(passes, self.reconcile(goal)))
             }
+            Err(error) => (Err(error), passes),
         }
     }
 

@@ -38,7 +38,7 @@ use crate::{
     Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
     admissions::Admissions,
     fast_path::{FastPath, SharedPrograms, delete_transit},
-    reconciler::{dead_hosts::Refusal, target::Target},
+    reconciler::{dead_hosts::RefusedAddresses, target::Target},
     rules::{NetworkRules, admitted, network_tables, unreachable},
     sandbox::macvlan,
     services::Services,
@@ -86,7 +86,7 @@ pub(crate) struct Goal<'a> {
     pub(crate) network: &'a Arc<OverlayNetwork>,
     pub(crate) pools: &'a [IpNet],
     pub(crate) connection_limit: NonZeroU32,
-    pub(crate) refusal: Option<&'a Refusal>,
+    pub(crate) refusal: Option<&'a RefusedAddresses>,
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
     /// Whether to also reread state that rarely changes: sysctls and the MTUs inside sandboxes.
@@ -219,12 +219,14 @@ impl NetworkKernel {
         self.applied = None;
         self.last_desired = Some(Arc::clone(goal.network));
         let network = &ipv4_only::supported(goal.network);
+
         let full_resync = full_resync || !self.settled;
         if reread || full_resync {
             let sysctls = self.cache.sysctls && !full_resync;
             self.cache = KernelCache { sysctls, ..KernelCache::default() };
         }
         self.prepare_refusal(goal);
+
         let mut passes = Passes::new();
         self.macvlan = matches!(network.transport, Transport::Macvlan { .. });
         if self.macvlan {
@@ -235,19 +237,15 @@ impl NetworkKernel {
         }
 
         // Check MTUs only on a full resync or when the network's MTU has changed.
-        let mtus = full_resync || self.mtu != Some(network.mtu);
-        if mtus {
-            // First delete tunnel devices that must no longer carry the network.
-            let wanted = Links::of(network, self.is_connected(network));
-            let plan = |found: &_| devices::removals(&wanted, found);
-            passes.insert(Table::Links, reconcile(&mut self.links(), plan));
-            let mut kernel = self.mtus(network);
-            let plan = |found: &_| mtu::plan_narrower(network.mtu, found);
-            passes.insert(Table::Mtu, reconcile(&mut kernel, plan));
+        let checks_mtus = full_resync || self.mtu != Some(network.mtu);
+        if checks_mtus {
+            self.lower_mtus(network, &mut passes);
         }
         self.reconcile_links(network, &mut passes);
 
         let Some(ports) = self.reconcile_ports(network, &mut passes) else { return passes };
+
+        // Plan only the changed endpoints if the kernel is as the last pass has left it.
         let foreign_transactions = self.nft.foreign_transactions().ok();
         let baseline = self.cache.baseline.take().filter(|baseline| {
             Some(baseline.foreign_transactions) == foreign_transactions
@@ -261,12 +259,7 @@ impl NetworkKernel {
         self.announce(part);
 
         if !self.cache.sysctls {
-            let mut wanted = sysctl::network(self.id);
-            wanted.extend(sysctl::icmp_rate_limits(goal.refusal.is_some()));
-            let mut kernel = KernelSettings::of(&self.namespace, wanted.keys().cloned().collect());
-            let pass = reconcile(&mut kernel, |found| sysctl::plan(&wanted, found));
-            self.cache.sysctls = pass.errors.is_empty();
-            passes.insert(Table::Sysctls, pass);
+            self.reconcile_sysctls(goal, &mut passes);
         }
 
         // Apply the rules before creating the uplink, so that egress is never unfiltered.
@@ -278,14 +271,8 @@ impl NetworkKernel {
         // This follows the fast path's step, which discards the previous agent's cached flows.
         self.delete_stale_flows(part, owners, &mut passes);
 
-        let has_links = [Table::Links, Table::Uplink]
-            .iter()
-            .all(|table| passes.get(table).is_none_or(|pass: &Pass| pass.errors.is_empty()));
-        if mtus && has_links {
-            let mut kernel = self.mtus(network);
-            let plan = |found: &_| mtu::plan_wider(network.mtu, found);
-            let pass = reconcile(&mut kernel, plan);
-            passes.entry(Table::Mtu).or_default().join(pass);
+        if checks_mtus {
+            self.raise_mtus(network, &mut passes);
         }
 
         self.settled = passes.values().all(|pass| pass.errors.is_empty());
@@ -303,6 +290,40 @@ impl NetworkKernel {
             });
         }
         passes
+    }
+
+    /// Lowers the MTUs that exceed the network's.
+    fn lower_mtus(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
+        // First delete tunnel devices that must no longer carry the network.
+        let wanted = Links::of(network, self.is_connected(network));
+        let removals = reconcile(&mut self.links(), |actual| devices::removals(&wanted, actual));
+        passes.insert(Table::Links, removals);
+
+        let pass =
+            reconcile(&mut self.mtus(network), |actual| mtu::plan_narrower(network.mtu, actual));
+        passes.insert(Table::Mtu, pass);
+    }
+
+    /// Raises the MTUs that are below the network's, unless a link or the uplink has failed.
+    fn raise_mtus(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
+        let has_links = [Table::Links, Table::Uplink]
+            .iter()
+            .all(|table| passes.get(table).is_none_or(|pass| pass.errors.is_empty()));
+        if has_links {
+            let pass =
+                reconcile(&mut self.mtus(network), |actual| mtu::plan_wider(network.mtu, actual));
+            passes.entry(Table::Mtu).or_default().join(pass);
+        }
+    }
+
+    fn reconcile_sysctls(&mut self, goal: &Goal<'_>, passes: &mut Passes) {
+        let mut wanted = sysctl::network(self.id);
+        wanted.extend(sysctl::icmp_rate_limits(goal.refusal.is_some()));
+
+        let mut kernel = KernelSettings::of(&self.namespace, wanted.keys().cloned().collect());
+        let pass = reconcile(&mut kernel, |actual| sysctl::plan(&wanted, actual));
+        self.cache.sysctls = pass.errors.is_empty();
+        passes.insert(Table::Sysctls, pass);
     }
 
     fn mtus(&mut self, network: &OverlayNetwork) -> KernelMtus<'_> {
@@ -332,7 +353,7 @@ impl NetworkKernel {
         let wanted = Links::of(network, self.is_connected(network));
         let mut pass = Pass::default();
         if self.cache.links.as_ref() != Some(&wanted) {
-            pass = reconcile(&mut self.links(), |found| devices::plan(&wanted, found));
+            pass = reconcile(&mut self.links(), |actual| devices::plan(&wanted, actual));
             if pass.applied > 0 {
                 // Replacing a link deletes its dependent entries, so the cache is stale.
                 let sysctls = self.cache.sysctls;
@@ -375,11 +396,13 @@ impl NetworkKernel {
         passes: &mut Passes,
     ) -> Option<Arc<Ports>> {
         let mut kernel = KernelPorts { netlink: &mut self.inside, known: &mut self.cache.ports };
-        let pass = reconcile(&mut kernel, |found| ports::plan(&network.ports, found));
+        let pass = reconcile(&mut kernel, |actual| ports::plan(&network.ports, actual));
         let ports = kernel.read();
         passes.insert(Table::Ports, pass);
-        ports
-            .map_err(|source| {
+
+        match ports {
+            Ok(ports) => Some(ports),
+            Err(source) => {
                 // Planning other tables without the port list would treat every port as deleted.
                 let reason = format!("failed to list the network's ports: {}", Chain(&source));
                 let error = TableError::Read { table: Table::Ports.as_str(), source };
@@ -388,8 +411,9 @@ impl NetworkKernel {
                 let error = TableError::Read { table: Table::Fdb.as_str(), source };
                 passes.entry(Table::Fdb).or_default().errors.push(error);
                 self.settled = false;
-            })
-            .ok()
+                None
+            }
+        }
     }
 
     /// Reconciles the FDB and neighbour entries of `part`, which was `before` at the last pass.
@@ -403,22 +427,25 @@ impl NetworkKernel {
         let connected = self.is_connected(network);
         let Forwarding { fdb, mut remote } = Forwarding::of(network, ports, connected);
         if let (Remote::Sealed(_), Some(before)) = (&remote, before) {
-            // The tunnel takes its table as a whole.
-            let of = |part: Part<'_>| Forwarding::of(part.network, part.ports, connected).remote;
-            let is_current = of(before) == remote && !self.tunnel.has_new_queues();
-            remote = if is_current { Remote::None } else { of(whole) };
+            // The tunnel takes its table as a whole, so rebuild all of it if this part has changed.
+            let remote_of =
+                |part: Part<'_>| Forwarding::of(part.network, part.ports, connected).remote;
+            let is_current = remote_of(before) == remote && !self.tunnel.has_new_queues();
+            remote = if is_current { Remote::None } else { remote_of(whole) };
         }
+
         let wanted = fdb.within(scope);
         let mut kernel =
             KernelFdb { netlink: &mut self.inside, scope, ports, known: &mut self.cache.fdb };
         passes.insert(
             Table::Fdb,
-            reconcile(&mut kernel, |found| {
-                let mut ops = fdb::plan(&wanted, found);
+            reconcile(&mut kernel, |actual| {
+                let mut ops = fdb::plan(&wanted, actual);
                 ops.retain(|op| !(network.provisional && op.is_removal()));
                 ops
             }),
         );
+
         match remote {
             Remote::Vxlan(wanted) => {
                 let mut kernel = KernelNeighbours {
@@ -426,8 +453,8 @@ impl NetworkKernel {
                     scope,
                     known: &mut self.cache.neighbours,
                 };
-                let pass = reconcile(&mut kernel, |found| {
-                    let mut ops = neighbours::plan(&wanted, found);
+                let pass = reconcile(&mut kernel, |actual| {
+                    let mut ops = neighbours::plan(&wanted, actual);
                     ops.retain(|op| !(network.provisional && op.is_removal()));
                     ops
                 });
@@ -469,13 +496,14 @@ impl NetworkKernel {
                 return None;
             }
         };
+
         let has_admissions = admissions::has_admissions(goal.network);
         let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
             let ports = part.ports.values().map(|port| (port.index, &port.identity));
             let mut rules =
                 NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
             rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
-            // A part lacks the egress classes, which show whether the map exists.
+            // Go by the whole network, because a part lacks the classes that show if the map exists.
             if has_admissions {
                 rules.elements.extend(admitted::senders(part.network));
             }
@@ -486,11 +514,13 @@ impl NetworkKernel {
         };
         let NetworkRules { ruleset, elements, keep } = rules(part, &owners);
         let before = before.map(|before| rules(before, &self.udp_flows.owners_in(scope)).elements);
+
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
         {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to keep the previous release's IPv6 UDP flows");
         }
+
         let desired = Some((&ruleset, &elements));
         let mut kernel = KernelRules {
             nft: &mut self.nft,
@@ -508,6 +538,7 @@ impl NetworkKernel {
             ops
         });
         passes.insert(Table::Rules, pass);
+
         self.reconcile_admissions(goal, is_reloaded, passes);
         owners
     }
@@ -521,10 +552,11 @@ impl NetworkKernel {
         passes: &mut Passes,
     ) {
         let errors = &mut passes.entry(Table::Rules).or_default().errors;
-        // Outdated policies could admit the deleted flows again.
+        // Wait until the rules are applied, or outdated policies could admit the deleted flows again.
         if !errors.is_empty() {
             return;
         }
+
         let udp = owners.map_or(Ok(()), |owners| self.delete_udp_flows(part, owners));
         let conntrack = self.delete_conntrack_entries(part);
         for (op, result) in [
@@ -532,8 +564,10 @@ impl NetworkKernel {
             ("delete the conntrack entries of removed endpoints", conntrack),
             ("reset the connection counts", self.expire_counts(part.network)),
         ] {
-            let (table, op) = (Table::Rules.as_str(), op.to_owned());
-            errors.extend(result.err().map(|source| TableError::Apply { table, op, source }));
+            if let Err(source) = result {
+                let table = Table::Rules.as_str();
+                errors.push(TableError::Apply { table, op: op.to_owned(), source });
+            }
         }
     }
 
@@ -546,8 +580,9 @@ impl NetworkKernel {
         if self.cache.ingress.as_ref() == Some(&desired) {
             return;
         }
+
         let mut kernel = KernelPolicyRouting(&mut self.inside);
-        let pass = reconcile(&mut kernel, |found| ingress::plan(&desired, found));
+        let pass = reconcile(&mut kernel, |actual| ingress::plan(&desired, actual));
         self.has_ingress = wanted.is_some() || !pass.errors.is_empty();
         self.cache.ingress = pass.errors.is_empty().then_some(desired);
         passes.insert(Table::Ingress, pass);
@@ -558,6 +593,7 @@ impl NetworkKernel {
         if self.cache.uplink.as_ref() == Some(&wanted) {
             return;
         }
+
         let mut kernel = KernelUplink {
             network: self.id,
             namespace: &self.namespace,
@@ -566,14 +602,16 @@ impl NetworkKernel {
             host: &mut self.host,
         };
         let mut renumbered = false;
-        let pass = reconcile(&mut kernel, |found| {
-            renumbered = !(&found.blocks | &found.main_blocks).is_subset(&wanted.blocks);
-            uplink::plan(&wanted, found)
+        let pass = reconcile(&mut kernel, |actual| {
+            renumbered = !(&actual.blocks | &actual.main_blocks).is_subset(&wanted.blocks);
+            uplink::plan(&wanted, actual)
         });
-        // A UDP flow would keep its unroutable alias for as long as the container sends.
+
+        // Delete the connections of former aliases, which a busy UDP flow would otherwise keep using.
         if renumbered && let Err(error) = self.delete_connections(|_| true) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous aliases");
         }
+
         self.cache.uplink = pass.errors.is_empty().then_some(wanted);
         self.cache.has_fast_path_links = false;
         passes.insert(Table::Uplink, pass);
@@ -588,6 +626,7 @@ impl NetworkKernel {
     ) -> Seen {
         let network = network.filter(|_| !self.macvlan && self.settled);
         let Some(network) = network else { return Seen::default() };
+
         let result = observed::floating(network, &mut self.inside).and_then(|floating| {
             self.seen.floating = floating;
             if full_resync && let Some(ports) = &self.cache.ports {
@@ -627,6 +666,7 @@ impl NetworkKernel {
     pub(crate) fn abandon(mut self) -> Vec<EndpointId> {
         self.tunnel.withdraw();
         self.fast_path.release(&mut self.inside);
+
         let delete = |netlink: &mut Netlink, name: &str| {
             if let Err(error) = netlink.delete_link(name) {
                 tracing::warn!(%name, error = %Chain(&error), "failed to delete link of unmounted namespace");
@@ -647,10 +687,12 @@ impl NetworkKernel {
     /// The links are deleted first, because a socket or process that still holds the namespace
     /// would keep them and their VNI alive.
     pub(crate) fn destroy(mut self, directory: &Directory) -> Result<(), KernelError> {
-        // The host's entries are found through the network's, which go with the uplink.
+        // Start with conntrack. The host's entries are found through the network's, which the kernel
+        // deletes with the uplink.
         if let Err(error) = self.delete_connections(|_| true) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
         }
+
         self.fast_path.release(&mut self.inside);
         self.host.delete_link(&uplink::host_name(self.id))?;
         delete_transit(&mut self.inside)?;
@@ -660,6 +702,7 @@ impl NetworkKernel {
         if self.macvlan {
             macvlan::delete_all(&mut self.inside)?;
         }
+
         self.tunnel.withdraw();
         for link in [VXLAN, TAP, macvlan::PARENT, BRIDGE] {
             self.inside.delete_link(link)?;

@@ -36,15 +36,15 @@ impl NetworkKernel {
         let is_inside = |ip: IpAddr| network.subnets().any(|subnet| subnet.contains(&ip));
 
         let mut egress = conntrack::read(&mut self.nft.socket)?;
-        egress.retain(|it| {
-            (it.established || it.protocol == Protocol::Udp)
-                && local.contains(&it.client.ip())
-                && !is_inside(it.to.ip())
+        egress.retain(|entry| {
+            (entry.established || entry.protocol == Protocol::Udp)
+                && local.contains(&entry.client.ip())
+                && !is_inside(entry.to.ip())
         });
-        let egress = egress.iter().map(|it| OpenFlow {
-            from: it.client.ip(),
-            to: it.to,
-            protocol: it.protocol,
+        let egress = egress.iter().map(|entry| OpenFlow {
+            from: entry.client.ip(),
+            to: entry.to,
+            protocol: entry.protocol,
         });
 
         let mut datagrams = BTreeSet::new();

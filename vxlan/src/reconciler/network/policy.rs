@@ -63,19 +63,21 @@ impl NetworkKernel {
             Some(network) if lists_open => self.open_flows(network)?,
             _ => Vec::new(),
         };
+
         let names = desired.as_ref().map(|network| names(&network.policy)).unwrap_or_default();
         let at = SystemTime::now();
-        let mut found = Flows::default();
+        let mut history = Flows::default();
         for (table, egress) in TABLES {
             for set in RECORDED.into_iter().flatten() {
                 let recorded = self.counted((table, set))?;
-                let flows = recorded.iter().filter_map(|(key, at)| flow(key, at, egress, &names));
-                found.flows.extend(flows);
+                let flows =
+                    recorded.iter().filter_map(|(key, counted)| flow(key, counted, egress, &names));
+                history.flows.extend(flows);
             }
             let lost = self.counted((table, UNRECORDED))?;
-            found.unrecorded += lost.values().map(|counted| counted.packets).sum::<u64>();
+            history.unrecorded += lost.values().map(|counted| counted.packets).sum::<u64>();
         }
-        Ok(FlowReading { network: self.id, at, recorded: found, open, is_last: false })
+        Ok(FlowReading { network: self.id, at, recorded: history, open, is_last: false })
     }
 
     /// Reads a set by key, because a dump can repeat elements while packets add others.
@@ -94,6 +96,7 @@ fn names(policy: &NetworkPolicy) -> BTreeMap<u32, Label> {
         policy.denied.values().map(|name| (name, Verdict::Denied)).collect_tree();
     verdicts.extend(policy.verdicts.iter().map(|(name, verdict)| (name, *verdict)));
     verdicts.insert(&learning, Verdict::Audited);
+
     let mark =
         |name: &Label, verdict| verdict::mark(&Decision { verdict, policy: Some(name.clone()) });
     verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name.clone())).collect_tree()
@@ -101,11 +104,12 @@ fn names(policy: &NetworkPolicy) -> BTreeMap<u32, Label> {
 
 /// Decodes a recorded flow. The key holds two addresses, then the protocol, port and mark in four
 /// bytes each.
-fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, Label>) -> Option<Flow> {
+fn flow(key: &[u8], counted: &Counted, egress: bool, names: &BTreeMap<u32, Label>) -> Option<Flow> {
     let (addresses, rest) = key.split_last_chunk::<12>()?;
     let [protocol, _, _, _, high, low, _, _, mark @ ..] = *rest;
     let mark = u32::from_ne_bytes(mark);
     let (from, to) = addresses.split_at(addresses.len() / 2);
+
     Some(Flow {
         from: address_of(from)?,
         to: address_of(to)?,
@@ -114,7 +118,7 @@ fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, Label>) ->
         egress,
         verdict: verdict::of_mark(mark),
         policy: names.get(&mark).cloned(),
-        count: at.packets,
-        idle: Flows::RETENTION.saturating_sub(at.expires_in),
+        count: counted.packets,
+        idle: Flows::RETENTION.saturating_sub(counted.expires_in),
     })
 }

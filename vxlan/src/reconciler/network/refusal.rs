@@ -16,13 +16,15 @@ impl NetworkKernel {
         let addresses = goal.refusal.map(|refusal| Arc::clone(&refusal.addresses));
         if self.fast_path.refused != addresses {
             self.fast_path.refused = addresses;
-            (self.cache, self.renewal) = (KernelCache::default(), None);
+            self.cache = KernelCache::default();
+            self.renewal = None;
         }
     }
 
     /// Writes the refused addresses, unless the kernel has them with this renewal.
     pub(super) fn renew_refusal(&mut self, goal: &Goal<'_>, passes: &mut Passes) {
-        let Some(refusal) = goal.refusal.filter(|it| self.renewal != Some(it.renewal)) else {
+        let Some(refusal) = goal.refusal.filter(|refusal| self.renewal != Some(refusal.renewal))
+        else {
             return;
         };
         match self.nft.commit(&unreachable::renewal(&refusal.addresses)) {

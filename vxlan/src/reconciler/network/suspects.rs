@@ -23,8 +23,9 @@ impl NetworkKernel {
             self.renew_refusal(goal, &mut passes);
             return passes;
         }
+
         let passes = self.reconcile(goal);
-        // A repaired port may have been damaged again before the pass read it back.
+        // Skip no pass after a repair, because the port may have been damaged again meanwhile.
         let is_intact = passes.get(&Table::Ports).is_some_and(|pass| pass.applied == 0);
         self.applied = (self.settled && is_intact).then(|| target.clone());
         passes
@@ -43,26 +44,36 @@ impl NetworkKernel {
     /// The agent removes an entry from the cache when it deletes the entry. One that is deleted but
     /// still cached was therefore deleted by another program.
     pub(crate) fn check(&mut self, suspects: &Suspects, network: Option<&OverlayNetwork>) -> bool {
-        let mut reread =
-            |name: &String| ports::learn(&mut self.cache.ports, name, &mut self.inside);
-        if !suspects.ports.iter().all(|name| reread(name).is_ok()) {
-            self.cache.ports = None;
-            return false;
+        for name in &suspects.ports {
+            if ports::learn(&mut self.cache.ports, name, &mut self.inside).is_err() {
+                self.cache.ports = None;
+                return false;
+            }
         }
-        // The kernel deletes the entry of a port together with the port.
+        !self.has_lost_fdb_entry(suspects) && self.are_neighbours_intact(suspects, network)
+    }
+
+    /// Returns whether one of the deleted FDB entries is still in the cache.
+    fn has_lost_fdb_entry(&self, suspects: &Suspects) -> bool {
+        let Some(fdb) = &self.cache.fdb else { return false };
+
+        // The entry of a deleted port does not count, because the kernel deletes both together.
         let is_deleted = |name: &String| {
             let ports = self.cache.ports.as_ref().filter(|_| suspects.ports.contains(name));
             ports.is_some_and(|ports| ports.values().all(|port| port.name != *name))
         };
-        let is_in_fdb = |mac| {
-            self.cache.fdb.as_ref().is_some_and(|fdb| {
-                fdb.unicast.contains_key(mac)
-                    || fdb.bridged.get(mac).is_some_and(|port| !is_deleted(port))
-            })
-        };
-        if suspects.fdb.iter().any(is_in_fdb) {
-            return false;
-        }
+        suspects.fdb.iter().any(|mac| {
+            fdb.unicast.contains_key(mac)
+                || fdb.bridged.get(mac).is_some_and(|port| !is_deleted(port))
+        })
+    }
+
+    /// Returns whether the agent still wants none of the deleted neighbour entries.
+    fn are_neighbours_intact(
+        &mut self,
+        suspects: &Suspects,
+        network: Option<&OverlayNetwork>,
+    ) -> bool {
         let Some(network) = network.filter(|_| !suspects.neighbours.is_empty()) else {
             return true;
         };

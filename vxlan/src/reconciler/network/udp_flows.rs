@@ -56,6 +56,7 @@ impl NetworkKernel {
             self.udp_flows = UdpFlows::default();
             return Ok(None);
         }
+
         if self.udp_flows.owners.is_none() {
             let mut stored = Owners::new();
             for set in udp::OWNERS {
@@ -65,8 +66,9 @@ impl NetworkKernel {
             }
             self.udp_flows.owners = Some(stored);
         }
+
         let mut owners = if network.provisional {
-            // The peers' records may be missing or outdated.
+            // Keep the stored owners, because the peers' records may be missing or outdated.
             self.udp_flows.owners.clone().unwrap_or_default()
         } else {
             let remote = network.remotes.values().flat_map(|remote| &remote.ips);
@@ -86,6 +88,7 @@ impl NetworkKernel {
         let before = self.udp_flows.owners_in(scope).unwrap_or_default();
         let departed = before.iter().filter(|(ip, owner)| owners.get(ip) != Some(owner));
         let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect_tree();
+
         let sweeps = !self.udp_flows.is_swept && !network.provisional;
         if sweeps || !departed.is_empty() {
             self.delete_udp_flows_of(|ip| {
@@ -93,6 +96,7 @@ impl NetworkKernel {
                     || sweeps && !owners.contains_key(&ip) && is_endpoint_address(network, ip)
             })?;
         }
+
         scope.replace(self.udp_flows.owners.get_or_insert_default(), owners);
         self.udp_flows.is_swept |= sweeps;
         Ok(())
@@ -112,7 +116,7 @@ impl NetworkKernel {
             }
         }
         if is_deleted {
-            // The reply to a cached datagram would establish its flow again.
+            // Empty the flow cache too, or the reply to a cached datagram would restore its flow.
             self.invalidate_flows();
         }
         Ok(())
@@ -128,6 +132,7 @@ impl NetworkKernel {
         if released.is_empty() {
             return Ok(());
         }
+
         let local = network.ports.values().flat_map(|port| &port.ips);
         let remote = network.remotes.values().flat_map(|remote| &remote.ips);
         let ips = local.chain(remote).chain(network.floating.keys()).chain(&network.vips);
@@ -137,11 +142,11 @@ impl NetworkKernel {
 
 /// Returns the map elements that store `owners`.
 pub(super) fn elements(owners: &Owners) -> Elements {
-    let of = |is_v6| {
+    let of_family = |is_v6| {
         let owners = owners.iter().filter(move |(ip, _)| ip.is_ipv6() == is_v6);
         owners.map(|(ip, owner)| (vec![Field::Ip(*ip)], vec![Field::Mark(*owner)])).collect_tree()
     };
-    udp::OWNERS.into_iter().zip([false, true].map(of)).collect_tree()
+    udp::OWNERS.into_iter().zip([false, true].map(of_family)).collect_tree()
 }
 
 /// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the

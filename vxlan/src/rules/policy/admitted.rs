@@ -16,42 +16,47 @@ use crate::{
 };
 
 /// Declares the maps, and returns the rules that decide an admitted connection.
-pub(super) fn add(all: &mut PolicyRules) -> Vec<String> {
-    all.declare(Declaration::map, SENDERS, "ether_addr : classid");
+pub(super) fn add(ruleset: &mut PolicyRules) -> Vec<String> {
+    ruleset.declare(Declaration::map, SENDERS, "ether_addr : classid");
     let mut rules = vec![
         format!("meta priority set {}", Field::Priority(0)),
         format!("meta priority set ether saddr map @{}", SENDERS.1),
     ];
+
     let mut admit = Vec::new();
     for (((ip, address), maps), used) in FAMILIES.into_iter().zip(MAPS).zip(USED) {
-        let (kind, key) =
-            (format!("type classid . {address}"), format!("meta priority . {ip} daddr"));
+        let kind = format!("type classid . {address}");
+        let key = format!("meta priority . {ip} daddr");
         let ports = [(" . inet_proto . inet_service", " . meta l4proto . th dport"), ("", "")];
         for (map, (port_kind, port)) in maps.into_iter().zip(ports) {
             // The flag makes a reload keep the map.
-            all.sets.push(Declaration::map(
+            ruleset.sets.push(Declaration::map(
                 map,
                 &format!("{kind}{port_kind} : mark\n\t\tflags dynamic"),
             ));
-            rules.push(format!("meta mark set {key}{port} map @{} goto admit", map.1));
+            let (_, name) = map;
+            rules.push(format!("meta mark set {key}{port} map @{name} goto admit"));
         }
+
         let limits =
             format!("size {MAX_USED}\n\t\ttimeout {}s\n\t\tgc-interval 1m", USE_TIMEOUT.as_secs());
         let definition = format!("{kind}\n\t\tflags dynamic,timeout\n\t\t{limits}");
-        all.sets.push(Declaration::set(used, &definition));
-        admit.push(format!("update @{} {{ {key} }}", used.1));
+        ruleset.sets.push(Declaration::set(used, &definition));
+        let (_, name) = used;
+        admit.push(format!("update @{name} {{ {key} }}"));
     }
+
     admit.push(format!("goto {DECIDE}"));
-    all.chains.push(Chain::new(INET, "admit", admit));
+    ruleset.chains.push(Chain::new(INET, "admit", admit));
     rules
 }
 
 /// Returns the map elements that identify the local endpoints of `network`.
 pub(crate) fn senders(network: &OverlayNetwork) -> Elements {
     let ports = network.ports.iter();
-    let all =
+    let elements =
         ports.map(|(id, port)| (vec![Field::Mac(port.mac)], vec![Field::Priority(sender(*id))]));
-    [(SENDERS, all.collect_tree())].into()
+    [(SENDERS, elements.collect_tree())].into()
 }
 
 /// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the kernel

@@ -19,13 +19,14 @@ use crate::{
 };
 
 /// Adds the maps and the chain, and returns the rule for the forward hook.
-pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) -> String {
+pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     let egress = &policy.egress;
-    all.declare(Declaration::map, GROUPS, "ether_addr : classid");
+    ruleset.declare(Declaration::map, GROUPS, "ether_addr : classid");
     for (mac, group) in &egress.groups {
-        all.insert(GROUPS, vec![Field::Mac(*mac)], Some(Field::Priority(*group)));
+        ruleset.insert(GROUPS, vec![Field::Mac(*mac)], Some(Field::Priority(*group)));
     }
-    all.declare_verdicts(VERDICTS, "classid . mark");
+
+    ruleset.declare_verdicts(VERDICTS, "classid . mark");
     let mut block_marks = BTreeSet::new();
     for (EgressConnection { group, class, port }, decision) in &egress.decisions {
         if *class >= EgressPolicy::DOMAIN_CLASS {
@@ -33,13 +34,15 @@ pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) -> String {
         }
         let key = (Field::Priority(*group), Field::Mark(*class), *port);
         let mark = verdict::mark(decision);
-        all.insert_verdict(VERDICTS, key, mark);
-        block_marks.extend(has_block_tag(*class).then_some(mark));
+        ruleset.insert_verdict(VERDICTS, key, mark);
+        if has_block_tag(*class) {
+            block_marks.insert(mark);
+        }
     }
-    all.add_marking_chains(INET, block_marks);
+    ruleset.add_marking_chains(INET, block_marks);
 
     // An allow policy overrides all others, so admitted addresses can come first.
-    let mut rules = if egress.has_domains() { admitted::add(all) } else { Vec::new() };
+    let mut rules = if egress.has_domains() { admitted::add(ruleset) } else { Vec::new() };
     rules.extend([
         format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
         format!("meta priority set ether saddr map @{}", GROUPS.1),
@@ -55,8 +58,9 @@ pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) -> String {
         rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
     }
     rules.extend(look_up(|class| format!("meta priority . {class}"), VERDICTS));
-    all.chains.push(Chain::new(INET, "check", rules));
-    // Conntrack confirms a connection once its first packet has passed.
+    ruleset.chains.push(Chain::new(INET, "check", rules));
+
+    // Check only a connection's first packet, which conntrack has not confirmed yet.
     format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check")
 }
 
@@ -68,6 +72,7 @@ fn ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> Vec<(u128, u128, u32)>
         classes.iter().filter(|(prefix, _)| prefix.addr().is_ipv6() == is_v6).collect();
     // Two prefixes are either nested or disjoint, so each one splits a single earlier range.
     prefixes.sort_by_key(|(prefix, _)| prefix.prefix_len());
+
     let mut starts = BTreeMap::from([(0, 0)]);
     for (prefix, class) in prefixes {
         let (first, last) = match prefix {
@@ -80,6 +85,7 @@ fn ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> Vec<(u128, u128, u32)>
         }
         starts.insert(first, *class);
     }
+
     let ends = starts.keys().skip(1).map(|next| next - 1).chain([max]);
     starts.iter().zip(ends).map(|((first, class), last)| (*first, last, *class)).collect()
 }

@@ -11,16 +11,17 @@ use crate::{
 };
 
 /// Adds the sets and the chain, and returns the rule for the forward hook.
-pub(super) fn add(all: &mut PolicyRules, ports: &[&Port]) -> String {
+pub(super) fn add(ruleset: &mut PolicyRules, ports: &[&Port]) -> String {
     let mut rules = Vec::new();
     for ((ip, address), set) in FAMILIES.into_iter().zip(PAIRS) {
-        all.declare(Declaration::set, set, &format!("{address} . {address}"));
-        rules.push(format!("{ip} saddr . {ip} daddr @{} meta mark set 0 goto {RECORD}", set.1));
+        ruleset.declare(Declaration::set, set, &format!("{address} . {address}"));
+        let (_, name) = set;
+        rules.push(format!("{ip} saddr . {ip} daddr @{name} meta mark set 0 goto {RECORD}"));
     }
     for ip in ports.iter().flat_map(|port| &port.ips) {
-        all.insert(PAIRS[usize::from(ip.is_ipv6())], vec![Field::Ip(*ip); 2], None);
+        ruleset.insert(PAIRS[usize::from(ip.is_ipv6())], vec![Field::Ip(*ip); 2], None);
     }
-    all.chains.push(Chain::new(INET, "hairpin", rules));
+    ruleset.chains.push(Chain::new(INET, "hairpin", rules));
     "ct status & (dnat | confirmed) == dnat goto hairpin".to_owned()
 }
 

@@ -16,11 +16,12 @@ use crate::{
     tables::vtep::device,
 };
 
-pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
+pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
     let subnets: Vec<_> = network.subnets().map(|subnet| subnet.trunc()).collect();
     let is_checked = has_policies(network);
     let to_port = device(network.transport).map(|name| format!("oifname != \"{name}\" "));
     let to_port = to_port.unwrap_or_default();
+
     let mut entry = Vec::new();
     if is_checked {
         // Only the first packet of a TCP connection is checked.
@@ -31,14 +32,16 @@ pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Por
             format!("{link_local} ether daddr @{} jump link-local", GUARDED_MACS.1)
         }));
         let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
-        all.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
-        all.chains.extend([0, 1].map(check));
-        verdict::add(all, BRIDGE_TABLE, &network.policy);
-        add_sets(all, &network.policy, ports);
+        ruleset.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
+        ruleset.chains.extend([0, 1].map(check));
+        verdict::add(ruleset, BRIDGE_TABLE, &network.policy);
+        add_sets(ruleset, &network.policy, ports);
     }
+
     let mut tracked = Vec::new();
     for subnet in subnets {
-        let (ip, family) = (ip(&subnet), usize::from(subnet.addr().is_ipv6()));
+        let ip = ip(&subnet);
+        let family = usize::from(subnet.addr().is_ipv6());
         let mut delivered = to_port.clone();
         if is_checked {
             delivered += &format!("{ip} daddr @{} ", LOCAL[family].1);
@@ -48,14 +51,15 @@ pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Por
         let track = udp::track(family, &delivered, is_checked.then_some(GUARDED[family]));
         let internal = format!("{ip} saddr {subnet} {ip} daddr {subnet}");
         tracked.push(format!("{internal} goto {}", track.name));
-        all.chains.push(track);
+        ruleset.chains.push(track);
     }
-    all.sets.extend(udp::sets(is_checked));
-    all.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", tracked));
+    ruleset.sets.extend(udp::sets(is_checked));
+    ruleset.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", tracked));
     entry.push("meta l4proto udp goto track-udp".to_owned());
+
     // Run after all other users of the packet mark, because these rules overwrite it.
     let hook = ["filter", "postrouting", "400"];
-    all.chains.push(Chain::hooked(BRIDGE_TABLE, "connect", hook, entry));
+    ruleset.chains.push(Chain::hooked(BRIDGE_TABLE, "connect", hook, entry));
 }
 
 /// Builds the chain that drops a denied packet and returns for all others.
@@ -75,37 +79,41 @@ fn check(family: usize) -> Chain {
     Chain::new(BRIDGE_TABLE, CHECK[family], rules)
 }
 
-fn add_sets(all: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
-    all.declare(Declaration::set, GUARDED_MACS, "ether_addr");
+fn add_sets(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
+    ruleset.declare(Declaration::set, GUARDED_MACS, "ether_addr");
     for (family, (_, address)) in FAMILIES.into_iter().enumerate() {
-        all.declare(Declaration::set, LOCAL[family], address);
-        all.declare(Declaration::set, GUARDED[family], address);
-        all.declare(Declaration::map, GROUPS[family], &format!("{address} : mark"));
-        all.declare_verdicts(VERDICTS[family], &format!("mark . {address}"));
+        ruleset.declare(Declaration::set, LOCAL[family], address);
+        ruleset.declare(Declaration::set, GUARDED[family], address);
+        ruleset.declare(Declaration::map, GROUPS[family], &format!("{address} : mark"));
+        ruleset.declare_verdicts(VERDICTS[family], &format!("mark . {address}"));
     }
+
     let marks = block_decisions(policy)
         .into_iter()
         .map(|(verdict, by)| verdict::mark(&Decision { verdict, policy: by.cloned() }));
-    all.add_marking_chains(BRIDGE_TABLE, marks.collect_tree());
+    ruleset.add_marking_chains(BRIDGE_TABLE, marks.collect_tree());
+
     let family = |ip: IpAddr| usize::from(ip.is_ipv6());
     let mut local: BTreeSet<IpAddr> =
         ports.iter().flat_map(|port| &port.ips).copied().collect_tree();
     for (Connection { group, to, port }, decision) in policy.decisions() {
         local.insert(to);
         let key = (Field::Mark(group), Field::Ip(to), port);
-        all.insert_verdict(VERDICTS[family(to)], key, verdict::mark(&decision));
+        ruleset.insert_verdict(VERDICTS[family(to)], key, verdict::mark(&decision));
     }
+
     let guarded = policy.guarded();
     for (sets, ips) in [(LOCAL, &local), (GUARDED, &guarded)] {
         for ip in ips {
-            all.insert(sets[family(*ip)], vec![Field::Ip(*ip)], None);
+            ruleset.insert(sets[family(*ip)], vec![Field::Ip(*ip)], None);
         }
     }
     for port in ports.iter().filter(|port| !port.ips.is_disjoint(&guarded)) {
-        all.insert(GUARDED_MACS, vec![Field::Mac(port.mac)], None);
+        ruleset.insert(GUARDED_MACS, vec![Field::Mac(port.mac)], None);
     }
+
     for (ip, group) in &policy.groups {
-        all.insert(GROUPS[family(*ip)], vec![Field::Ip(*ip)], Some(Field::Mark(*group)));
+        ruleset.insert(GROUPS[family(*ip)], vec![Field::Ip(*ip)], Some(Field::Mark(*group)));
     }
 }
 

@@ -36,7 +36,9 @@ impl PolicyRules {
     pub(super) fn of(network: &OverlayNetwork, ports: &[&Port], has_egress: bool) -> Self {
         let mut rules = Self::default();
         inbound::add(&mut rules, network, ports);
-        let (policy, mut forward) = (&network.policy, Vec::new());
+
+        let policy = &network.policy;
+        let mut forward = Vec::new();
         if has_egress && has_policies(network) {
             forward.push(egress::add(&mut rules, policy));
         }
@@ -80,7 +82,9 @@ impl PolicyRules {
         let Some(PolicyPort { protocol, port }) = port else {
             return self.insert(any_port, key, Some(Field::Mark(mark)));
         };
-        let is_block = key.iter().any(|it| matches!(it, Field::Mark(id) if has_block_tag(*id)));
+
+        let is_block =
+            key.iter().any(|field| matches!(field, Field::Mark(id) if has_block_tag(*id)));
         key.extend([Field::Protocol(protocol), Field::Port(port.get())]);
         if is_block {
             self.insert(by_block, key, Some(Field::GotoMark(mark)));
@@ -106,18 +110,22 @@ pub(crate) fn has_policies(network: &OverlayNetwork) -> bool {
 /// Returns the verdicts and policies of the inbound entries for blocks of ports. Each has a chain, so
 /// the ruleset depends on them.
 pub(crate) fn block_decisions(policy: &NetworkPolicy) -> BTreeSet<(Verdict, Option<&Label>)> {
-    let is_block = |at: &Connection| has_block_tag(at.group);
-    let allowed = policy.allowed.iter().filter(|at| is_block(at));
-    let mut all: BTreeSet<_> =
-        allowed.map(|at| (Verdict::Allowed, policy.allowed_by.get(at))).collect_tree();
+    let is_block = |connection: &Connection| has_block_tag(connection.group);
+    let allowed = policy.allowed.iter().filter(|connection| is_block(connection));
+    let mut decisions: BTreeSet<_> = allowed
+        .map(|connection| (Verdict::Allowed, policy.allowed_by.get(connection)))
+        .collect_tree();
     for (verdict, entries) in
         [(Verdict::Denied, &policy.denied), (Verdict::Audited, &policy.audited)]
     {
-        all.extend(
-            entries.iter().filter(|(at, _)| is_block(at)).map(|(_, by)| (verdict, Some(by))),
+        decisions.extend(
+            entries
+                .iter()
+                .filter(|(connection, _)| is_block(connection))
+                .map(|(_, name)| (verdict, Some(name))),
         );
     }
-    all
+    decisions
 }
 
 fn has_block_tag(group_or_class: u32) -> bool {
@@ -127,7 +135,8 @@ fn has_block_tag(group_or_class: u32) -> bool {
 /// Builds the rules that look up the verdict for a key and apply it. `key` formats the key for an
 /// expression that yields the packet's mark.
 fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
-    let (decide, [(_, by_port), (_, by_block), (_, any_port)]) = (verdict::DECIDE, maps);
+    let decide = verdict::DECIDE;
+    let [(_, by_port), (_, by_block), (_, any_port)] = maps;
     let plain = key("meta mark");
     let with_port = PortBlock::ALL.map(|block| match block.tag {
         0 => {
@@ -140,6 +149,7 @@ fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
             format!("{tagged} . meta l4proto . (th dport & {:#x}) vmap @{by_block}", block.mask())
         }
     });
+
     let others = [
         format!("meta mark set {plain} map @{any_port} goto {decide}"),
         format!("meta mark set 0 goto {decide}"),

@@ -42,6 +42,7 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
             IpAddr::V6(ip) => Some(((ip.to_bits() as u32).to_be_bytes(), ip)),
         })
         .collect_tree();
+
     let convert = |key: &Vec<u8>| {
         let ([from, to, source, destination], []) = key.as_chunks::<4>() else { return None };
         let [source, destination] =
@@ -52,7 +53,9 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
             by_suffix.get(to)?
         ))
     };
-    let (mut script, (table, name)) = (answers(1).command(), ANSWERS[1]);
+
+    let mut script = answers(1).command();
+    let (table, name) = ANSWERS[1];
     for key in released.iter().filter_map(convert) {
         let _ = writeln!(script, "add element {table} {name} {{ {key} }}");
     }
@@ -64,8 +67,11 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
 /// Every datagram permits replies. It permits more datagrams in its own direction only if it
 /// matches `delivered`, because this host does not check packets for other hosts.
 pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> Chain {
-    let ((ip, _), (_, flows), (_, answers)) = (FAMILIES[family], FLOWS[family], ANSWERS[family]);
+    let (ip, _) = FAMILIES[family];
+    let (_, flows) = FLOWS[family];
+    let (_, answers) = ANSWERS[family];
     let [same, reply] = keys(ADDRESSES[family]);
+
     let mut rules = vec![
         // Older kernels would read the payload of a later fragment as its ports.
         format!("{} return", LATER_FRAGMENT[family]),
@@ -80,7 +86,8 @@ pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> C
 
 /// Builds the matches for datagrams of established flows.
 pub(super) fn established(family: usize) -> [String; 2] {
-    let ((_, flows), (_, answers)) = (FLOWS[family], ANSWERS[family]);
+    let (_, flows) = FLOWS[family];
+    let (_, answers) = ANSWERS[family];
     let [same, answer] = keys(ADDRESSES[family]);
     [format!("{same} @{flows}"), format!("{answer} @{answers} update @{answers} {{ {answer} }}")]
 }

@@ -14,18 +14,19 @@ use crate::{
 };
 
 /// Adds the [`DECIDE`] chain to `table`. It drops denied packets and returns for all others.
-pub(super) fn add(all: &mut PolicyRules, table: Table, policy: &NetworkPolicy) {
+pub(super) fn add(ruleset: &mut PolicyRules, table: Table, policy: &NetworkPolicy) {
     let definition = format!("type mark\n\t\tflags dynamic\n\t\tsize {MAX_COUNTED_POLICIES}");
-    all.sets.push(Declaration::set((table, HITS), &definition));
+    ruleset.sets.push(Declaration::set((table, HITS), &definition));
+
     let mut rules = Vec::from_iter(learning(policy));
     rules.push(format!("meta mark & {VERDICT_BITS:#x} != 0 add @{HITS} {{ meta mark counter }}"));
     if policy.record {
         // Recording has its own chain, so that a full set cannot affect the verdict.
         rules.push(format!("jump {RECORD}"));
-        add_recording(all, table);
+        add_recording(ruleset, table);
     }
     rules.push(format!("meta mark & {DENIED:#x} != 0 drop"));
-    all.chains.push(Chain::new(table, DECIDE, rules));
+    ruleset.chains.push(Chain::new(table, DECIDE, rules));
 }
 
 /// Builds a rule for each learning policy that lifts its denials. The kernel compares the time, so
@@ -34,18 +35,23 @@ fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
     let lifted = Decision { verdict: Verdict::Audited, policy: Some(NetworkPolicy::learning()) };
     policy.verdicts.keys().filter_map(move |name| {
         let until = Policy::expiry(name)?;
-        let own = mark(&Decision { verdict: Verdict::Denied, policy: Some(name.clone()) });
-        Some(format!("meta mark {own:#x} meta time < {until} meta mark set {:#x}", mark(&lifted)))
+        let denial = mark(&Decision { verdict: Verdict::Denied, policy: Some(name.clone()) });
+        Some(format!(
+            "meta mark {denial:#x} meta time < {until} meta mark set {:#x}",
+            mark(&lifted)
+        ))
     })
 }
 
-fn add_recording(all: &mut PolicyRules, table: Table) {
+fn add_recording(ruleset: &mut PolicyRules, table: Table) {
     let mut declare = |name, key: &str| {
-        let (size, timeout) = (Flows::CAPACITY, Flows::RETENTION.as_secs());
+        let size = Flows::CAPACITY;
+        let timeout = Flows::RETENTION.as_secs();
         let limits = format!("size {size}\n\t\ttimeout {timeout}s\n\t\tgc-interval 1m");
         let definition = format!("type {key}\n\t\tflags dynamic,timeout\n\t\t{limits}");
-        all.sets.push(Declaration::set((table, name), &definition));
+        ruleset.sets.push(Declaration::set((table, name), &definition));
     };
+
     let mut rules = Vec::new();
     for ((ip, address), names) in FAMILIES.into_iter().zip(RECORDED) {
         for (name, is_allowed) in names.into_iter().zip(["==", "!="]) {
@@ -60,9 +66,10 @@ fn add_recording(all: &mut PolicyRules, table: Table) {
             }
         }
     }
+
     declare(UNRECORDED, "mark");
     rules.push(format!("update @{UNRECORDED} {{ meta mark & {VERDICT_BITS:#x} counter }}"));
-    all.chains.push(Chain::new(table, RECORD, rules));
+    ruleset.chains.push(Chain::new(table, RECORD, rules));
 }
 
 /// Returns the packet mark for `decision`.

@@ -40,6 +40,7 @@ impl Target {
             nft::new_table(REDIRECT),
             nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
         ];
+
         for (protocol, port) in self.ports() {
             let mut query = query(REDIRECT_ON_LOOPBACK, self.resolver, protocol, DNS_PORT);
             query.set_port(protocol, DPORT_OFFSET, port);
@@ -64,20 +65,29 @@ impl Target {
             self.skip_others("input", &[DADDR_OFFSET]),
             self.skip_others("output", &[DADDR_OFFSET, SADDR_OFFSET]),
         ]);
-        let (client, server) = (Register::ONE, Register::TWO);
+
+        let client = Register::ONE;
+        let server = Register::TWO;
         for (protocol, port) in self.ports() {
             let map = format!("{protocol}_ports");
+
+            // Send a query to the agent's port, and accept it if a socket listens there.
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // `nft` can load its listing of the original port only after a match on the header.
             self.while_alive(take.not_to_port(port).originally_to_port(DNS_PORT));
             take.source_port(client).destination_port(server).remember(&map, client, Some(server));
             take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
+
+            // Otherwise restore the port of Docker's server.
             let mut undo = query(REDIRECT, self.resolver, protocol, port);
             undo.source_port(client).mapped(&map, client, server);
             undo.set_port_from(protocol, DPORT_OFFSET, server);
+
+            // Give the agent's reply the replaced port as its source.
             let mut reply = reply(REDIRECT, self.resolver, protocol, port);
             reply.destination_port(client).mapped(&map, client, server);
             reply.set_port_from(protocol, SPORT_OFFSET, server);
+
             rules.extend([
                 port_map(&map),
                 nft::new_rule(REDIRECT, "input", &take.0),
@@ -123,11 +133,11 @@ impl Target {
     /// the output chain of [`intercept`](Self::intercept) or [`nat`](Self::nat).
     pub(super) fn guard(self, mark: u32) -> Vec<Request> {
         let rules = self.ports().into_iter().flat_map(|(protocol, _)| {
-            let [mut own, mut other] = [(); 2]
+            let [mut marked, mut other] = [(); 2]
                 .map(|()| packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol)));
-            own.take_mark(mark).verdict(NF_ACCEPT);
+            marked.take_mark(mark).verdict(NF_ACCEPT);
             other.not_to_port(DNS_PORT).verdict(NF_DROP);
-            [own, other]
+            [marked, other]
         });
         rules.map(|rule| nft::new_rule(REDIRECT, "output", &rule.0)).collect()
     }
@@ -184,6 +194,7 @@ fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
         nft::Family::Netdev => nft::new_ingress_chain(table, "input", LOOPBACK, 0),
         _ => nft::new_base_chain(table, "input", "filter", NF_INET_LOCAL_IN, AFTER_REDIRECT),
     };
+
     let mut unreachable = packet(table, SADDR_OFFSET, resolver, libc::IPPROTO_ICMP as u8);
     unreachable.field(NFT_PAYLOAD_TRANSPORT_HEADER, ICMP_TYPE_OFFSET, &[ICMP_DEST_UNREACH]);
     // The reset that answers a SYN has the sequence number zero (RFC 9293 §3.10.7.1).
@@ -191,6 +202,7 @@ fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     reset.field(NFT_PAYLOAD_TRANSPORT_HEADER, SEQUENCE_OFFSET, &[0; 4]);
     let [udp, tcp] =
         [Protocol::Udp, Protocol::Tcp].map(|protocol| query(table, resolver, protocol, DNS_PORT));
+
     let rules = [udp, tcp, unreachable, reset]
         .map(|mut rule| nft::new_rule(table, "input", &rule.verdict(NF_DROP).0));
     [chain].into_iter().chain(rules).collect()
@@ -198,7 +210,8 @@ fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
 
 /// Builds a map in [`REDIRECT`] from a client's port to the server's port, which rules fill.
 fn port_map(name: &str) -> Request {
-    let (flags, port) = (NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL, (nft::TYPE_INET_SERVICE, 2));
+    let flags = NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL;
+    let port = (nft::TYPE_INET_SERVICE, 2);
     nft::new_set(REDIRECT, name, flags, port).with_values(port).with_timeout(PORT_TIMEOUT)
 }
 

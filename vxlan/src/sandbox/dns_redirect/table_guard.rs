@@ -47,9 +47,11 @@ impl TableGuard {
     pub(super) fn start(tables: Tables) -> io::Result<Self> {
         let watcher = Watcher::of_process()?;
         let token = watcher.next_token.fetch_add(1, Relaxed);
-        let (tables, budget) = (Mutex::new(Some(tables)), Mutex::new((Instant::now(), 0)));
+        let tables = Mutex::new(Some(tables));
+        let budget = Mutex::new((Instant::now(), 0));
         let table_guard =
             Self(Arc::new(Kept { token, watcher: Arc::clone(&watcher), tables, budget }));
+
         lock(&watcher.kept).insert(token, Arc::clone(&table_guard.0));
         if let Some(tables) = &*lock(&table_guard.0.tables) {
             watcher.epoll.add(tables.notifications(), table_guard.0.next_event())?;
@@ -59,7 +61,9 @@ impl TableGuard {
 
     /// Replaces the withheld names. Blocks.
     pub(super) fn withhold(&self, withheld: Withheld) {
-        if let Some(Err(error)) = lock(&self.0.tables).as_mut().map(|it| it.withhold(withheld)) {
+        if let Some(Err(error)) =
+            lock(&self.0.tables).as_mut().map(|tables| tables.withhold(withheld))
+        {
             tracing::warn!(error = %Chain(&error), "failed to update a container's DNS rules");
         }
     }
@@ -111,7 +115,8 @@ impl Kept {
     fn is_over_budget(&self) -> bool {
         let (start, count) = &mut *lock(&self.budget);
         if start.elapsed() >= PERIOD {
-            (*start, *count) = (Instant::now(), 0);
+            *start = Instant::now();
+            *count = 0;
         }
         *count += 1;
         *count > MAX_RESTORES
@@ -131,11 +136,15 @@ impl Watcher {
         if let Some(watcher) = &*slot {
             return Ok(Arc::clone(watcher));
         }
+
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let watcher = Arc::new(Self { epoll, kept: Mutex::default(), next_token: 0.into() });
-        // A thread inherits its creator's namespace, and would keep that sandbox alive.
-        let (own, host) = (Arc::clone(&watcher), Namespace::of_main_thread());
-        let spawn = || Ok(thread::Builder::new().name("dns-rules".into()).spawn(move || own.run()));
+
+        // Start the thread in the host's namespace, or it would keep the caller's sandbox alive.
+        let for_thread = Arc::clone(&watcher);
+        let host = Namespace::of_main_thread();
+        let spawn =
+            || Ok(thread::Builder::new().name("dns-rules".into()).spawn(move || for_thread.run()));
         let spawned: Result<_, crate::NamespaceError> = host.and_then(|host| host.run(spawn));
         spawned.map_err(io::Error::other)??;
         Ok(Arc::clone(slot.insert(watcher)))
@@ -148,9 +157,9 @@ impl Watcher {
             let count = self.epoll.wait(&mut events, EpollTimeout::NONE).unwrap_or(0);
             for event in &events[..count] {
                 let Some(kept) = lock(&self.kept).get(&event.data()).cloned() else { continue };
-                let own = Arc::clone(&kept);
+                let for_thread = Arc::clone(&kept);
                 let thread = thread::Builder::new().name("dns-restore".into());
-                if thread.spawn(move || own.check()).is_err() {
+                if thread.spawn(move || for_thread.check()).is_err() {
                     kept.check();
                 }
             }

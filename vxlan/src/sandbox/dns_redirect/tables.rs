@@ -45,8 +45,14 @@ impl Tables {
             notifications.add_membership(NFNLGRP_NFTABLES)?;
             let requests = Socket::open(NETLINK_NETFILTER)?;
             ignore_ports(&notifications, [requests.port(); 2])?;
-            let (contents, withheld) = Default::default();
-            Ok(Self { requests, notifications, replaced, target, contents, withheld })
+            Ok(Self {
+                requests,
+                notifications,
+                replaced,
+                target,
+                contents: Vec::new(),
+                withheld: None,
+            })
         })
     }
 
@@ -62,7 +68,7 @@ impl Tables {
     pub(super) fn remaining_keepalive(&mut self) -> Result<Option<Duration>, NetlinkError> {
         match keepalive::remaining(&mut self.requests, REDIRECT)? {
             None => keepalive::remaining(&mut self.requests, HELD),
-            own => Ok(own),
+            remaining => Ok(remaining),
         }
     }
 
@@ -71,7 +77,7 @@ impl Tables {
     }
 
     pub(super) fn withhold(&mut self, withheld: Withheld) -> Result<(), NetlinkError> {
-        // Replacing the whole table would lose the replies that are on their way.
+        // Replace only the chain, because a new table would lose the replies that are on their way.
         let rules = self.withheld.insert(withheld).rules();
         replace(&mut self.requests, &[], &rules).or_else(|_| self.restore())
     }
@@ -95,7 +101,9 @@ impl Tables {
     fn load(&mut self, remaining: Duration) -> Result<(), NetlinkError> {
         let Target { resolver, has_keepalive, .. } = self.target;
         let mut contents = self.contents.clone();
-        contents.extend(keepalive::start(REDIRECT, resolver, remaining).filter(|_| has_keepalive));
+        if has_keepalive {
+            contents.extend(keepalive::start(REDIRECT, resolver, remaining));
+        }
         contents.extend(self.withheld.iter().flat_map(Withheld::rules));
         replace(&mut self.requests, self.replaced, &contents)
     }
@@ -119,11 +127,12 @@ pub(super) fn replace(
 
 /// Returns those of `tables` that exist.
 pub(super) fn existing(socket: &mut Socket, tables: &[Table]) -> Result<Vec<Table>, NetlinkError> {
-    let all = nft::request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC);
-    socket.dump(&all, |found: &mut Vec<Table>, message: Message<'_>| {
-        let (family, name) = (message.payload().first(), nft::changed_table(&message));
+    let request = nft::request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC);
+    socket.dump(&request, |existing: &mut Vec<Table>, message: Message<'_>| {
+        let family = message.payload().first();
+        let name = nft::changed_table(&message);
         let is_named = |table: &&Table| Some(table.name) == name.as_deref();
-        found
+        existing
             .extend(tables.iter().filter(is_named).filter(|table| Some(&table.number()) == family));
     })
 }

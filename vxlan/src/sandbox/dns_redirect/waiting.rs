@@ -28,7 +28,8 @@ impl WaitingClients {
         let table = fs::read_to_string("/proc/thread-self/net/udp")?;
         let clients = table.lines().filter_map(|line| {
             let mut addresses = line.split_whitespace().skip(1).map(socket_address);
-            let (local, remote) = (addresses.next()??, addresses.next()??);
+            let local = addresses.next()??;
+            let remote = addresses.next()??;
             (remote == SocketAddrV4::new(resolver, DNS_PORT)).then_some(local)
         });
         Ok(Self { resolver, clients: clients.collect() })
@@ -39,6 +40,7 @@ impl WaitingClients {
         if self.clients.is_empty() {
             return Ok(());
         }
+
         let socket = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::ICMPV4))?;
         self.clients.iter().try_for_each(|client| {
             let to = SocketAddrV4::new(*client.ip(), 0).into();
@@ -57,9 +59,11 @@ fn socket_address(text: &str) -> Option<SocketAddrV4> {
 /// Builds the ICMP error for an empty datagram from `client` to the DNS server (RFC 792).
 fn port_unreachable(client: SocketAddrV4, resolver: Ipv4Addr) -> Vec<u8> {
     let mut message = vec![ICMP_DEST_UNREACH, ICMP_PORT_UNREACH, 0, 0, 0, 0, 0, 0];
+    // Quote the datagram's IP and UDP headers, by which the kernel finds the socket.
     message.extend([IPV4_WITHOUT_OPTIONS, 0, 0, 28, 0, 0, 0, 0, 64, libc::IPPROTO_UDP as u8, 0, 0]);
     message.extend([client.ip().octets(), resolver.octets()].concat());
     message.extend([client.port(), DNS_PORT, 8, 0].map(u16::to_be_bytes).concat());
+
     let words = message.chunks(2).map(|word| u16::from_be_bytes([word[0], word[1]]));
     let sum = words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);

@@ -35,8 +35,9 @@ impl Withheld {
     pub(super) fn rules(&self) -> Vec<Request> {
         let mut rules = vec![nft::new_chain(REDIRECT, CHAIN), nft::flush_chain(REDIRECT, CHAIN)];
         for name in &self.names {
-            let labels =
-                name.labels().flat_map(|it| [it.len() as u8].into_iter().chain(it.bytes()));
+            let labels = name
+                .labels()
+                .flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));
             let wire: Vec<u8> = labels.chain([0]).collect();
             for (protocol, offsets) in OFFSETS {
                 for offset in offsets {

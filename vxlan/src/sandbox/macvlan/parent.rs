@@ -122,16 +122,17 @@ impl Parents {
         if name.as_str() == "lo" {
             return Err(ParentError::Loopback { name });
         }
+
         let mut netlink = self.open()?;
-        let found = match find_link(&mut netlink, name)? {
-            Some(found) => found,
+        let link = match find_link(&mut netlink, name)? {
+            Some(link) => link,
             None => make_vlan(&mut netlink, name)?,
         };
-        if let Some(index) = found.controller {
+        if let Some(index) = link.controller {
             let by = netlink.link_in(None, index).map_or_else(|_| "a bridge".into(), |by| by.name);
             return Err(ParentError::InUse { name, by });
         }
-        Ok(ParentLink { netlink, index: found.index, mtu: found.mtu })
+        Ok(ParentLink { netlink, index: link.index, mtu: link.mtu })
     }
 
     /// Creates and deletes a test macvlan in a temporary namespace. Returns the parent's addresses.
@@ -145,19 +146,21 @@ impl Parents {
             |source| ParentError::Kernel { step: "create a test macvlan on", name, source };
         let scratch = Namespace::temporary().map_err(|error| failed(error.into()))?;
         let message = link::macvlan("probe0", parent.index, mode, &scratch);
-        // The macvlans of a network that was just removed may still hold the parent.
+
+        // Retry, because the macvlans of a network that was just removed may still hold the parent.
         let busy =
             |error: &NetlinkError| matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY));
-        let made = retry(busy, || parent.netlink.create_link(message.clone()));
-        made.map_err(|reason| match reason.errno() {
+        let created = retry(busy, || parent.netlink.create_link(message.clone()));
+        created.map_err(|reason| match reason.errno() {
             Some(Errno::EOPNOTSUPP) => ParentError::NoMacvlans { reason },
             _ => ParentError::Unusable { name, mode, reason },
         })?;
         let deleted = Netlink::open(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
         deleted.map_err(|error| failed(error.into()))?;
-        let own = parent.netlink.addresses(parent.index);
-        let own = own.map_err(|error| failed(error.into()))?;
-        Ok(own.into_iter().map(|prefix| prefix.ip).collect())
+
+        let addresses = parent.netlink.addresses(parent.index);
+        let addresses = addresses.map_err(|error| failed(error.into()))?;
+        Ok(addresses.into_iter().map(|prefix| prefix.ip).collect())
     }
 
     fn open(&self) -> Result<Netlink, ParentError> {
@@ -176,6 +179,7 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
     if !below.up {
         return Err(ParentError::LowerDown { name, lower });
     }
+
     match netlink.create_link(link::vlan(name.as_str(), below.index, id)) {
         Ok(()) => {}
         // A concurrent attach to another network created the VLAN first.
@@ -186,6 +190,7 @@ fn make_vlan(netlink: &mut Netlink, name: InterfaceName) -> Result<Link, ParentE
         }
         Err(source) => return Err(kernel("create VLAN", name)(source)),
     }
+
     let mark = LinkAttribute::IfAlias(MARK.to_owned());
     let configured =
         netlink.change_link(name.as_str(), vec![mark]).and_then(|()| netlink.set_up(name.as_str()));

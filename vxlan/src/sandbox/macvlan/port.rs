@@ -49,9 +49,10 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
         .inside
         .assign_nsid(&sandbox_ns)
         .map_err(failed("assign a namespace id to the sandbox"))?;
-    let mut found = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
+
+    let mut existing = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
     let host_ifname = ports::host_name(spec.endpoint);
-    let (ifname, new) = match found.remove(&spec.endpoint) {
+    let (ifname, new) = match existing.remove(&spec.endpoint) {
         Some(port) if port.nsid == nsid => (port.name, false),
         other => {
             // The endpoint has moved to another sandbox, so the old macvlan is stale.
@@ -62,6 +63,7 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
             (create(&mut attachment, &sandbox_ns)?, true)
         }
     };
+
     let sandbox_link =
         SandboxLink { sandbox_ns, ifname, host_ifname, new, segment: SegmentKind::Lan };
     let configured = prepare(&attachment, &sandbox_link)
@@ -84,6 +86,7 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
     let failed = |step| kernel(spec.endpoint, step);
     let temporary_name = ports::host_name(spec.endpoint);
     inside.delete_link(&temporary_name).map_err(failed("delete the stale port"))?;
+
     let mtu = spec.mtu.or(*mtu).map_or(parent.mtu, u32::from);
     let mut message = link::macvlan(&temporary_name, parent.index, *mode, namespace);
     message.attributes.push(LinkAttribute::Address(spec.mac.octets().to_vec()));
@@ -95,6 +98,7 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
     };
     retry(busy, || parent.netlink.create_link(message.clone()))
         .map_err(failed("create the port"))?;
+
     let label = Label::of(spec).to_string();
     let moved = inside
         .change_link(&temporary_name, vec![LinkAttribute::IfAlias(label)])
@@ -122,6 +126,7 @@ fn move_to_sandbox(
         Netlink::open(sandbox_ns).map_err(failed("open a netlink socket in the sandbox"))?;
     let links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
     let ifname = attach::choose_name(spec, &links)?;
+
     let namespace = LinkAttribute::NetNsFd(sandbox_ns.file().as_raw_fd());
     let named = vec![namespace, LinkAttribute::IfName(ifname.clone())];
     inside.change_link_at(index, named).map_err(failed("move the port into the sandbox"))?;
@@ -133,12 +138,14 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
     let Attachment { spec, mode, .. } = attachment;
     let failed = |step| kernel(spec.endpoint, step);
     let with_v6 = spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6());
+
     // An endpoint without an IPv6 address must not autoconfigure one from the LAN's routers.
     let disabled = if with_v6 { "0" } else { "1" };
     let settings = [("accept_ra", "0"), ("disable_ipv6", disabled)];
     let settings =
         settings.map(|(key, value)| (format!("ipv6/conf/{}/{key}", sandbox_link.ifname), value));
     sandbox_link.set(spec, "configure the interface", &settings)?;
+
     let mut netlink = Netlink::open(&sandbox_link.sandbox_ns)
         .map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {
@@ -149,7 +156,8 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
             .change_link(&sandbox_link.ifname, vec![mac])
             .map_err(failed("set the MAC address"))?;
     }
-    // A previous endpoint with the same MAC address may still be being deleted.
+
+    // Retry while the kernel is still deleting a previous endpoint with the same MAC address.
     let busy =
         |error: &NetlinkError| matches!(error.errno(), Some(Errno::EADDRINUSE | Errno::EBUSY));
     retry(busy, || netlink.set_up(&sandbox_link.ifname)).map_err(|error| {
@@ -185,7 +193,7 @@ pub(crate) fn delete_all(inside: &mut Netlink) -> Result<(), NetlinkError> {
 
 /// Finds weft's macvlans in every sandbox that has an id in the network's namespace.
 fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, NetlinkError> {
-    let mut found = BTreeMap::new();
+    let mut macvlans = BTreeMap::new();
     for nsid in inside.nsids()? {
         let links = match inside.links_in(nsid) {
             Ok(links) => links,
@@ -194,11 +202,11 @@ fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, Netli
             Err(error) => return Err(error),
         };
         let ports = links.into_values().filter_map(|link| Some((label(&link)?, link)));
-        found.extend(ports.map(|(label, Link { index, name, .. })| {
+        macvlans.extend(ports.map(|(label, Link { index, name, .. })| {
             (label.endpoint, MacvlanPort { nsid, index, name })
         }));
     }
-    Ok(found)
+    Ok(macvlans)
 }
 
 fn label(link: &Link) -> Option<Label> {

@@ -36,16 +36,22 @@ pub(crate) fn delete_departed(
 /// Returns the requests that delete the entry in `body` and its continuation on the host, if the
 /// entry's endpoint has left.
 fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request, Option<Request>)> {
-    let (original, reply) = (attribute(body, CTA_TUPLE_ORIG)?, attribute(body, CTA_TUPLE_REPLY)?);
-    let (client, server) = (address(original, SOURCE)?, address(original, DESTINATION)?);
+    let original = attribute(body, CTA_TUPLE_ORIG)?;
+    let reply = attribute(body, CTA_TUPLE_REPLY)?;
+    let client = address(original, SOURCE)?;
+    let server = address(original, DESTINATION)?;
     let mark = attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default();
     let is_ingress = mark & ROUTER_BIT != 0;
     let is_masqueraded =
         !is_ingress && address(reply, SOURCE)? == server && address(reply, DESTINATION)? != client;
-    // The host's direct connections to an endpoint are masqueraded to the gateway.
-    if !(has_left(if is_ingress { server } else { client }) || is_masqueraded && has_left(server)) {
+
+    // A masqueraded entry may also be the host's direct connection to an endpoint, which is its server.
+    let endpoint = if is_ingress { server } else { client };
+    let is_departed = has_left(endpoint) || (is_masqueraded && has_left(server));
+    if !is_departed {
         return None;
     }
+
     let delete = |identity| request(IPCTNL_MSG_CT_DELETE, family_of(client), identity);
     let outside = is_masqueraded.then(|| inverse(reply)).flatten();
     Some((delete(identity(body, original)), outside.map(delete)))

@@ -70,6 +70,7 @@ impl Socket {
         let (first, bytes) =
             self.encode(requests.map(|(message, flags)| (message, flags | NLM_F_ACK)));
         let mut failure = self.send(&bytes).err();
+
         while failure.is_none() && results.iter().any(Option::is_none) {
             let received = self.receive(0, |message| {
                 let index = message.sequence_number().wrapping_sub(first) as usize;
@@ -80,6 +81,7 @@ impl Socket {
             });
             failure = received.err();
         }
+
         // A socket error is reported for the first request that has no acknowledgement.
         let mut unanswered = || Err(failure.take().unwrap_or(NetlinkError::Unanswered));
         results.into_iter().map(|result| result.unwrap_or_else(&mut unanswered)).collect()
@@ -100,6 +102,7 @@ impl Socket {
             let _ = setsockopt(&self.inner, sockopt::SndBufForce, &self.send_buffer_bytes);
         }
         self.send(&bytes).map_err(|error| (0, error))?;
+
         let mut result = Ok(());
         loop {
             let received = self.receive(libc::MSG_DONTWAIT, |message| {
@@ -171,6 +174,7 @@ impl Socket {
                 Dump::Aborted => {}
             }
         }
+
         let entries = merged.ok_or(NetlinkError::Interrupted)?;
         Ok(entries.into_iter().map(|(_, value)| value).collect())
     }
@@ -180,7 +184,8 @@ impl Socket {
         request: &impl NetlinkSerializable,
         collect: &impl Fn(&mut T, Message<'_>),
     ) -> Result<Dump<T>, NetlinkError> {
-        let (mut entries, mut interrupted) = (T::default(), false);
+        let mut entries = T::default();
+        let mut interrupted = false;
         let result = self.exchange(request, NLM_F_DUMP, |message| {
             interrupted |= message.flags() & NLM_F_DUMP_INTR != 0;
             if let NLMSG_ERROR | NLMSG_DONE = message.message_type() {
@@ -189,6 +194,7 @@ impl Socket {
             collect(&mut entries, message);
             None
         });
+
         match result {
             Ok(()) if interrupted => Ok(Dump::Interrupted(entries)),
             Ok(()) => Ok(Dump::Consistent(entries)),
@@ -208,6 +214,7 @@ impl Socket {
     ) -> Result<T, NetlinkError> {
         let (sequence, bytes) = self.encode([(request, flags)].into_iter());
         self.send(&bytes)?;
+
         let mut result = None;
         loop {
             self.receive(0, |message| {
@@ -226,15 +233,18 @@ impl Socket {
         &mut self,
         requests: impl Iterator<Item = (&'a M, u16)>,
     ) -> (u32, Vec<u8>) {
-        let (first, mut bytes) = (self.sequence.wrapping_add(1), Vec::new());
+        let first = self.sequence.wrapping_add(1);
+        let mut bytes = Vec::new();
         for (message, flags) in requests {
             self.sequence = self.sequence.wrapping_add(1);
-            let (start, length) = (bytes.len(), NLMSG_HDRLEN + message.buffer_len());
+            let start = bytes.len();
+            let length = NLMSG_HDRLEN + message.buffer_len();
             let mut header = NetlinkHeader::default();
             header.length = length as u32;
             header.message_type = message.message_type();
             header.flags = NLM_F_REQUEST | flags;
             header.sequence_number = self.sequence;
+
             bytes.resize(start + length.next_multiple_of(NLMSG_ALIGNTO), 0);
             header.emit(&mut bytes[start..]);
             message.serialize(&mut bytes[start + NLMSG_HDRLEN..start + length]);
@@ -301,6 +311,7 @@ fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
     if code >= 0 {
         return Ok(());
     }
+
     let attributes =
         rest.get(attributes_offset..).filter(|_| message.flags() & NLM_F_ACK_TLVS != 0);
     let text = NlasIterator::new(attributes.unwrap_or_default())

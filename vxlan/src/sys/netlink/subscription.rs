@@ -102,16 +102,17 @@ pub(crate) fn drain<T: Copy + Ord>(
     lost: T,
     mut classify: impl FnMut(Message<'_>) -> Option<T>,
 ) -> Option<T> {
-    let (mut found, mut buffer) = (None, ReceiveBuffer::take());
+    let mut greatest = None;
+    let mut buffer = ReceiveBuffer::take();
     loop {
         match socket.recv(&mut &mut buffer[..], libc::MSG_DONTWAIT) {
             Ok(length) => {
-                found = messages(&buffer[..length]).filter_map(&mut classify).max().max(found)
+                greatest = messages(&buffer[..length]).filter_map(&mut classify).max().max(greatest)
             }
             Err(error) => match error.raw_os_error() {
-                Some(libc::EAGAIN) => return found,
-                Some(libc::ENOBUFS) => found = found.max(Some(lost)),
-                _ => return found.max(Some(lost)),
+                Some(libc::EAGAIN) => return greatest,
+                Some(libc::ENOBUFS) => greatest = greatest.max(Some(lost)),
+                _ => return greatest.max(Some(lost)),
             },
         }
     }

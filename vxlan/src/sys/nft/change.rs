@@ -68,9 +68,9 @@ pub(crate) struct Edit {
 
 impl From<&Elements> for Objects {
     fn from(elements: &Elements) -> Self {
-        let sets = elements.iter().map(|((table, name), all)| {
-            let all = all.iter().map(|(key, value)| (bytes(key), value_of(value)));
-            ((*table, (*name).to_owned()), all.collect_tree())
+        let sets = elements.iter().map(|((table, name), contents)| {
+            let contents = contents.iter().map(|(key, value)| (bytes(key), value_of(value)));
+            ((*table, (*name).to_owned()), contents.collect_tree())
         });
         Self { elements: sets.collect_tree(), ..Self::default() }
     }
@@ -96,8 +96,8 @@ impl ActualRules {
             actual.chains.extend(nft.chains(table)?);
             actual.sets.extend(nft.sets(table)?);
         }
-        for set in actual.sets.iter().filter(|set| is_managed(set)) {
-            actual.elements.insert(set.clone(), nft.contents((set.0, &set.1))?);
+        for set @ (table, name) in actual.sets.iter().filter(|set| is_managed(set)) {
+            actual.elements.insert(set.clone(), nft.contents((*table, name))?);
         }
         Ok(actual)
     }
@@ -121,21 +121,26 @@ impl ActualRules {
         wanted: Objects,
         keeps: impl Fn(&Name) -> bool,
     ) -> Option<Change> {
-        let (labels, declared) = (ruleset.labels(), ruleset.set_names());
+        let labels = ruleset.labels();
+        let declared = ruleset.set_names();
         let has_rules = labels.iter().all(|(chain, labels)| self.chains.get(chain) == Some(labels));
         if !has_rules || !declared.is_subset(&self.sets) {
             return None;
         }
+
         let Objects { mut sets, mut chains, elements } = wanted;
         let is_surplus = |name: &&Name| !labels.contains_key(name) && !chains.contains_key(name);
         let gone_chains = self.chains.keys().filter(is_surplus).cloned().collect();
         let undeclared = self.sets.difference(&declared);
         let gone_sets = undeclared.filter(|name| !sets.contains_key(name)).cloned().collect();
+
+        // Write only the sets that are missing, and the chains that are missing or modified.
         sets.retain(|name, _| !self.sets.contains(name));
-        chains.retain(|name, rules| {
-            let labels = (0..rules.len()).map(|index| Some(rule_label(&name.1, index)));
-            self.chains.get(name).is_none_or(|found| !labels.eq(found.iter().cloned()))
+        chains.retain(|chain @ (_, name), rules| {
+            let labels = (0..rules.len()).map(|index| Some(rule_label(name, index)));
+            self.chains.get(chain).is_none_or(|actual| !labels.eq(actual.iter().cloned()))
         });
+
         let mut change = Change {
             new_sets: sets,
             new_chains: chains,
@@ -144,8 +149,9 @@ impl ActualRules {
             ..Change::default()
         };
         for (set, wanted) in elements {
-            let (found, keep) = (self.elements.get(&set), keeps(&set));
-            change.edit(set, found.unwrap_or(&Contents::new()), &wanted, keep);
+            let actual = self.elements.get(&set);
+            let keep = keeps(&set);
+            change.edit(set, actual.unwrap_or(&Contents::new()), &wanted, keep);
         }
         Some(change)
     }
@@ -172,12 +178,13 @@ impl Change {
             gone_chains: gone.chains.into_keys().collect(),
             gone_sets: gone.sets.into_keys().collect(),
         };
+
         for (set, wanted) in new.elements {
-            let found = gone.elements.remove(&set).unwrap_or_default();
-            change.edit(set, &found, &wanted, false);
+            let actual = gone.elements.remove(&set).unwrap_or_default();
+            change.edit(set, &actual, &wanted, false);
         }
-        for (set, found) in gone.elements {
-            change.edit(set, &found, &Contents::new(), false);
+        for (set, actual) in gone.elements {
+            change.edit(set, &actual, &Contents::new(), false);
         }
         change
     }
@@ -186,9 +193,9 @@ impl Change {
         *self == Self::default()
     }
 
-    /// Adds the edits from `found` to `wanted`. Surplus elements stay if `keep` is set.
-    fn edit(&mut self, set: Name, found: &Contents, wanted: &Contents, keep: bool) {
-        let differing = differences(found, wanted).filter(|(.., new)| new.is_some() || !keep);
+    /// Adds the edits from `actual` to `wanted`. Surplus elements stay if `keep` is set.
+    fn edit(&mut self, set: Name, actual: &Contents, wanted: &Contents, keep: bool) {
+        let differing = differences(actual, wanted).filter(|(.., new)| new.is_some() || !keep);
         let edits: Vec<_> = differing
             .map(|(key, old, new)| Edit {
                 key: key.clone(),
@@ -196,7 +203,9 @@ impl Change {
                 new: new.cloned(),
             })
             .collect();
-        self.edits.extend((!edits.is_empty()).then_some((set, edits)));
+        if !edits.is_empty() {
+            self.edits.insert(set, edits);
+        }
     }
 }
 
@@ -217,7 +226,7 @@ impl Nft {
         // Create chains before the maps that point to them, and fill constant maps before adding
         // the rules that use them.
         let mut requests =
-            Vec::from_iter(change.new_chains.keys().map(|it| new_chain(it.0, &it.1)));
+            Vec::from_iter(change.new_chains.keys().map(|(table, name)| new_chain(*table, name)));
         for ((table, name), EncodedSet { declaration, constants }) in &change.new_sets {
             requests.push(declaration.clone());
             requests.extend(add_elements(*table, name, constants));
@@ -228,6 +237,7 @@ impl Nft {
                 new_rule(*table, name, rule).labelled(&rule_label(name, index))
             }));
         }
+
         let mut edited = 0;
         for ((table, name), edits) in steps {
             if edited > 0 && edited + edits.len() > limit {
@@ -240,6 +250,7 @@ impl Nft {
             let new = edits.into_iter().filter_map(|edit| Some((edit.key, edit.new?)));
             requests.extend(add_elements(table, &name, &new.collect::<Vec<_>>()));
         }
+
         // Delete in reverse dependency order.
         requests.extend(change.gone_chains.iter().map(|(table, name)| flush_chain(*table, name)));
         requests.extend(change.gone_sets.iter().map(|(table, name)| delete_set(*table, name)));

@@ -69,8 +69,13 @@ impl Expressions {
     /// Matches `text` at `offset` in the transport header, ignoring the case of ASCII letters.
     pub(crate) fn text(&mut self, offset: u32, text: &[u8]) -> &mut Self {
         for (at, part) in (offset..).step_by(REGISTER_BYTES).zip(text.chunks(REGISTER_BYTES)) {
-            let mask = part.iter().map(|it| if it.is_ascii_alphabetic() { !0x20 } else { 0xff });
-            let (mask, length): (Vec<u8>, _) = (mask.collect(), part.len() as u32);
+            // Clearing bit 0x20 turns a letter into upper case.
+            let mask: Vec<u8> = part
+                .iter()
+                .map(|byte| if byte.is_ascii_alphabetic() { !0x20 } else { 0xff })
+                .collect();
+            let length = part.len() as u32;
+
             self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, at, length, Register::ONE);
             self.push("bitwise", |data| {
                 data.number(NFTA_BITWISE_SREG, Register::ONE.0);

@@ -145,6 +145,7 @@ fn change_elements(empty: &Request, items: &[(Vec<u8>, Value)]) -> Vec<Request> 
             Value::Chain(chain) => element.nest(NFTA_SET_ELEM_DATA, |data| goto(data, chain)),
         }
     };
+
     let chunk = |chunk: &[_]| {
         let mut request = empty.clone();
         request.body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {

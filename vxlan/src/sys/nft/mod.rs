@@ -200,10 +200,11 @@ impl Nft {
             let policy = attribute(&response.body, NFTA_CHAIN_POLICY).and_then(number);
             // weft's chains all have policy `accept`. Report any other policy as an unlabelled
             // rule.
-            let foreign = policy.filter(|policy| *policy != NF_ACCEPT).map(|_| None);
-            let name = name(NFTA_CHAIN_NAME).unwrap_or_default();
-            chains.insert((table, name), foreign.into_iter().collect());
+            let has_foreign_policy = policy.is_some_and(|policy| policy != NF_ACCEPT);
+            let labels = if has_foreign_policy { vec![None] } else { Vec::new() };
+            chains.insert((table, name(NFTA_CHAIN_NAME).unwrap_or_default()), labels);
         }
+
         for Response { body, .. } in self.socket.dump(&about(NFT_MSG_GETRULE, table))? {
             let Some(chain) = attribute(&body, NFTA_RULE_CHAIN).map(text) else { continue };
             let label = attribute(&body, NFTA_RULE_USERDATA).and_then(comment);
@@ -229,7 +230,7 @@ impl Nft {
         let sets = responses.iter().filter_map(|response| {
             let flags = attribute(&response.body, NFTA_SET_FLAGS).and_then(number).unwrap_or(0);
             let name = attribute(&response.body, NFTA_SET_NAME).map(text)?;
-            // Anonymous sets belong to a rule and are deleted with it.
+            // Skip anonymous sets, which belong to a rule and are deleted with it.
             (flags & NFT_SET_ANONYMOUS == 0).then_some((table, name))
         });
         Ok(sets.collect())

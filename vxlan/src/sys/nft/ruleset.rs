@@ -89,6 +89,7 @@ impl Ruleset {
                 hash.update([0]);
             }
         }
+
         let [a, b, c, d, ..]: [u8; 32] = hash.finalize().into();
         Self {
             sets,
@@ -120,7 +121,8 @@ impl Ruleset {
     /// Returns an `nft -f` script that creates missing objects and replaces the rules of each
     /// chain. Existing set elements are kept.
     pub(crate) fn script(&self) -> String {
-        self.tables().into_iter().fold(self.extra_script.to_owned(), |mut script, table| {
+        let mut script = self.extra_script.to_owned();
+        for table in self.tables() {
             let _ = writeln!(script, "add table {table}");
             script.extend(
                 self.sets.iter().filter(|set| set.table == table).map(Declaration::command),
@@ -134,9 +136,11 @@ impl Ruleset {
                     hook.unwrap_or_default()
                 );
             }
+
             for chain in self.chains_of(table) {
                 let _ = writeln!(script, "flush chain {table} {}", chain.name);
             }
+
             let _ = writeln!(script, "table {table} {{");
             for chain in self.chains_of(table) {
                 let _ = writeln!(script, "\tchain {} {{", chain.name);
@@ -145,8 +149,9 @@ impl Ruleset {
                 }
                 script += "\t}\n";
             }
-            script + "}\n"
-        })
+            script += "}\n";
+        }
+        script
     }
 
     /// Returns an `nft -f` script that recreates the tables with only this ruleset and `elements`.
@@ -293,14 +298,14 @@ impl Field {
 
 /// Encodes a key or value. Each field of a concatenation is padded to four bytes.
 pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
-    let mut all = Vec::with_capacity(fields.len() * size_of::<Ipv6Addr>());
+    let mut encoded = Vec::with_capacity(fields.len() * size_of::<Ipv6Addr>());
     for field in fields {
-        field.encode(&mut all);
+        field.encode(&mut encoded);
         if fields.len() > 1 {
-            all.resize(all.len().next_multiple_of(4), 0);
+            encoded.resize(encoded.len().next_multiple_of(4), 0);
         }
     }
-    all
+    encoded
 }
 
 pub(super) fn marking_chain(mark: u32) -> String {

@@ -57,7 +57,8 @@ pub(crate) fn plan_elements(
     after: &Elements,
     actual: &ActualRules,
 ) -> Vec<RulesOp> {
-    let (former, wanted) = (Objects::from(before), Objects::from(after));
+    let former = Objects::from(before);
+    let wanted = Objects::from(after);
     let mut found = Objects::default();
     for (set, contents) in &wanted.elements {
         let Some(held) = actual.elements.get(set) else { continue };
@@ -94,6 +95,7 @@ impl KernelTable for KernelRules<'_> {
         {
             return Ok(Arc::clone(actual));
         }
+
         let managed = Vec::from_iter(self.desired.iter().flat_map(|(_, elements)| elements.keys()));
         let is_managed =
             |(table, name): &Name| managed.iter().any(|set| **set == (*table, name.as_str()));
@@ -111,6 +113,7 @@ impl KernelRules<'_> {
     fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
         // Taking the cache forces the next pass to reread the kernel if this operation fails.
         let Some((foreign, mut actual)) = self.known.0.take() else { return Ok(()) };
+
         match (op, self.desired) {
             (RulesOp::Load { keep, .. }, Some((ruleset, elements))) => {
                 self.load(ruleset, elements, &actual, keep)?;
@@ -159,9 +162,10 @@ impl KernelRules<'_> {
 fn clearing(actual: &ActualRules, kept: &BTreeSet<(Table, &str)>) -> Option<String> {
     let is_kept = |(table, name): &&(Table, String)| kept.contains(&(*table, name.as_str()));
     let tables: BTreeSet<_> = actual.sets.iter().filter(is_kept).map(|set| set.0).collect_tree();
+
     let mut script = removal(&(&actual.tables - &tables));
     for table in &tables {
-        // Rules refer to sets and chains, and maps can refer to chains.
+        // Delete rules, then sets, then chains, because each kind can refer to the later ones.
         let _ = writeln!(script, "flush table {table}");
         for (_, set) in actual.sets.iter().filter(|set| set.0 == *table && !is_kept(set)) {
             let _ = writeln!(script, "delete set {table} {set}");

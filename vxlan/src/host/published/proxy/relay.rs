@@ -28,7 +28,8 @@ const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
 /// Copies data in both directions until both peers have closed. If it fails or is dropped, both
 /// connections are reset, so that neither peer mistakes a truncated stream for a complete one.
 pub(super) async fn relay(client: TcpStream, backend: TcpStream) -> io::Result<()> {
-    let (client, backend) = (Side::new(client)?, Side::new(backend)?);
+    let client = Side::new(client)?;
+    let backend = Side::new(backend)?;
     tokio::select! {
         outcome = forward(&client, &backend) => outcome?,
         outcome = forward(&backend, &client) => outcome?,
@@ -48,14 +49,17 @@ async fn forward(from: &Side, to: &Side) -> io::Result<()> {
             }
             from.failure().await;
         }
+
         to.flush().await?;
         Err(io::ErrorKind::ConnectionReset.into())
     };
+
     let deadline = async {
         from.failure().await;
         time::sleep(FLUSH_TIMEOUT).await;
         Err(io::ErrorKind::TimedOut.into())
     };
+
     tokio::select! {
         outcome = deliver => outcome,
         outcome = deadline => outcome,
@@ -93,8 +97,12 @@ impl Side {
         stream.set_zero_linger()?;
         stream.set_nodelay(true)?;
         SockRef::from(&stream).set_tcp_keepalive(&KEEPALIVE)?;
-        let (has_closed, was_reset, failed) = Default::default();
-        Ok(Self { stream, has_closed, was_reset, failed })
+        Ok(Self {
+            stream,
+            has_closed: AtomicBool::new(false),
+            was_reset: AtomicBool::new(false),
+            failed: CancellationToken::new(),
+        })
     }
 
     fn socket(&self) -> SockRef<'_> {

@@ -41,7 +41,9 @@ impl FromStr for Cidr {
 
     fn from_str(text: &str) -> Result<Self, InvalidCidr> {
         let invalid = |why: String| InvalidCidr { text: text.to_owned(), why };
-        let net = parse::cidr(text).map_err(|it| invalid(format!("expected {}", it.expected())))?;
+        let net =
+            parse::cidr(text).map_err(|error| invalid(format!("expected {}", error.expected())))?;
+
         // `IpNet` reads leading zeros as decimal, but other programs read them as octal.
         if text.split('/').next().is_none_or(|ip| parse::address(ip).is_err()) {
             return Err(invalid("write the address without leading zeros".into()));

@@ -8,7 +8,9 @@ pub fn differences<'a, K: Ord, V: PartialEq>(
     before: &'a BTreeMap<K, V>,
     after: &'a BTreeMap<K, V>,
 ) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
-    let (mut before, mut after) = (before.iter().peekable(), after.iter().peekable());
+    let mut before = before.iter().peekable();
+    let mut after = after.iter().peekable();
+
     iter::from_fn(move || {
         loop {
             let order = match (before.peek(), after.peek()) {
@@ -16,9 +18,12 @@ pub fn differences<'a, K: Ord, V: PartialEq>(
                 (Some(_), None) => Ordering::Less,
                 (None, _) => Ordering::Greater,
             };
-            let (old, new) = (before.next_if(|_| order.is_le()), after.next_if(|_| order.is_ge()));
+
+            let old = before.next_if(|_| order.is_le());
+            let new = after.next_if(|_| order.is_ge());
             let (key, _) = old.or(new)?;
-            let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
+            let old = old.map(|(_, value)| value);
+            let new = new.map(|(_, value)| value);
             if old != new {
                 return Some((key, old, new));
             }

@@ -6,8 +6,10 @@
 #[doc(hidden)]
 pub fn indent_json(compact: &str) -> String {
     let mut text = String::with_capacity(compact.len() * 2);
-    let (mut depth, mut is_in_string) = (0, false);
+    let mut depth = 0;
+    let mut is_in_string = false;
     let mut characters = compact.chars().peekable();
+
     while let Some(character) = characters.next() {
         if !is_in_string && matches!(character, '}' | ']') {
             depth -= 1;

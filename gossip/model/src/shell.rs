@@ -40,13 +40,18 @@ pub trait Argument {
 impl ShellCommand {
     /// Use [`command!`](crate::command) instead.
     pub fn new(template: &str, arguments: &[&dyn Argument]) -> Self {
-        let (mut line, mut arguments) = (String::new(), arguments.iter());
+        let mut line = String::new();
+        let mut arguments = arguments.iter();
+
         for part in template.split_whitespace() {
-            let mut next = || arguments.next().map(|it| it.words()).unwrap_or_default();
+            let mut next_words =
+                || arguments.next().map(|argument| argument.words()).unwrap_or_default();
             if part == "{}" {
-                next().iter().for_each(|word| push(&mut line, word));
+                for word in &next_words() {
+                    push(&mut line, word);
+                }
             } else if let Some((first, rest)) = part.split_once("{}") {
-                let rest = rest.split("{}").map(|text| next().join(",") + text);
+                let rest = rest.split("{}").map(|text| next_words().join(",") + text);
                 push(&mut line, &(first.to_owned() + &String::from_iter(rest)));
             } else {
                 line.extend([" ", part]);

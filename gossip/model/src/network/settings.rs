@@ -48,9 +48,10 @@ impl PortRange {
     pub fn is_within(&self, ranges: &[Self]) -> bool {
         let mut next = Some(self.first);
         while let Some(port) = next.filter(|port| *port <= self.last) {
-            let has_port = |it: &&Self| (it.first..=it.last).contains(&port);
-            let mut same = ranges.iter().filter(|it| it.protocol == self.protocol);
-            let Some(range) = same.find(has_port) else { return false };
+            let has_port = |range: &&Self| {
+                range.protocol == self.protocol && (range.first..=range.last).contains(&port)
+            };
+            let Some(range) = ranges.iter().find(has_port) else { return false };
             next = range.last.checked_add(1);
         }
         true
@@ -81,7 +82,8 @@ impl PortRange {
     /// Returns the ports that are in both ranges, if any.
     #[doc(hidden)]
     pub fn intersection(&self, other: &Self) -> Option<Self> {
-        let (first, last) = (self.first.max(other.first), self.last.min(other.last));
+        let first = self.first.max(other.first);
+        let last = self.last.min(other.last);
         (self.protocol == other.protocol && first <= last).then_some(Self { first, last, ..*self })
     }
 }

@@ -37,7 +37,9 @@ impl PolicyPorts {
         match self {
             Self::All => true,
             Self::Listed(ports) => port.is_some_and(|port| ports.contains(&port)),
-            Self::Ranges(all) => port.is_some_and(|port| all.iter().any(|it| it.contains(port))),
+            Self::Ranges(ranges) => {
+                port.is_some_and(|port| ranges.iter().any(|range| range.contains(port)))
+            }
         }
     }
 
@@ -76,7 +78,8 @@ impl PortRange {
     /// Returns the first and the last port.
     #[doc(hidden)]
     pub fn ends(&self) -> (PolicyPort, PolicyPort) {
-        let (protocol, PortSpan { first, last }) = (self.protocol(), self.span());
+        let protocol = self.protocol();
+        let PortSpan { first, last } = self.span();
         (PolicyPort { protocol, port: first }, PolicyPort { protocol, port: last })
     }
 
@@ -95,17 +98,20 @@ impl PortRange {
     /// Sorts `ranges`, and joins those that overlap or touch.
     #[doc(hidden)]
     pub fn merged(ranges: impl IntoIterator<Item = Self>) -> Vec<Self> {
-        let mut all = Vec::from_iter(ranges);
-        all.sort();
-        all.dedup_by(|next, kept| {
-            let ((first, end), (start, last)) = (kept.ends(), next.ends());
-            let joins = start.protocol == end.protocol && start.port <= end.port.saturating_add(1);
+        let mut merged = Vec::from_iter(ranges);
+        merged.sort();
+
+        merged.dedup_by(|next, kept| {
+            let (kept_first, kept_last) = kept.ends();
+            let (next_first, next_last) = next.ends();
+            let joins = next_first.protocol == kept_last.protocol
+                && next_first.port <= kept_last.port.saturating_add(1);
             if joins {
-                *kept = Self::between(first, last.max(end));
+                *kept = Self::between(kept_first, next_last.max(kept_last));
             }
             joins
         });
-        all
+        merged
     }
 }
 

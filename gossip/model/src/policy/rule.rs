@@ -48,7 +48,8 @@ pub enum Egress {
 impl PolicyRule {
     /// Creates an enforced rule for all ports.
     pub fn new(action: PolicyAction, from: Selector, target: impl Into<PolicyTarget>) -> Self {
-        let (target, ports) = (target.into(), PolicyPorts::All);
+        let target = target.into();
+        let ports = PolicyPorts::All;
         Self { action, audit: false, from, target, ports, is_widened: false }
     }
 
@@ -87,20 +88,26 @@ impl PolicyRule {
     }
 
     pub fn ranges(&self) -> &[Cidr] {
-        let mut all = self.egress().iter();
-        all.find_map(|it| if let Egress::Ranges(ranges) = it { Some(&ranges[..]) } else { None })
-            .unwrap_or_default()
+        for egress in self.egress() {
+            if let Egress::Ranges(ranges) = egress {
+                return ranges;
+            }
+        }
+        &[]
     }
 
     pub fn domains(&self) -> &[Domain] {
-        let mut all = self.egress().iter();
-        all.find_map(|it| if let Egress::Domains(names) = it { Some(&names[..]) } else { None })
-            .unwrap_or_default()
+        for egress in self.egress() {
+            if let Egress::Domains(domains) = egress {
+                return domains;
+            }
+        }
+        &[]
     }
 
     /// Returns whether this is a domain policy, even if none of its domains can be read.
     pub fn has_domains(&self) -> bool {
-        self.egress().iter().any(|it| matches!(it, Egress::Domains(_)))
+        self.egress().iter().any(|egress| matches!(egress, Egress::Domains(_)))
     }
 
     /// Returns whether the rule allows lookups without egress.
@@ -114,7 +121,7 @@ impl PolicyRule {
     }
 
     fn has_lookups(&self) -> bool {
-        self.egress().iter().any(|it| matches!(it, Egress::Lookups(_)))
+        self.egress().iter().any(|egress| matches!(egress, Egress::Lookups(_)))
     }
 
     pub fn is_to_host(&self) -> bool {
@@ -169,8 +176,8 @@ impl PolicyRule {
 
     fn lists(&self, name: &str) -> bool {
         self.egress().iter().any(|egress| match egress {
-            Egress::Domains(domains) => domains.iter().any(|it| it.matches(name)),
-            Egress::Lookups(names) => names.iter().any(|it| it.matches(name)),
+            Egress::Domains(domains) => domains.iter().any(|domain| domain.matches(name)),
+            Egress::Lookups(names) => names.iter().any(|pattern| pattern.matches(name)),
             Egress::Ranges(_) | Egress::Host => false,
         })
     }

@@ -18,18 +18,24 @@ impl fmt::Display for Selector {
         if self.is_any() {
             return f.write_str("*");
         }
-        let is_label = |text: &&String| text.parse::<Label>().is_ok_and(|it| it.as_str() == *text);
+
+        let is_label =
+            |text: &&String| text.parse::<Label>().is_ok_and(|label| label.as_str() == *text);
         let project = self.labels.get(COMPOSE_PROJECT).filter(is_label);
-        let qualified = self.name.as_ref().zip(project).map(|(name, it)| format!("{name}.{it}"));
-        let is_short = qualified.is_some();
-        let labels = self.conditions().filter(|(key, _)| !is_short || *key != COMPOSE_PROJECT);
+        let qualified =
+            self.name.as_ref().zip(project).map(|(name, project)| format!("{name}.{project}"));
+        let name_has_project = qualified.is_some();
+
+        let labels =
+            self.conditions().filter(|(key, _)| !name_has_project || *key != COMPOSE_PROJECT);
         let labels = labels.map(|(key, value)| {
             // A value may contain `=`, but a leading one would read as the `==` operator.
             format!("{}={}", encode(key, |_| false), encode(value, |at| at > 0))
         });
+
         let name = qualified.or_else(|| self.name.as_ref().map(ToString::to_string));
-        let all: Vec<_> = name.into_iter().chain(labels).collect();
-        f.write_str(&all.join(","))
+        let terms: Vec<_> = name.into_iter().chain(labels).collect();
+        f.write_str(&terms.join(","))
     }
 }
 
@@ -111,7 +117,8 @@ fn encode(text: &str, keeps_equals: impl Fn(usize) -> bool) -> String {
 
 /// Reverses [`encode`]. A `%` without two hexadecimal digits stands for itself.
 fn decode(text: &str) -> Result<String, String> {
-    let (mut decoded, mut rest) = (Vec::new(), text.as_bytes());
+    let mut decoded = Vec::new();
+    let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
         let mut byte = [*first];
         rest = match after.split_at_checked(2) {
@@ -123,6 +130,7 @@ fn decode(text: &str) -> Result<String, String> {
         };
         decoded.extend(byte);
     }
+
     String::from_utf8(decoded)
         .map_err(|_| format!("{text:?} does not decode to UTF-8; write a literal % as %25"))
 }

@@ -84,14 +84,18 @@ impl QualifiedName {
 
     /// Reverses [`record_name`](Self::record_name). Returns `None` for any other label.
     pub fn of_record(name: &Label) -> Option<Self> {
-        let (text, suffix) = name.as_str().rsplit_once('-').filter(|it| it.1.len() == 8)?;
+        let (text, suffix) =
+            name.as_str().rsplit_once('-').filter(|(_, suffix)| suffix.len() == 8)?;
+
+        // The suffix starts with the lengths of the service and the project, in hexadecimal.
         let length = |at| usize::from_str_radix(&suffix[at..at + 2], 16).ok();
         let (service, rest) = text.split_at_checked(length(0)?)?;
         let (project, rest) = rest.strip_prefix('-')?.split_at_checked(length(2)?)?;
         let namespace = rest.strip_prefix('-').map(str::parse).transpose().ok()?;
-        let found =
+
+        let decoded =
             Self { service: service.parse().ok()?, project: project.parse().ok()?, namespace };
-        (found.record_name().as_ref() == Some(name)).then_some(found)
+        (decoded.record_name().as_ref() == Some(name)).then_some(decoded)
     }
 
     /// Parses `SERVICE` or `SERVICE.PROJECT` into the name of the service's record.
@@ -133,7 +137,9 @@ impl FromStr for QualifiedName {
             Ok([service, job, namespace]) => (service, job, Some(namespace)),
             _ => return Err(format!("invalid name {text:?}: expected SERVICE or SERVICE.PROJECT")),
         };
-        let namespace = namespace.filter(|it| it.as_str() != DEFAULT_NAMESPACE).cloned();
+
+        let namespace =
+            namespace.filter(|namespace| namespace.as_str() != DEFAULT_NAMESPACE).cloned();
         Ok(Self { service: service.clone(), project: project.clone(), namespace })
     }
 }

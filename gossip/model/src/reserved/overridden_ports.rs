@@ -27,9 +27,10 @@ impl OverriddenPorts {
 
     /// Returns whether the declared `service` overrides the labels of its `backend`, except in 0.3.0.
     pub fn applies(service: &Label, backend: &Endpoint) -> bool {
-        let own = backend.service.as_ref().unwrap_or(&backend.name);
+        let backend_service = backend.service.as_ref().unwrap_or(&backend.name);
         backend.has_compose_service_from_plugin()
-            || QualifiedName::of_record(service).is_some_and(|it| it.service == *own)
+            || QualifiedName::of_record(service)
+                .is_some_and(|name| name.service == *backend_service)
     }
 
     pub fn read(extensions: &Extensions) -> Self {
@@ -96,9 +97,10 @@ impl OverriddenPorts {
 }
 
 fn without(range: PortRange, hole: &PortRange) -> [Option<PortRange>; 2] {
-    let Some(hole) = range.intersection(hole).map(|it| it.span()) else {
+    let Some(hole) = range.intersection(hole).map(|overlap| overlap.span()) else {
         return [Some(range), None];
     };
+
     let part = |first, last| {
         (first <= last).then(|| PortRange::new(range.protocol(), PortSpan { first, last }))
     };

@@ -105,14 +105,17 @@ impl Policy {
     /// No release gives another deny policy a reserved label besides those that deserialisation removes.
     fn deny_rule(&self) -> PolicyRule {
         let Self { action, mut from, mut to, ports, to_cidr, audit } = self.clone();
-        let is_unreadable = |it: &Selector| it.labels.keys().any(|key| is_reserved_label(key));
+        let is_unreadable =
+            |selector: &Selector| selector.labels.keys().any(|key| is_reserved_label(key));
         let is_widened = is_unreadable(&from) || is_unreadable(&to);
+
         from.labels.retain(|key, _| !is_reserved_label(key));
         to.labels.remove(AUDIT);
         let ports = match to.labels.remove(PORTS) {
             Some(_) => PolicyPorts::All,
             None => PolicyPorts::new(ports, []),
         };
+
         let is_egress = self.is_egress() || to.labels.contains_key(EGRESS);
         let target = match (is_egress, is_unreadable(&to)) {
             (true, true) => Egress::everywhere().into(),
@@ -125,9 +128,11 @@ impl Policy {
 
     /// Separates the settings from their labels. Skips the items of a list that cannot be read.
     pub fn decode(mut self) -> DecodedPolicy {
-        let (port_ranges, domains, lookups) =
-            (self.take(PORTS), self.take(DOMAINS), self.take(RESOLVE));
+        let port_ranges = self.take(PORTS);
+        let domains = self.take(DOMAINS);
+        let lookups = self.take(RESOLVE);
         let to_host = self.to.labels.remove(HOST).is_some();
+
         let learn_until = self.to.labels.get(LEARN).and_then(|text| text.parse().ok());
         if learn_until.is_some() {
             self.to.labels.remove(LEARN);
@@ -281,12 +286,14 @@ impl From<Policy> for StoredPolicy {
 impl From<StoredPolicy> for Policy {
     /// A reserved label that cannot be decoded stays in the selector, so it is republished unchanged.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
-        if to.is_outside() && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE) {
+        if to.is_outside() && to.labels.get(EGRESS).is_some_and(|value| value == NOWHERE) {
             to.labels.remove(EGRESS);
         }
+
         let ranges = to.labels.get(EGRESS).map(|text| text.split(',').map(str::parse).collect());
         let to_cidr: Vec<_> = ranges.and_then(Result::ok).unwrap_or_default();
         let audit = to.labels.get(AUDIT).is_some_and(|value| value == "true");
+
         for (key, is_decoded) in [(EGRESS, !to_cidr.is_empty()), (AUDIT, audit)] {
             if is_decoded {
                 to.labels.remove(key);

@@ -70,12 +70,14 @@ impl Closed {
     /// narrower copy stays visible.
     fn hide(service: &mut Service) {
         let extensions = service.extensions();
-        let narrowing = extensions.kinds().filter(|it| it.older_agents == OlderAgents::MustClose);
+        let narrowing =
+            extensions.kinds().filter(|kind| kind.older_agents == OlderAgents::MustClose);
         let needs: Vec<_> = narrowing.map(|kind| kind.name().to_owned()).collect();
         let overridden = OverriddenPorts::read(&extensions);
         if needs.is_empty() && overridden.0.is_empty() || service.is_closed() {
             return;
         }
+
         let mut visible = NetworkSettings::from_record(service);
         let labels = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
         let labels = labels.into_iter().flatten().collect_tree();
@@ -83,6 +85,7 @@ impl Closed {
             visible.label_ports = overridden.remove_from(visible.label_ports);
             service.labels.extend(visible.to_record(service.network).labels);
         }
+
         let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
         let text = serde_json::to_string(&closed).expect("labels have string keys");
         service.labels.insert(CLOSED.into(), text);
@@ -191,7 +194,9 @@ fn from_label(key: &str, value: &str) -> Option<(usize, Publication)> {
     if let Some(at) = key.strip_prefix(PREFIX) {
         return Some((at.parse().ok()?, decode(value).filter(Publication::is_restricted)?));
     }
-    let (at, (count, rest)) = (key.strip_prefix(RANGE_PREFIX)?, value.split_once(' ')?);
+
+    let at = key.strip_prefix(RANGE_PREFIX)?;
+    let (count, rest) = value.split_once(' ')?;
     Some((at.parse().ok()?, decode(rest)?.with_count(count.parse().ok()?)))
 }
 
@@ -199,7 +204,8 @@ fn encode(publication: &Publication) -> String {
     let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from } =
         publication;
     let host_ip = host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
-    let (mode, source) = (word(&MODES, mode), word(&SOURCES, source));
+    let mode = word(&MODES, mode);
+    let source = word(&SOURCES, source);
     let proxied = word(&PROXIED, proxy_protocol);
     let ranges: Vec<_> = allow_from.ranges().iter().map(ToString::to_string).collect();
     format!("{protocol} {host_ip} {port} {target} {mode} {source} {proxied} {}", ranges.join(","))

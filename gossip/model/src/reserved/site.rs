@@ -24,7 +24,8 @@ pub enum SiteRange {
 impl SiteRange {
     pub fn decode(route: IpNet) -> Self {
         let embedded = |net: Ipv6Net| {
-            let (bits, len) = (net.network().to_bits(), net.prefix_len().checked_sub(96)?);
+            let bits = net.network().to_bits();
+            let len = net.prefix_len().checked_sub(96)?;
             let net = Ipv4Net::new(Ipv4Addr::from_bits(bits as u32), len).ok()?;
             match bits >> 32 {
                 POLICY_ROUTE => Some(Self::PolicyRoute(net)),
@@ -32,6 +33,7 @@ impl SiteRange {
                 _ => None,
             }
         };
+
         let IpNet::V6(net) = route else { return Self::Route(route) };
         embedded(net).unwrap_or(Self::Route(route))
     }

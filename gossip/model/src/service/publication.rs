@@ -125,20 +125,26 @@ impl TryFrom<Fields> for Publication {
 
     fn try_from(fields: Fields) -> Result<Self, String> {
         let Fields { protocol, port, target, mode, host_ip, source, proxy_protocol, .. } = fields;
-        let (allow_from, count) = (fields.allow_from, fields.count.map_or(1, NonZeroU16::get));
-        let all =
+        let allow_from = fields.allow_from;
+        let count = fields.count.map_or(1, NonZeroU16::get);
+
+        let single =
             Self { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from };
-        Some(all.with_count(count)).filter(|all| all.count() == count).ok_or_else(|| {
-            format!("a range of {count} ports starting at {} exceeds port 65535", port.max(target))
-        })
+        let publication = single.with_count(count);
+        if publication.count() != count {
+            let start = port.max(target);
+            return Err(format!("a range of {count} ports starting at {start} exceeds port 65535"));
+        }
+        Ok(publication)
     }
 }
 
 impl From<Publication> for Fields {
-    fn from(all: Publication) -> Self {
-        let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, .. } = all;
-        let (allow_from, count) = (all.allow_from, NonZeroU16::new(all.count()));
-        let count = count.filter(|_| all.is_range());
+    fn from(publication: Publication) -> Self {
+        let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, .. } =
+            publication;
+        let allow_from = publication.allow_from;
+        let count = NonZeroU16::new(publication.count()).filter(|_| publication.is_range());
         Self { protocol, port, target, count, mode, host_ip, source, proxy_protocol, allow_from }
     }
 }
@@ -158,7 +164,8 @@ impl FromStr for PortSpan {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (first, last) = text.split_once('-').unwrap_or((text, text));
-        let (first, last) = (parse::port(first)?, parse::port(last)?);
+        let first = parse::port(first)?;
+        let last = parse::port(last)?;
         if first > last {
             return Err(format!("invalid port range {text:?}: the lower port must come first"));
         }

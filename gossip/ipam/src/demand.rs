@@ -173,6 +173,7 @@ pub(crate) fn wants(
         addresses: requests.fixed().filter(|&ip| !held(ip)).collect_tree(),
         ..WantRecord::default()
     };
+
     for family in [Family::V4, Family::V6] {
         let Some(blocks) = local.layout.blocks(family) else { continue };
         let demand = Demand::of(local, own, requests, clock, family);
@@ -180,20 +181,25 @@ pub(crate) fn wants(
         let missing = |addresses: usize| addresses.saturating_sub(demand.free).div_ceil(per_block);
         let needed = missing(demand.pending);
         let desired = missing(demand.pending + demand.reserve);
+
         if needed > 0 {
             wants.urgent.insert(family);
-            let (earlier, count) = (requests.singles(own, family), demand.pending - demand.free);
-            wants.addresses.extend(singles::wanted(local, (own, clock), family, earlier, count));
+            let earlier = requests.singles(own, family);
+            let shortfall = demand.pending - demand.free;
+            wants.addresses.extend(singles::wanted(local, own, clock, family, earlier, shortfall));
         }
+
         for (index, hold) in own.blocks(family) {
             let unit = Unit::Block(family, index);
-            // A successor that missed the delegation would take it for a request, again and again.
+            // Omit a block whose delegation the owner's successor has missed. The successor would
+            // keep treating that block as a new request.
             let is_missed = local.layout.is_inherited(unit)
                 && local.loan(unit).is_none_or(|loan| loan.seq < hold.seq);
             if !is_missed && let Some(lender) = local.layout.lender(unit) {
                 *wants.blocks.entry((lender, family)).or_default() += 1;
             }
         }
+
         for lender in choose(local, own, family, needed, desired) {
             *wants.blocks.entry((lender, family)).or_default() += 1;
         }

@@ -180,10 +180,12 @@ impl<'a> Layout<'a> {
     /// address need checking.
     fn unusable_blocks(self, family: Family) -> BTreeSet<BlockIndex> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
-        let (blocks, unusable) = (Blocks::of(pool), unusable(pool).collect_tree::<BTreeSet<_>>());
+        let blocks = Blocks::of(pool);
+        let unusable = unusable(pool).collect_tree::<BTreeSet<_>>();
         if blocks.size() as usize > unusable.len() {
             return BTreeSet::new();
         }
+
         unusable
             .into_iter()
             .filter_map(|ip| blocks.index_of(ip))

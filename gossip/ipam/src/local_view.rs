@@ -138,7 +138,9 @@ impl<'a> LocalView<'a> {
 
     /// Returns the unmet block requests to `lender` from all live nodes, including this one.
     pub(crate) fn claims(&self, lender: NodeId, family: Family) -> impl Iterator<Item = Claim> {
-        let (borrowed, allowance) = (self.borrowed(lender, family), self.allowance(family));
+        let borrowed = self.borrowed(lender, family);
+        let allowance = self.allowance(family);
+
         self.wants().filter_map(move |(node, want)| {
             let wanted = *want.blocks.get(&(lender, family))? as usize;
             let has = borrowed.get(&node).copied().unwrap_or(0);
@@ -172,7 +174,8 @@ impl<'a> LocalView<'a> {
         &self,
         count: impl FnOnce() -> (usize, BTreeMap<NodeId, usize>),
     ) -> impl Fn(NodeId) -> usize {
-        let (me, counted) = (self.me(), LazyCell::new(count));
+        let me = self.me();
+        let counted = LazyCell::new(count);
         move |node| {
             if Some(node) == me {
                 return usize::MAX;
@@ -184,7 +187,8 @@ impl<'a> LocalView<'a> {
 
     /// Returns the unmet fixed-address requests of live nodes, limited to each node's allowance.
     pub(crate) fn wanted_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
-        let allowances = [Family::V4, Family::V6].map(|it| (it, self.address_allowance(it)));
+        let allowances =
+            [Family::V4, Family::V6].map(|family| (family, self.address_allowance(family)));
         self.wants().filter(|(_, want)| !want.addresses.is_empty()).flat_map(move |(node, want)| {
             let limits =
                 allowances.each_ref().map(|(family, allowance)| (*family, allowance(node)));
@@ -218,14 +222,17 @@ impl<'a> LocalView<'a> {
     /// has reached its limit of unused units. A well-behaved agent uses its units before requesting
     /// more.
     pub(crate) fn refused(&self, family: Family) -> impl Fn(NodeId, &'a WantRecord) -> u64 {
-        let (allowance, address_allowance) =
-            (self.allowance(family), self.address_allowance(family));
+        let allowance = self.allowance(family);
+        let address_allowance = self.address_allowance(family);
+
         move |node, want| {
-            let blocks = want.blocks.iter().filter(|((_, of), _)| *of == family);
+            let blocks =
+                want.blocks.iter().filter(|((_, block_family), _)| *block_family == family);
             let blocks = blocks.map(|(&(lender, _), &wanted)| {
                 let has = self.borrowed(lender, family).get(&node).copied().unwrap_or(0);
                 u64::from(wanted).saturating_sub(has as u64)
             });
+
             // Compute the allowance only for unmet requests, which are rare.
             let blocks = match blocks.sum::<u64>() {
                 missing if missing > 0 && allowance(node) == 0 => missing,

@@ -486,6 +486,7 @@ fn local_view<'a>(network: &'a Network, view: &'a View<'a>, own: &'a State) -> L
 }
 
 fn clock<'a>(timing: &Timing, idle_since: &'a BTreeMap<Unit, u64>, now: u64) -> Clock<'a> {
-    let (quarantine, idle) = (timing.quarantine.as_secs(), timing.idle.as_secs());
+    let quarantine = timing.quarantine.as_secs();
+    let idle = timing.idle.as_secs();
     Clock { now, quarantine, idle, idle_since }
 }

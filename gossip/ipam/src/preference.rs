@@ -114,7 +114,8 @@ impl Popular {
     }
 
     fn within(self, (first, last): (IpAddr, IpAddr)) -> impl Iterator<Item = IpAddr> {
-        let numbers = (number(first)..=number(last)).filter(move |it| self.contains_number(*it));
+        let numbers = (number(first)..=number(last))
+            .filter(move |candidate| self.contains_number(*candidate));
         numbers.map(move |number| address(self.family, number))
     }
 }

@@ -164,11 +164,13 @@ pub(crate) fn check(local: &LocalView<'_>, own: &State, ask: Ask) -> Result<(), 
         Ask::Any(family) => return Err(Refusal::NoPool { network: network(), family }),
         Ask::Fixed(ip) => ip,
     };
+
     let Some(pool) = layout.network().pool_of(ip) else {
         let subnets = layout.network().pools.iter().map(|pool| pool.subnet.to_string());
         let subnets = subnets.collect::<Vec<_>>().join(", ");
         return Err(Refusal::Outside { network: network(), ip, subnets });
     };
+
     let refused = |what: String| Err(Refusal::Reserved { network: network(), ip, what });
     if !pool.subnet.is_host(ip) {
         return refused("not a host address".into());
@@ -179,9 +181,10 @@ pub(crate) fn check(local: &LocalView<'_>, own: &State, ask: Ask) -> Result<(), 
             None => "the gateway".into(),
         });
     }
-    let here = own.leases.get(&ip).map(|lease| (own.node, lease.endpoint));
-    let there = local.view.endpoints.get(&ip).copied().filter(|(node, _)| *node != own.node);
-    match here.or(there) {
+
+    let local_user = own.leases.get(&ip).map(|lease| (own.node, lease.endpoint));
+    let remote_user = local.view.endpoints.get(&ip).copied().filter(|(node, _)| *node != own.node);
+    match local_user.or(remote_user) {
         Some((node, endpoint)) => Err(Refusal::InUse { network: network(), ip, node, endpoint }),
         None => Ok(()),
     }

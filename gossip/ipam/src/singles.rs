@@ -38,7 +38,8 @@ pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'
 /// last request. An address stays in the request until an endpoint has it.
 pub(crate) fn wanted(
     local: &LocalView<'_>,
-    (own, clock): (&State, &Clock<'_>),
+    own: &State,
+    clock: &Clock<'_>,
     family: Family,
     earlier: impl Iterator<Item = IpAddr>,
     count: usize,
@@ -47,13 +48,14 @@ pub(crate) fn wanted(
     if count == 0 || local.view.nodes <= MAX_SMALL_CLUSTER {
         return BTreeSet::new();
     }
-    let has_moved = |ip: &IpAddr| match local.borrower_of(*ip) {
+
+    let is_still_wanted = |ip: &IpAddr| match local.borrower_of(*ip) {
         _ if local.layout.block_of(*ip).is_none() => false,
         Some(holder) => holder == own.node,
         None => is_obtainable(local, own, *ip),
     };
-    let mut wanted: BTreeSet<_> = earlier.filter(has_moved).take(count).collect_tree();
-    let mut owners = local.layout.lenders().into_iter().filter(|it| local.is_reachable(*it));
+    let mut wanted: BTreeSet<_> = earlier.filter(is_still_wanted).take(count).collect_tree();
+    let mut owners = local.layout.lenders().into_iter().filter(|owner| local.is_reachable(*owner));
     if wanted.len() == count || owners.any(|owner| local.free_blocks(owner, family) > 0) {
         return wanted;
     }
@@ -67,14 +69,16 @@ pub(crate) fn wanted(
         let hold = local.outstanding(block).and_then(|loan| local.holds(loan.to)?.held.get(&block));
         hold.into_iter().flat_map(|hold| hold.transferred.iter().copied())
     });
-    // A holder allocates its lowest addresses first.
+
+    // Start near the top of each block, because a holder allocates its lowest addresses first.
     let unused = order().flat_map(|index| {
-        let mut all: Vec<_> = local.layout.usable_in(family, index).collect();
-        all.reverse();
-        let offset = usize::from(seed[2]) % (all.len() / 2).max(1);
-        all.rotate_left(offset);
-        all
+        let mut addresses: Vec<_> = local.layout.usable_in(family, index).collect();
+        addresses.reverse();
+        let offset = usize::from(seed[2]) % (addresses.len() / 2).max(1);
+        addresses.rotate_left(offset);
+        addresses
     });
+
     let peers = local.wants().filter(|(node, _)| *node != own.node);
     let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
     for ip in returned.chain(unused) {
@@ -111,7 +115,9 @@ fn is_obtainable(local: &LocalView<'_>, own: &State, ip: IpAddr) -> bool {
         && local.outstanding(Unit::Address(ip)).is_none()
         && layout.is_usable(ip)
         && owner.is_some_and(|owner| local.is_reachable(owner))
-        && local.borrower_of(ip).is_none_or(|it| it != own.node && local.is_reachable(it))
+        && local
+            .borrower_of(ip)
+            .is_none_or(|holder| holder != own.node && local.is_reachable(holder))
 }
 
 /// The time after which a node gives up an address that its holder has not transferred.

@@ -132,19 +132,23 @@ impl State {
     /// best first: that of the name, then the most recently released.
     #[doc(hidden)]
     pub fn previous(&self, family: Family, name: &str, replica: Option<&str>) -> Vec<Previous<'_>> {
-        let found = self.memory.iter().filter_map(|(&ip, memory)| {
+        let matching = self.memory.iter().filter_map(|(&ip, memory)| {
             let predecessor = memory.predecessor().filter(|_| Family::of(ip) == family)?;
             let is_own = predecessor.name == name
                 || replica.is_some() && predecessor.replica.as_deref() == replica;
             is_own.then(|| Previous {
                 ip,
                 predecessor,
-                holder: self.leases.get(&ip).map(|it| it.endpoint),
+                holder: self.leases.get(&ip).map(|lease| lease.endpoint),
             })
         });
-        let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|it| (it.predecessor.name != name, Reverse(self.last_used.get(&it.ip))));
-        found
+
+        // Prefer an address that had the same name, and then the most recently used one.
+        let mut candidates: Vec<_> = matching.collect();
+        candidates.sort_by_key(|previous| {
+            (previous.predecessor.name != name, Reverse(self.last_used.get(&previous.ip)))
+        });
+        candidates
     }
 
     /// Remembers the leased address `ip` for `predecessor`, instead of any earlier one.
@@ -200,6 +204,7 @@ impl State {
                 if let Some(hold) = self.holds.held.remove(&unit) {
                     self.holds.released.insert(unit, hold.seq);
                 }
+
                 let held = |ip| self.holder_of(network, ip).is_some();
                 let forgotten: Vec<_> =
                     self.last_used.keys().copied().filter(|&ip| !held(ip)).collect();

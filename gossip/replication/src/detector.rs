@@ -174,30 +174,36 @@ impl Detector {
             peer.reports = Reports { highest: beat, by: None, confirmed: beat, renewed: Some(now) };
             return false;
         }
-        let several = witnesses >= MIN_QUORUM_PEERS;
-        let before = peer.reports.newest(several);
+
+        let has_quorum = witnesses >= MIN_QUORUM_PEERS;
+        let before = peer.reports.newest(has_quorum);
         peer.reports.add(by, beat, now);
-        let newest = peer.reports.newest(several);
+        let newest = peer.reports.newest(has_quorum);
         if newest <= before || before == Beat::default() {
             return false;
         }
+
+        let (incarnation, count) = newest;
         if peer.is_running() {
             // Reports can arrive late, so estimate when the heartbeat was generated. The factor 3/2
             // allows for a busy agent whose heartbeats are slower than the interval.
-            let beats = if newest.0 == before.0 { newest.1 - before.1 } else { u64::MAX };
+            let (earlier_incarnation, earlier_count) = before;
+            let beats =
+                if incarnation == earlier_incarnation { count - earlier_count } else { u64::MAX };
             let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MAX_CREDITED_BEATS);
             let credit = beats * self.timing.beat * 3 / 2;
             peer.last_seen = now.min(peer.last_seen + credit);
             peer.last_heard = now.min(peer.last_heard + credit);
             return false;
         }
+
         // Members may hold different final heartbeats for a long-dead node, so require several new
         // heartbeats before reviving the node.
-        let (incarnation, count) = *peer.baseline.get_or_insert(newest);
-        if newest.0 > incarnation {
+        let (baseline_incarnation, baseline_count) = *peer.baseline.get_or_insert(newest);
+        if incarnation > baseline_incarnation {
             peer.baseline = Some(newest);
         }
-        if newest.0 != incarnation || newest.1 < count + REVIVING_BEATS {
+        if incarnation != baseline_incarnation || count < baseline_count + REVIVING_BEATS {
             return false;
         }
         peer.hear(now)
@@ -206,7 +212,7 @@ impl Detector {
     /// Returns the highest confirmed heartbeat of `node` in incarnation `number`, or zero.
     pub(crate) fn beat(&self, node: NodeId, number: u64) -> u64 {
         let confirmed = self.peers.get(&node).map(|peer| peer.reports.confirmed);
-        confirmed.filter(|beat| beat.0 == number).map_or(0, |beat| beat.1)
+        confirmed.filter(|&(incarnation, _)| incarnation == number).map_or(0, |(_, count)| count)
     }
 
     /// Returns the confirmed heartbeat of `node` if the node is alive and the heartbeat advanced

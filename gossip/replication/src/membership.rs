@@ -104,10 +104,12 @@ impl Rules {
         let admitted = seen.into_iter().filter(|(peer, _)| self.admit(known, peer).is_ok());
         let mut names: BTreeMap<_, _> =
             admitted.map(|(peer, name)| (peer.node, name)).collect_tree();
+
         let replaces = known
             .iter()
             .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
         let mut replaces: Vec<_> = replaces.collect();
+
         let mut due = Vec::new();
         for (entry, mut signers) in known.list().current() {
             match entry {
@@ -124,8 +126,11 @@ impl Rules {
                 due.push(entry.clone());
             }
         }
+
         due.extend(names.into_iter().map(|(node, name)| Entry::Member { node, name, revision: 0 }));
-        due.extend(replaces.into_iter().map(|one| Entry::Succession { replace: one.clone() }));
+        due.extend(
+            replaces.into_iter().map(|replace| Entry::Succession { replace: replace.clone() }),
+        );
         due
     }
 }

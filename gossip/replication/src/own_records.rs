@@ -82,15 +82,20 @@ impl OwnRecords {
         self.total = Total::default();
         let certificate = self.count_write();
         let mark = (self.mark.number > 0).then(|| self.count_write());
-        let (mut encoded, mut refused) = (Vec::new(), Vec::new());
+
+        let mut encoded = Vec::new();
+        let mut refused = Vec::new();
         for (key, record) in records.into_iter().rev() {
             match encode(key, &record, self.clock.next()) {
                 Ok(value) => encoded.push((key, record, self.count_write(), value)),
                 Err(error) => refused.push(error),
             }
         }
+
         self.sign_certificate(certificate);
-        mark.into_iter().for_each(|ver| drop(self.sign_mark(ver)));
+        if let Some(ver) = mark {
+            drop(self.sign_mark(ver));
+        }
         for (key, record, ver, value) in encoded {
             let value = sign(&key.to_string(), &value, self.total, &*self.signer).into();
             self.records.insert(key, Own { record, ver, value });

@@ -57,9 +57,11 @@ impl Push {
             [format] => return Err(PushError::Format(format)),
         }
         let ack = u64::from_be_bytes(take(&mut rest)?);
+
         let mut records = Vec::new();
         while !rest.is_empty() {
-            let (key, value) = (text(&mut rest)?, text(&mut rest)?);
+            let key = text(&mut rest)?;
+            let value = text(&mut rest)?;
             if !is_relayable(key, value) {
                 return Err(PushError::Unrelayable);
             }

@@ -147,6 +147,7 @@ impl Replicator {
             signer,
         } = config;
         seeds.retain(|seed| *seed != address);
+
         let interval = timing.gossip_interval;
         let detector_timing = DetectorTiming {
             beat: interval,
@@ -156,11 +157,13 @@ impl Replicator {
         };
         // Add jitter so that agents started together do not gossip in lockstep.
         let round = now + interval.mul_f64(rng.random());
+
         let records = records.into_iter().collect_tree();
         let (own, refused) = OwnRecords::new(generation, mark, Arc::clone(&signer), records);
         for refusal in refused {
             tracing::error!(error = %refusal, "failed to publish a record at startup");
         }
+
         let mut replicator = Self {
             own,
             replica: Replica::new(node, Arc::clone(&signer)),
@@ -187,15 +190,19 @@ impl Replicator {
             counters: Counters::default(),
             rng,
         };
+
         replicator.restore_statements(statements);
         replicator.apply_local(&replicator.own.all(), now);
         replicator.refresh_view(now);
+
         // Contact several seeds at once. Each exchange opens a new connection, which replaces the
         // connection that the peer still holds from before a restart.
         let seeds = &replicator.config.seeds;
         let first: Vec<_> =
             seeds.choose_multiple(&mut replicator.rng, SEEDS_AT_START).copied().collect();
-        first.into_iter().for_each(|seed| replicator.start_sync(None, seed));
+        for seed in first {
+            replicator.start_sync(None, seed);
+        }
         replicator
     }
 
@@ -302,9 +309,11 @@ impl Replicator {
             self.counters.rejected += 1;
             return;
         }
+
         self.counters.received(read.kind(), message.len());
         self.addresses.insert(from, address);
         self.mark_alive(from, now);
+
         match read {
             Message::Sync(sync) => self.exchange(from, sync, now),
             Message::Push(push) => {
@@ -339,12 +348,15 @@ impl Replicator {
     pub fn tick(&mut self, now: Instant) {
         if self.outbox.due().is_some_and(|due| due <= now) {
             for (message, slice) in self.outbox.take(now) {
-                slice.into_iter().for_each(|node| self.send_frame(node, &message));
+                for node in slice {
+                    self.send_frame(node, &message);
+                }
             }
         }
         if now < self.schedule.tick {
             return;
         }
+
         let interval = self.config.timing.gossip_interval;
         self.check_liveness(now);
         if let Some((nodes, pushes)) = self.leaving.as_mut().and_then(|leaving| leaving.repeat(now))
@@ -354,6 +366,7 @@ impl Replicator {
                 nodes.iter().for_each(|&node| self.send_frame(node, &message));
             }
         }
+
         if self.schedule.round <= now {
             self.schedule.last_round = now;
             let is_idle = self.is_idle(now);
@@ -361,11 +374,13 @@ impl Replicator {
                 now + if is_idle { schedule::IDLE_ROUNDS * interval } else { interval };
             self.round(is_idle, now);
         }
+
         if self.schedule.expiry <= now {
             self.schedule.expiry = now + EXPIRY_ROUNDS * interval;
             self.replica.expire(now, self.config.timing.grace);
             self.forget_expired_members(now);
         }
+
         self.schedule.tick = self.next_tick(now);
         self.detector.expect_tick(self.schedule.tick);
         self.refresh_view(now);
@@ -446,15 +461,18 @@ impl Replicator {
     /// are left out.
     fn refresh_member(&mut self, node: NodeId) -> bool {
         let View { current, blocked, .. } = &mut self.view;
-        let (is_own, is_alive) = (node == self.config.node, self.detector.is_alive(node));
+        let is_own = node == self.config.node;
+        let is_alive = self.detector.is_alive(node);
         let member = (is_own || self.replica.is_member(node))
             .then(|| assemble(node, is_own || is_alive, &self.replica));
+
         let is_blocked = blocked.contains(&node);
         let differs = current.members.get(&node).map(Arc::as_ref) != member.as_ref();
         if differs || is_blocked && member.is_some() {
             let shown = member.filter(|_| !is_blocked);
             replace_member(Arc::make_mut(current), &mut self.counters, node, shown);
         }
+
         // A peer is dirty whenever it enters or leaves this set.
         let is_stopped = is_alive && !self.detector.is_running(node);
         if is_stopped == current.stopped.contains(&node) {

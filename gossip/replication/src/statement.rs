@@ -136,6 +136,7 @@ impl Statements {
         if signed.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
             return Some(false);
         }
+
         let issuer = by.and_then(|node| self.issuers.get(&node));
         let successor = by.and_then(|node| self.authorities.get(&node));
         let certificate = issuer.map(|issuer| issuer.certificate.as_str());
@@ -145,12 +146,14 @@ impl Statements {
         if !is_known || !signer.is_decided(&statement, certificate) {
             return None;
         }
+
         let by_issuer = issuer.is_some();
         if let Some(signed) = signed {
             self.list.insert(signed);
             self.forget_confirmed();
             return Some(true);
         }
+
         match statement.decision() {
             Some(Decision::Remove { node, .. })
                 if by_issuer && self.issuers.contains_key(&node) =>
@@ -187,6 +190,7 @@ impl Statements {
             }
             None => {}
         }
+
         self.by_id.insert(id, statement);
         Some(true)
     }
@@ -234,13 +238,17 @@ impl Statements {
         if waiting.is_empty() {
             return new;
         }
+
         waiting.extend(self.list.current().filter_map(|(entry, _)| unwrap(entry.clone())));
-        waiting.retain(|one| matches!(one.decision(), Some(Decision::Replace { .. })));
+        waiting.retain(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
+
         loop {
             let before = new.len();
             waiting.retain(|replace| {
                 let added = self.add(replace.clone(), signer);
-                new.extend((added == Some(true)).then(|| replace.clone()));
+                if added == Some(true) {
+                    new.push(replace.clone());
+                }
                 added.is_none()
             });
             if new.len() == before {
@@ -345,7 +353,9 @@ impl Statements {
 
     /// Returns the digest to send to peers, or `None` if the set is empty.
     pub(crate) fn summary(&self) -> Option<Exchange> {
-        let (count, sum, list) = (self.by_id.len(), self.sum(), self.list.digest());
+        let count = self.by_id.len();
+        let sum = self.sum();
+        let list = self.list.digest();
         (count > 0 || list.is_some()).then_some(Exchange::Digest { count, sum, list })
     }
 

@@ -289,6 +289,7 @@ impl<'a> Reader<'a> {
         let unpacked = self.blocks()?;
         let mut operations = Reader(&unpacked);
         let mut delta: Vec<NodeDelta> = Vec::new();
+
         while !operations.0.is_empty() {
             let operation = operations.byte()?;
             if operation == NODE {
@@ -301,6 +302,7 @@ impl<'a> Reader<'a> {
                 });
                 continue;
             }
+
             let node = delta.last_mut().ok_or(SyncError::Malformed)?;
             let version = match operation {
                 VALUE => {
@@ -317,6 +319,7 @@ impl<'a> Reader<'a> {
             }
             node.to = version;
         }
+
         delta.retain(|node| node.incarnation.node != invalid_node_id());
         Ok(delta)
     }

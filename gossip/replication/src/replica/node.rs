@@ -145,16 +145,20 @@ impl NodeRecords {
         if !is_signed(delta.incarnation.number) {
             return ApplyResult { changed: own && self.apply_unsigned(delta, now), forged: 0 };
         }
+
         let mut applied = ApplyResult::default();
         if delta.from > self.version {
             return applied;
         }
+
         if self.key.is_none() {
             // Older agents send a renewed certificate after the records that were written before it.
             let certificate = delta.values.iter().find(|value| &*value.key == CERTIFICATE_KEY);
             self.key = certificate.and_then(|value| self.verify(value, signer).ok());
         }
-        let (mut last, mut has_gap) = (0, false);
+
+        let mut last = 0;
+        let mut has_gap = false;
         for value in delta.values {
             match self.apply_signed(value, Some(signer), now) {
                 Ok((ver, changed)) => {
@@ -167,6 +171,7 @@ impl NodeRecords {
                 Err(Unverified::Forged) => applied.forged += 1,
             }
         }
+
         if incarnation_of(last) == self.number {
             self.version = self.version.max(version_of(last));
         }
@@ -198,9 +203,11 @@ impl NodeRecords {
             }
             return Ok((header.ver, false));
         }
+
         if let Some(signer) = signer {
             self.key = Some(self.verify(&value, signer)?);
         }
+
         if incarnation > self.number {
             self.begin(incarnation);
         }
@@ -249,6 +256,7 @@ impl NodeRecords {
             self.key = None;
             self.unsigned = UnsignedState { address: Some(incarnation.address), dropped_to: 0 };
         }
+
         // The sender has garbage-collected tombstones that this replica never received. Resync from
         // version zero, and treat every record that is not resent as deleted.
         let missed = self.version < dropped_to && self.unsigned.dropped_to < dropped_to;
@@ -262,6 +270,7 @@ impl NodeRecords {
         if to <= self.version {
             return false;
         }
+
         let known = self.version;
         let mut changed = false;
         for value in values.into_iter().filter(|value| value.version > known) {
@@ -269,6 +278,7 @@ impl NodeRecords {
             changed |= self.set(value, header, now);
         }
         self.version = to;
+
         // An agent that does not sign writes its node record last at startup, so the arrival of
         // that record means that the set is complete.
         if self.entries.get(NODE_KEY).is_none_or(|entry| entry.version == 0) {
@@ -294,6 +304,7 @@ impl NodeRecords {
             }
             return false;
         }
+
         let known = Key::from_str(&key).ok();
         let content = match known {
             Some(key) => decode(key, &text),
@@ -302,6 +313,7 @@ impl NodeRecords {
         };
         let deleted_at = (tombstone || content == Content::Tombstone).then_some(now);
         let entry = Entry { key: known, text, ver, version, deleted_at, content };
+
         let mut usage = self.usage;
         usage.add(entry.usage(&key));
         if let Some(old) = self.entries.get(&key) {
@@ -313,7 +325,8 @@ impl NodeRecords {
             return false;
         }
         self.usage = usage;
-        let is_own_record = known == Some(Key::Node);
+
+        let is_node_record = known == Some(Key::Node);
         let changed = match self.entries.entry(key) {
             btree_map::Entry::Vacant(vacant) => {
                 let visible = entry.content != Content::Tombstone;
@@ -326,7 +339,7 @@ impl NodeRecords {
                 changed
             }
         };
-        if is_own_record {
+        if is_node_record {
             self.read_address();
         }
         changed
@@ -413,6 +426,7 @@ impl NodeRecords {
         if self.forgotten.is_some() || known >= self.version {
             return None;
         }
+
         let dropped_to = self.unsigned.dropped_to;
         let missed =
             known < dropped_to && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
@@ -423,6 +437,7 @@ impl NodeRecords {
         missing.sort_unstable_by_key(|(_, entry)| entry.version);
         // A faulty writer can reuse a write number, but peers reject a delta that repeats a version.
         missing.dedup_by_key(|(_, entry)| entry.version);
+
         let needs_certificate =
             from == 0 && missing.first().is_some_and(|(key, _)| &***key != CERTIFICATE_KEY);
         let first = missing.first().map_or(0, |(_, entry)| entry.version);
@@ -430,6 +445,7 @@ impl NodeRecords {
         *left = left.saturating_sub(
             NODE_DELTA_BYTES + certificate.as_ref().map_or(0, Value::encoded_bytes),
         );
+
         let mut values: Vec<Value> = Vec::with_capacity(missing.len() + 1);
         let mut to = self.version;
         for (key, entry) in missing {
@@ -443,6 +459,7 @@ impl NodeRecords {
             *left -= bytes;
             values.push(value);
         }
+
         values.splice(..0, certificate);
         Some(NodeDelta { incarnation: ours.incarnation, dropped_to, from, to, values })
     }

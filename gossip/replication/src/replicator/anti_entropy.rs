@@ -38,6 +38,7 @@ impl Replicator {
                 let is_first = self.inbound_syncs.insert(from);
                 self.note_digest(from, &digest, now);
                 let ours = self.digest(groups);
+
                 // A sender that omits itself from its digest is running the stale-state check and
                 // is waiting for its own records, so send those first.
                 let waits = groups.contain(from)
@@ -46,6 +47,7 @@ impl Replicator {
                 let delta = self.delta(groups, &digest, waits.then_some(from), room);
                 let answer = Sync::SynAck { groups, digest: ours, delta };
                 self.send(from, Kind::Gossip, &answer.encode());
+
                 // The sender may be the only reachable peer, so run the stale-state check with it.
                 if is_first && self.stale_check.is_some() {
                     self.send(from, Kind::Gossip, &self.syn(Groups::ALL).encode());
@@ -59,6 +61,7 @@ impl Replicator {
                 };
                 let is_known = !groups.contain(own) || digest.iter().any(has_records);
                 let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
+
                 self.note_digest(from, &digest, now);
                 self.apply(from, delta, now);
                 // End the stale-state check only if the peer sent this node's records or has none.
@@ -66,6 +69,7 @@ impl Replicator {
                 if has_own_records || !is_known {
                     self.finish_stale_check();
                 }
+
                 let delta = self.delta(groups, &digest, None, DELTA_BYTES);
                 if !delta.is_empty() {
                     self.send(from, Kind::Gossip, &Sync::Ack { delta }.encode());
@@ -249,6 +253,7 @@ impl Replicator {
         self.counters.rounds += 1;
         self.syn_sent.clear();
         self.heartbeat += 1;
+
         let running: Vec<_> = self.detector.running().collect();
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
@@ -258,14 +263,16 @@ impl Replicator {
         inbound_syncs.retain(|_| is_idle);
         let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
         let responsive: Vec<_> = running.iter().filter(|node| !is_left_out(node)).collect();
+
         let count = match running.len() {
-            all if is_idle => all,
-            all if all < MIN_DIGEST_HASH_PEERS => 2,
+            peers if is_idle => peers,
+            peers if peers < MIN_DIGEST_HASH_PEERS => 2,
             _ => EXCHANGES,
         };
         let use_hashes = running.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
         let partners: Vec<_> =
             responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
+
         let digest = if use_hashes { self.recent_digest(now) } else { Vec::new() };
         for (place, node) in partners.into_iter().enumerate() {
             // A matching digest hash gets no response, so send hashes to twice as many peers.
@@ -281,9 +288,19 @@ impl Replicator {
                 self.offer_statements(node);
             }
         }
+
+        self.search_for_lost_peers(&running, now);
+        self.probe_unresponsive_hosts(now);
+        self.probe_forwarding_suspects();
+        self.counters.digest_bytes = self.replica.digest_bytes();
+    }
+
+    /// Occasionally contacts one lost peer and one unreached seed, so that a partition heals.
+    fn search_for_lost_peers(&mut self, running: &[NodeId], now: Instant) {
         // Scale the probability so that the whole cluster makes only a few reconnection attempts
         // per round.
         let share = (TRIES_PER_ROUND / (1.0 + running.len() as f64)).min(1.0);
+
         let lost: Vec<_> = self.detector.suspects().chain(self.detector.stopped()).collect();
         if let Some(&node) = lost.choose(&mut self.rng)
             && let Some(&address) = self.addresses.get(&node)
@@ -295,28 +312,32 @@ impl Replicator {
                 self.start_sync(Some(node), address);
             }
         }
+
         let reached: BTreeSet<_> =
             running.iter().filter_map(|node| self.addresses.get(node)).collect_tree();
-        let silent: Vec<_> =
+        let unreached: Vec<_> =
             self.config.seeds.iter().filter(|seed| !reached.contains(seed)).copied().collect();
-        if let Some(&seed) = silent.choose(&mut self.rng)
+        if let Some(&seed) = unreached.choose(&mut self.rng)
             && self.rng.random_bool(share)
         {
             self.start_sync(None, seed);
         }
+    }
+
+    /// Probes the hosts of peers that have been unresponsive for half of the suspicion timeout.
+    fn probe_unresponsive_hosts(&mut self, now: Instant) {
         let silent = self.detector.silent(self.config.timing.suspect_after / 2, now);
         for node in silent {
             // A node behind NAT sends from an address other than its advertised one. A probe to the
             // advertised address could then reach an unrelated host.
             let seen_at = self.addresses.get(&node).copied();
-            let direct = self.replica.address(node).filter(|own| seen_at == Some(*own));
+            let direct =
+                self.replica.address(node).filter(|advertised| seen_at == Some(*advertised));
             let forwarding = self.forwarding.get(&node).filter(|_| !self.detector.is_running(node));
             if let Some(address) = direct.or_else(|| forwarding.copied()) {
                 self.effects.push_back(Effect::ProbeHost { node, address });
             }
         }
-        self.probe_forwarding_suspects();
-        self.counters.digest_bytes = self.replica.digest_bytes();
     }
 }
 

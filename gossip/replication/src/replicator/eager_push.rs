@@ -18,7 +18,8 @@ impl Replicator {
     /// Applies local writes to the local replica and marks the view for a rebuild.
     pub(super) fn apply_local(&mut self, written: &[Written], now: Instant) {
         for Written { key, value, .. } in written {
-            let (key, text) = (Arc::clone(key), Arc::clone(value));
+            let key = Arc::clone(key);
+            let text = Arc::clone(value);
             let value = Value { key, text, version: 0, tombstone: false };
             self.replica.take(self.config.node, value, now);
         }

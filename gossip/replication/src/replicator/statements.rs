@@ -26,6 +26,7 @@ impl Replicator {
         if known.add(statement.clone(), &*self.config.signer).is_none() {
             return false;
         }
+
         let mut receivers: Vec<_> = self.detector.alive().collect();
         if let Some(Decision::Remove { node, .. }) = statement.decision() {
             // Notify the removed node first, before the other members close their connections to
@@ -34,12 +35,16 @@ impl Replicator {
         }
         if statement.entry().is_some() {
             let record = |node: &NodeId| self.view.current.members.get(node)?.node.as_ref();
-            receivers.retain(|node| record(node).is_some_and(|it| it.issuer == Some(true)));
+            receivers.retain(|node| record(node).is_some_and(|peer| peer.issuer == Some(true)));
         }
+
         let message = Exchange::Statements(known.with_upheld_removals(statement.clone()));
         let message = frame::build_frame(Kind::Statements, &message.encode());
         let first = self.outbox.post(message.clone(), receivers, now);
-        first.into_iter().for_each(|node| self.post(node, Kind::Statements, message.clone()));
+        for node in first {
+            self.post(node, Kind::Statements, message.clone());
+        }
+
         self.learn(now, &[statement]);
         true
     }
@@ -127,6 +132,7 @@ impl Replicator {
         if statements.is_empty() {
             return false;
         }
+
         let mut known = Statements::clone(&self.statements);
         let Learnt { new, forged } = known.learn(statements, &*self.config.signer);
         if forged > 0 {
@@ -138,6 +144,7 @@ impl Replicator {
         if new.is_empty() {
             return false;
         }
+
         self.statements = Arc::new(known);
         for statement in &new {
             if let Some(Decision::Remove { node, .. }) = statement.decision()

@@ -92,10 +92,11 @@ impl Statements {
             self.is_listed(*node) && !self.undone.contains_key(node) && !self.is_confirmed(*node)
         };
         let certificate = statement.by.and_then(|issuer| self.appointed.get(&issuer));
-        let (Some(certificate), Some(_)) = (certificate, removed_node(&statement).filter(is_new))
-        else {
+        let Some(certificate) = certificate else { return Some(false) };
+        if !removed_node(&statement).as_ref().is_some_and(is_new) {
             return Some(false);
-        };
+        }
+
         signer.is_decided(&statement, Some(certificate)).then(|| self.record_undone(statement))
     }
 

@@ -19,25 +19,29 @@ const MAX_NAME_BYTES: usize = 254;
 pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let message = Message::from_slice(reply).ok();
     let message = message.filter(|message| message.header().rcode() == Rcode::NOERROR);
-    let parts = message.and_then(|it| Some((it.sole_question().ok()?, it.answer().ok()?)));
+    let parts =
+        message.and_then(|message| Some((message.sole_question().ok()?, message.answer().ok()?)));
     let Some((question, answer)) = parts else { return Answer::default() };
 
     let mut chain = vec![*question.qname()];
     while chain.len() <= MAX_ALIASES {
         let mut aliases = answer.limit_to_in::<Cname<_>>().flatten();
-        let Some(alias) = aliases.find(|it| chain.last() == Some(it.owner())) else { break };
+        let Some(alias) = aliases.find(|alias| chain.last() == Some(alias.owner())) else { break };
         chain.push(*alias.data().cname());
     }
-    let v4 = answer.limit_to_in::<A>().flatten().filter(|it| chain.contains(it.owner()));
-    let v6 = answer.limit_to_in::<Aaaa>().flatten().filter(|it| chain.contains(it.owner()));
+
+    let v4 = answer.limit_to_in::<A>().flatten().filter(|record| chain.contains(record.owner()));
+    let v6 = answer.limit_to_in::<Aaaa>().flatten().filter(|record| chain.contains(record.owner()));
     let v4 = v4.map(|record| IpAddr::V4(record.data().addr()));
     let addresses = v4.chain(v6.map(|record| record.data().addr().to_canonical())).collect();
+
     let text = |name: &ParsedName<_>| {
         name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
     };
-    let exchangers = answer.limit_to_in::<Mx<_>>().flatten().map(|it| text(it.data().exchange()));
+    let exchangers =
+        answer.limit_to_in::<Mx<_>>().flatten().map(|record| text(record.data().exchange()));
     let texts = answer.limit_to_in::<Txt<_>>().flatten();
-    let senders = texts.flat_map(|it| spf_hosts(&it.data().text::<Vec<u8>>()));
+    let senders = texts.flat_map(|record| spf_hosts(&record.data().text::<Vec<u8>>()));
     Answer {
         addresses,
         aliases: chain[1..].iter().map(text).collect(),
@@ -52,7 +56,7 @@ fn spf_hosts(record: &[u8]) -> Vec<String> {
     let hosts = terms.filter_map(|term| {
         match term.trim_start_matches(['+', '-', '~', '?']).split_once(':')? {
             ("a" | "exists", host) => {
-                host.split('/').next().filter(|it| it.len() <= MAX_NAME_BYTES)
+                host.split('/').next().filter(|name| name.len() <= MAX_NAME_BYTES)
             }
             _ => None,
         }

@@ -105,7 +105,9 @@ impl Batch {
             header.msg_iov = &raw mut self.iovecs[at];
             header.msg_iovlen = 1;
         }
-        let (mut next, mut lost) = (0, 0);
+
+        let mut next = 0;
+        let mut lost = 0;
         while next < self.answers.len() {
             let rest = &mut self.sent[next..self.answers.len()];
             // SAFETY: the headers were initialised above. The answers, addresses and iovecs that
@@ -118,12 +120,14 @@ impl Batch {
                     libc::MSG_DONTWAIT,
                 )
             };
+
             // A `sendmmsg` error applies to the first message only. Skip that message and send the
             // rest.
             let sent = usize::try_from(sent).unwrap_or(0);
             lost += usize::from(sent == 0);
             next += sent.max(1);
         }
+
         self.answers.clear();
         lost
     }

@@ -35,14 +35,18 @@ impl Collisions {
     }
 
     pub(crate) fn current(&self, now: Instant) -> Vec<(ClientKey, Collision, Label)> {
-        let (mut clients, mut all) = (self.clients(), Vec::new());
+        let mut clients = self.clients();
         clients.retain(|_, queries| expire(queries, now));
+
+        let mut lasting = Vec::new();
         for (client, queries) in clients.iter() {
-            let lasting =
-                queries.iter().filter(|(it, (first, last))| *last - *first >= delay(it.0));
-            all.extend(lasting.map(|((collision, name), _)| (*client, *collision, name.clone())));
+            for ((collision, name), (first, last)) in queries {
+                if *last - *first >= delay(*collision) {
+                    lasting.push((*client, *collision, name.clone()));
+                }
+            }
         }
-        all
+        lasting
     }
 
     fn clients(&self) -> MutexGuard<'_, BTreeMap<ClientKey, Queries>> {

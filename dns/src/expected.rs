@@ -45,7 +45,8 @@ impl Expected {
 
     /// Waits until the queried name is no longer expected.
     pub(crate) async fn wait(&self, query: &[u8], asker: &Asker, directory: &Directory) {
-        let (name, mut names) = (name_of(query), self.names.subscribe());
+        let name = name_of(query);
+        let mut names = self.names.subscribe();
         let arrived = names.wait_for(|names| !contains(names, &name, asker, directory));
         let _ = time::timeout(MAX_DELAY, arrived).await;
     }
@@ -55,14 +56,18 @@ impl Expected {
 fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Directory) -> bool {
     let name = without_suffix(name, directory.domain().as_str());
     let client = directory.client(asker.network, asker.address);
-    let attached = client.into_iter().flat_map(|it| &it.attachments).map(|it| it.network);
+    let attachments = client.into_iter().flat_map(|client| &client.attachments);
+    let attached = attachments.map(|attachment| attachment.network);
+
     attached.chain([asker.network]).any(|id| {
-        let (Some(names), Some(network)) = (expected.get(&id), directory.networks.get(&id)) else {
-            return false;
-        };
+        let Some(names) = expected.get(&id) else { return false };
+        let Some(network) = directory.networks.get(&id) else { return false };
+
         [name, without_suffix(name, network.name().as_str())].into_iter().any(|name| {
-            let link = client.and_then(|it| it.links.get(&name.parse::<weft_model::Label>().ok()?));
-            let forms = [Some(name), name.strip_prefix("tasks."), link.map(|it| it.as_str())];
+            let link = client
+                .and_then(|client| client.links.get(&name.parse::<weft_model::Label>().ok()?));
+            let forms =
+                [Some(name), name.strip_prefix("tasks."), link.map(|target| target.as_str())];
             forms.into_iter().flatten().any(|form| names.contains(form))
         })
     })

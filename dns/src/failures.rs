@@ -96,8 +96,13 @@ impl Failures {
     /// [`clear`](Self::clear) or [`confirm`](Self::confirm).
     pub(crate) fn start_probe(&self, cause: &Cause, now: Instant) -> bool {
         let mut streaks = self.streaks();
-        let due = streaks.get_mut(cause).filter(|it| it.is_general && it.next_probe <= now);
-        due.map(|streak| streak.next_probe = now + PROBE_INTERVAL).is_some()
+        match streaks.get_mut(cause) {
+            Some(streak) if streak.is_general && streak.next_probe <= now => {
+                streak.next_probe = now + PROBE_INTERVAL;
+                true
+            }
+            _ => false,
+        }
     }
 
     /// Records the failure of a probe that was sent at `started`.
@@ -118,7 +123,8 @@ impl Failures {
 
     pub(crate) fn current(&self, now: Instant) -> Vec<QueryFailure> {
         let failure = |(cause, streak): (&Cause, &Streak)| {
-            let (name, is_outage) = (streak.name.clone(), streak.last - streak.first >= MIN_OUTAGE);
+            let name = streak.name.clone();
+            let is_outage = streak.last - streak.first >= MIN_OUTAGE;
             match cause.clone() {
                 _ if now - streak.last >= WINDOW => None,
                 Cause::Limit(client) => Some(QueryFailure::Limit { client }),

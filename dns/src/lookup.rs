@@ -78,6 +78,7 @@ fn query_both_families(
 ) -> io::Result<Resolution> {
     let name = Name::<Vec<u8>>::vec_from_str(name)
         .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error.to_string()))?;
+
     let mut result = Resolution { code: Rcode::NOERROR.to_string(), addresses: Vec::new() };
     for rtype in [Rtype::A, Rtype::AAAA] {
         let mut query = MessageBuilder::new_vec();
@@ -85,6 +86,7 @@ fn query_both_families(
         query.header_mut().set_rd(true);
         let mut query = query.question();
         query.push((&name, rtype)).map_err(io::Error::other)?;
+
         let reply = match ask(&query.finish())? {
             Ok(reply) => reply,
             Err(word) => {
@@ -92,15 +94,18 @@ fn query_both_families(
                 continue;
             }
         };
+
         let reply = Message::from_slice(&reply).map_err(io::Error::other)?;
         if reply.header().rcode() != Rcode::NOERROR {
             result.code = reply.header().rcode().to_string();
         }
         let answer = reply.answer().map_err(io::Error::other)?;
-        let v4 = answer.limit_to_in::<A>().flatten().map(|own| IpAddr::V4(own.data().addr()));
-        let v6 = answer.limit_to_in::<Aaaa>().flatten().map(|own| IpAddr::V6(own.data().addr()));
+        let v4 = answer.limit_to_in::<A>().flatten().map(|record| IpAddr::V4(record.data().addr()));
+        let v6 =
+            answer.limit_to_in::<Aaaa>().flatten().map(|record| IpAddr::V6(record.data().addr()));
         result.addresses.extend(v4.chain(v6));
     }
+
     result.addresses.sort_unstable();
     Ok(result)
 }

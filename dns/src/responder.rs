@@ -121,6 +121,7 @@ impl Responder {
         let falls_through = !self.resolvers.is_empty();
         let asker = Asker { network: self.network, address, transport, falls_through };
         let directory = self.shared.directory.borrow().clone();
+
         let forward = match self.decide(packet, &asker, &directory) {
             Reply::Drop => {
                 self.counters.dropped.increment();
@@ -137,6 +138,7 @@ impl Responder {
             Reply::Forward(forward) => Some(forward),
             Reply::Wait => None,
         };
+
         match self.queue(&self.shared.queries, self.client_key(&directory, address)) {
             Some(slot) => Step::Wait(Pending { query: packet.to_vec(), asker, forward, slot }),
             None => {
@@ -154,6 +156,7 @@ impl Responder {
             let directory = self.shared.directory.borrow().clone();
             self.shared.expected.wait(&pending.query, &pending.asker, &directory).await;
         }
+
         match time::timeout_at(deadline, pending.slot.enter()).await {
             Ok(false) => {}
             Ok(true) => self.counters.delayed.increment(),
@@ -163,6 +166,7 @@ impl Responder {
                 return servfail(&pending.query);
             }
         }
+
         let forward = match pending.forward {
             Some(forward) => forward,
             None => match time::timeout_at(deadline, self.wait_for_decision(&pending)).await {
@@ -185,6 +189,7 @@ impl Responder {
                 }
             },
         };
+
         let mut reply = self.forward(&forward, &pending.asker).await;
         if forward.is_parent {
             soften_denial(&mut reply);
@@ -197,11 +202,13 @@ impl Responder {
         let mut directory = self.shared.directory.clone();
         let mut networks = self.engine.as_ref().map(|engine| engine.networks.clone());
         loop {
-            let (current, due) = (directory.borrow_and_update().clone(), self.networks_deadline());
+            let current = directory.borrow_and_update().clone();
+            let due = self.networks_deadline();
             match self.decide(&pending.query, &pending.asker, &current) {
                 Reply::Wait => {}
                 reply => return reply,
             }
+
             tokio::select! {
                 () = time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Ok(()) = directory.changed() => {}
@@ -226,11 +233,13 @@ impl Responder {
         if directory.incomplete && is_unreported && self.networks_deadline().is_some() {
             return Reply::Wait;
         }
+
         let view = EngineView {
             networks: networks.as_deref().unwrap_or_default(),
             awaits_aliases: engine.is_some_and(|engine| engine.since.elapsed() < ALIASES_TIMEOUT),
         };
-        let (ttl, rng) = (self.shared.config.ttl, &mut rand::rng());
+        let ttl = self.shared.config.ttl;
+        let rng = &mut rand::rng();
         let (reply, collision) = answer_with_collision(packet, asker, directory, view, ttl, rng);
         if let Some(collision) = collision {
             let client = self.client_key(directory, asker.address);
@@ -253,11 +262,14 @@ impl Responder {
             self.counters.refused.increment();
             return refused(&forward.query);
         }
-        let (key, name) = (self.client_key(&directory, asker.address), name_of(&forward.query));
+
+        let key = self.client_key(&directory, asker.address);
+        let name = name_of(&forward.query);
         if self.shared.search_guard.blocks(key, &name, Instant::now()) {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
+
         if forward.scope == Scope::Single && self.shared.gate.get().is_some() {
             self.await_engine_networks().await;
         }
@@ -266,6 +278,7 @@ impl Responder {
             Some(gate) => gate.route((asker.network, asker.address), &name).await,
             None => Some(Route::default()),
         };
+
         let observe = |is_refused| {
             if let Some(gate) = gate {
                 let query =
@@ -277,22 +290,26 @@ impl Responder {
             observe(true);
             return self.refuse(&forward.query, asker, &name);
         };
+
         let servers = self.servers(&route, forward.scope, &name);
         // A restricted container could forge an answer from inside its sandbox.
         let gate =
             gate.filter(|_| route.servers.is_none() || !matches!(servers, Servers::Sandbox(_)));
+
         let ttl = self.shared.config.ttl.min(MAX_NEGATIVE_TTL);
         let is_single = forward.scope == Scope::Single;
         let denied = || {
             self.counters.nxdomain.increment();
             denial(&forward.query, directory.domain(), ttl)
         };
+
         let started = Instant::now();
         let resolved = upstream.resolve(forward, asker.transport, servers).await;
         // Working servers also fail for single labels, and for the reverse names of private ranges.
         if !is_single && !name.ends_with(".arpa") {
-            self.track_outage((forward, servers), (key, &name), &resolved, started.elapsed());
+            self.track_outage(forward, servers, key, &name, &resolved, started.elapsed());
         }
+
         match resolved {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
             Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
@@ -301,14 +318,16 @@ impl Responder {
                     observe(false);
                 }
                 if let Some((gate, endpoint)) = gate.zip(route.endpoint) {
-                    let (client, found) = ((asker.network, asker.address), answer_of(&reply));
-                    if found != Answer::default()
-                        && !gate.admit(client, endpoint, &name, &found).await
+                    let client = (asker.network, asker.address);
+                    let answer = answer_of(&reply);
+                    if answer != Answer::default()
+                        && !gate.admit(client, endpoint, &name, &answer).await
                     {
                         self.counters.failed.increment();
                         return servfail(&forward.query);
                     }
                 }
+
                 if forward.scope != Scope::Public && is_denial(&reply) {
                     shorten_denial(&mut reply, ttl);
                 }
@@ -337,18 +356,20 @@ impl Responder {
     /// A client that finds its servers through SRV may query an optional TXT record of the same
     /// domain, and gives up after SERVFAIL.
     fn refuse(&self, query: &[u8], asker: &Asker, name: &str) -> Vec<u8> {
-        let (gate, client) = (self.shared.gate.get(), (asker.network, asker.address));
+        let gate = self.shared.gate.get();
+        let client = (asker.network, asker.address);
         let is_for_mail = match type_of(query).as_str() {
-            "TXT" if gate.is_some_and(|it| it.allows_srv_of(client, name)) => {
+            "TXT" if gate.is_some_and(|gate| gate.allows_srv_of(client, name)) => {
                 self.counters.nodata.increment();
                 let mut reply = nxdomain(query);
                 soften_denial(&mut reply);
                 return reply;
             }
             "MX" | "TXT" => true,
-            "A" | "AAAA" => gate.is_some_and(|it| it.is_mail_host(client, name)),
+            "A" | "AAAA" => gate.is_some_and(|gate| gate.is_mail_host(client, name)),
             _ => false,
         };
+
         // An intended refusal must not count as a failure of DNS.
         if is_for_mail {
             self.counters.refused.increment();
@@ -378,10 +399,12 @@ impl Responder {
 
     fn servers<'a>(&'a self, route: &'a Route, scope: Scope, name: &str) -> Servers<'a> {
         // The engine also knows reverse names and Swarm's services on its own networks.
-        let may_have_own = self.has_engine_network(|it| matches!(it, EngineNetwork::Own(_)))
+        let may_have_own = self
+            .has_engine_network(|network| matches!(network, EngineNetwork::Own(_)))
             || self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().is_empty());
         let may_be_local =
             may_have_own && !route.admits && (scope == Scope::Single || name.ends_with(".arpa"));
+
         match route.servers.as_deref().filter(|_| !may_be_local) {
             Some([]) => Servers::Host,
             Some(chosen) => Servers::Chosen(chosen),
@@ -392,8 +415,10 @@ impl Responder {
 
     fn track_outage(
         &self,
-        (forward, servers): (&Forward, Servers<'_>),
-        (client, name): (ClientKey, &str),
+        forward: &Forward,
+        servers: Servers<'_>,
+        client: ClientKey,
+        name: &str,
         resolved: &Resolved,
         took: Duration,
     ) {
@@ -408,10 +433,12 @@ impl Responder {
             Resolved::Reply(_) => Some(took),
             Resolved::TimedOut => None,
         };
+
         let now = Instant::now();
         counters.failures.record(cause.clone(), name, error_after, now);
         if counters.failures.start_probe(&cause, now) {
-            let (shared, targets) = (Arc::clone(&self.shared), upstream.targets(forward, servers));
+            let shared = Arc::clone(&self.shared);
+            let targets = upstream.targets(forward, servers);
             self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(async move {
                 if shared.upstream.probe(targets).await {
                     shared.end_outage(&cause);
@@ -437,7 +464,9 @@ impl Responder {
         let name = name_of(query);
         let inside = name.strip_suffix(directory.domain().as_str());
         let bare = inside.and_then(|rest| rest.strip_suffix('.')).unwrap_or(&name);
-        let (client, now) = (self.client_key(directory, address), Instant::now());
+
+        let client = self.client_key(directory, address);
+        let now = Instant::now();
         self.shared.search_guard.record(client, bare, now);
         self.shared.counters.unresolved.record(client, bare, now);
     }

@@ -66,7 +66,9 @@ impl Server {
             directory,
             counters,
         };
-        let (shared, udp) = (Arc::new(shared), UdpThread::start()?);
+
+        let shared = Arc::new(shared);
+        let udp = UdpThread::start()?;
         Ok(Self { shared, udp, tracker, cancel, listeners: BTreeMap::new() })
     }
 

@@ -154,7 +154,8 @@ impl Connection {
                 Step::Nothing => false,
                 Step::Wait(pending) => {
                     self.pending += 1;
-                    let (responder, reply) = (self.responder.clone(), self.reply.clone());
+                    let responder = self.responder.clone();
+                    let reply = self.reply.clone();
                     self.responder.tasks.spawn(async move {
                         let stop = responder.cancel.clone();
                         tokio::select! {

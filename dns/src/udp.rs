@@ -62,10 +62,12 @@ impl UdpThread {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let end = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
         epoll.add(&end, EpollEvent::new(EpollFlags::EPOLLIN, SHUTDOWN_TOKEN))?;
-        let (served, next) = (Mutex::default(), AtomicU64::new(SHUTDOWN_TOKEN + 1));
+
+        let served = Mutex::default();
+        let next = AtomicU64::new(SHUTDOWN_TOKEN + 1);
         let sockets = Arc::new(Sockets { epoll, served, next, end });
-        let own = Arc::clone(&sockets);
-        thread::Builder::new().name("dns".to_owned()).spawn(move || own.answer_all())?;
+        let for_thread = Arc::clone(&sockets);
+        thread::Builder::new().name("dns".to_owned()).spawn(move || for_thread.answer_all())?;
         Ok(Self(sockets))
     }
 
@@ -112,6 +114,7 @@ impl Sockets {
         let mut scheduling = Scheduling::start();
         let mut batch = Batch::new();
         let mut events = [EpollEvent::empty(); 64];
+
         loop {
             let ready = match self.epoll.wait(&mut events, EpollTimeout::NONE) {
                 Ok(ready) => &events[..ready],
@@ -122,13 +125,15 @@ impl Sockets {
                     continue;
                 }
             };
+
             for event in ready {
                 if event.data() == SHUTDOWN_TOKEN {
                     return;
                 }
                 // Hold the lock while answering, so that this thread never uses a socket after its
                 // removal.
-                let answered = self.served().get(&event.data()).map(|s| answer(s, &mut batch));
+                let answered =
+                    self.served().get(&event.data()).map(|served| answer(served, &mut batch));
                 match answered.unwrap_or(Ok(0)) {
                     Ok(queries) => scheduling.count(queries, Instant::now()),
                     Err(error) => {
@@ -170,7 +175,8 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<usize> {
 }
 
 fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
-    let (tasks, runtime) = (served.responder.tasks.clone(), served.runtime.clone());
+    let tasks = served.responder.tasks.clone();
+    let runtime = served.runtime.clone();
     let served = Arc::clone(served);
     let finish = async move {
         let Served { socket, responder, .. } = &*served;

@@ -131,6 +131,7 @@ impl Upstream {
                 self.counters.without_server.increment();
                 return Resolved::NoServer;
             }
+
             let targets = servers.into_iter().map(Target::Host).collect();
             let key =
                 [vec![u8::from(transport == Transport::Tcp)], normalised(&forward.query)].concat();
@@ -145,6 +146,7 @@ impl Upstream {
         } else {
             self.ask(forward, transport, own).await
         };
+
         match resolved {
             // The reply exceeds the client's limit, so set the TC bit to make the client retry over
             // TCP.
@@ -167,7 +169,8 @@ impl Upstream {
 
     /// Returns whether any of `targets` answers a query that needs recursion. NXDOMAIN counts.
     pub(crate) async fn probe(&self, targets: Vec<Target>) -> bool {
-        let (query, scope) = (probe_query(), Scope::Public);
+        let query = probe_query();
+        let scope = Scope::Public;
         let forward = Forward { query, limit: usize::MAX, scope, is_parent: false };
         let resolved = self.ask(&forward, Transport::Udp, targets).await;
         matches!(resolved, Resolved::Reply(reply) if !is_failure(&reply))
@@ -187,9 +190,11 @@ impl Upstream {
             Scope::Single => SINGLE_LABEL_TIMEOUT.min(self.limits.deadline),
             Scope::Shared | Scope::Public => self.limits.deadline,
         };
+
         let deadline = started + timeout;
         let mut race = Race::new(started, deadline, GRACE, unresponsive, self.limits.rounds);
         let mut attempts = futures::stream::FuturesUnordered::new();
+
         loop {
             let now = Instant::now();
             while let Some(rank) = race.overdue(now) {
@@ -200,6 +205,7 @@ impl Upstream {
             if race.is_over(now) {
                 break;
             }
+
             while let Some(rank) = race.next(now, self.limits.attempt) {
                 attempts.push(self.attempt(rank, &targets[rank], forward, transport));
             }
@@ -214,6 +220,7 @@ impl Upstream {
                 () = time::sleep_until(until) => {}
             }
         }
+
         race.into_reply().map_or(Resolved::TimedOut, Resolved::Reply)
     }
 

@@ -54,7 +54,8 @@ impl Steps {
 
     #[doc(hidden)]
     pub fn note(&mut self, part: &str, outcome: Outcome, evidence: String, remedy: Option<String>) {
-        let (part, node) = (part.to_owned(), self.node.clone());
+        let part = part.to_owned();
+        let node = self.node.clone();
         self.steps.push(Step { part, node, outcome, evidence, remedy });
     }
 

@@ -238,14 +238,15 @@ impl AgentConfig {
         if !self.encryption {
             return Ok(());
         }
-        let (first, queues) = (self.sealed_port, self.queues());
+
+        let first = self.sealed_port;
+        let queues = self.queues();
         let Some(last) = first.checked_add(u16::from(queues) - 1).filter(|_| first != 0) else {
             return Err(PortClash::Range { first, queues });
         };
-        match [(agent, "listen"), (vxlan, "vxlan_port")]
-            .into_iter()
-            .find(|(port, _)| (first..=last).contains(port))
-        {
+
+        let other_ports = [(agent, "listen"), (vxlan, "vxlan_port")];
+        match other_ports.into_iter().find(|(port, _)| (first..=last).contains(port)) {
             None => Ok(()),
             Some((port, key)) => Err(PortClash::Sealed { first, last, port, key }),
         }

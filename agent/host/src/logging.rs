@@ -25,12 +25,10 @@ pub fn start() {
 /// `weft_agent` until 0.4.0, and the Docker driver was part of the daemon until 0.5.0.
 fn with_current_paths(filter: &str) -> String {
     let filter = filter.replace("weft_agent", "weft_daemon");
-    let mut directives = Vec::from_iter(
-        filter
-            .split(',')
-            .map(str::trim)
-            .map(|it| it.split_at(it.find(['[', '=']).unwrap_or(it.len()))),
-    );
+    let mut directives = Vec::from_iter(filter.split(',').map(str::trim).map(|directive| {
+        directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
+    }));
+
     // The longest matching target applies, and the last of several equal ones.
     directives.sort_by_key(|(target, _)| target.len());
     let added = directives.into_iter().filter_map(|(target, rest)| {

@@ -191,7 +191,7 @@ fn select(
 /// Returns whether no agent has run with this state. Peers and firewalls may rely on the address
 /// that an earlier release selected.
 fn is_new(state_dir: &Path) -> bool {
-    !["underlay.json", "state.json", "book.json"].iter().any(|it| state_dir.join(it).exists())
+    !["underlay.json", "state.json", "book.json"].iter().any(|file| state_dir.join(file).exists())
 }
 
 #[doc(hidden)]

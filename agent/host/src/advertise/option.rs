@@ -33,7 +33,8 @@ impl AdvertiseOption {
     /// Stores the option, which stands for `address`, for future starts of the agent.
     #[doc(hidden)]
     pub fn save(self, address: Advertise, state_dir: &Path) -> Result<(), FileError> {
-        let selector = Some(self.selector).filter(|it| *it != Selector::Address(address.ip));
+        let selector =
+            Some(self.selector).filter(|selector| *selector != Selector::Address(address.ip));
         StateFile::new(state_dir.join(FILE)).write(&Stored { address, selector })
     }
 

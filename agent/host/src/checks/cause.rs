@@ -54,7 +54,9 @@ impl Cause {
             }
             None => format!("rejects {packets}, which the main table sends through {usual}"),
         };
-        let (ip, priority) = (if is_ipv6 { "ip -6" } else { "ip" }, priority.saturating_sub(1));
+
+        let ip = if is_ipv6 { "ip -6" } else { "ip" };
+        let priority = priority.saturating_sub(1);
         Some(Self {
             evidence: format!("policy routing {effect}"),
             remedy: format!(

@@ -71,33 +71,40 @@ pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPort
     if filters.is_empty() {
         steps.passed("firewall", "no firewall on this host blocks the cluster's UDP ports");
     }
+
     for (filter, denial) in filters {
-        let (firewall, closed) = (&filter.firewall, ports.closed(&filter));
+        let firewall = &filter.firewall;
+        let closed = ports.closed(&filter);
         let direction = if filter.outbound { "outbound" } else { "inbound" };
         if closed.is_empty() {
             let used = list(&ports.used);
             steps.passed("firewall", format!("{firewall} allows {direction} UDP ports {used}"));
             continue;
         }
+
         // A cluster can do without plain or encrypted networks, but not without the agent's port.
         let is_fatal = closed.contains(&ports.agent) && !filter.uncertain.contains(&ports.agent);
         let outcome = if is_fatal { Outcome::Failed } else { Outcome::Unknown };
         let is_uncertain = closed.is_subset(&filter.uncertain);
         let verb = if is_uncertain { "may block" } else { "blocks" };
+
         let save = if filter.persistent { "" } else { ", then save the rules" };
         let commands: Vec<_> = filter.commands.iter().map(|(open, _)| open.as_str()).collect();
-        let usual = Some(commands.join(" && "));
-        let (advice, command) = match denial.map(|it| it.command) {
-            None => ("run `weft up --open-firewall` or the command below", usual),
+        let open_command = Some(commands.join(" && "));
+        let (advice, command) = match denial.map(|denial| denial.command) {
+            None => ("run `weft up --open-firewall` or the command below", open_command),
             Some(_) if is_uncertain => {
                 ("accept all other hosts before the rule that denies them", None)
             }
-            Some(None) => ("remove the rule that denies them, and run the command below", usual),
+            Some(None) => {
+                ("remove the rule that denies them, and run the command below", open_command)
+            }
             Some(command) => (
                 "to override the rule that denies them for any source, run the command below",
                 command,
             ),
         };
+
         let evidence =
             format!("{firewall} {verb} {direction} UDP ports {}; {advice}{save}", list(&closed));
         steps.note("firewall", outcome, evidence, command);
@@ -108,8 +115,9 @@ pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPort
 pub async fn blocking(config: AgentConfig, port: u16) -> Option<Cause> {
     let filters = spawn_blocking(move || ClusterPorts::of(&config).filters(&config));
     let mut filters = filters.await.ok()?.ok()?.into_iter();
-    let PortFilter { firewall, outbound, .. } =
-        filters.find(|it| it.closed.contains(&port) && !it.uncertain.contains(&port))?;
+    let PortFilter { firewall, outbound, .. } = filters
+        .find(|filter| filter.closed.contains(&port) && !filter.uncertain.contains(&port))?;
+
     let direction = if outbound { "outbound" } else { "inbound" };
     Some(Cause {
         evidence: format!("{firewall} blocks {direction} UDP port {port}"),

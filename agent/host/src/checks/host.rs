@@ -25,28 +25,31 @@ pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
 #[doc(hidden)]
 pub fn check(steps: &mut Steps, config: &AgentConfig, running: bool) {
     let Preflight { required: missing, optional } = Preflight::run();
-    for what in &missing {
+    for gap in &missing {
         steps.failed(
             "kernel",
-            format!("{} not available: {}", what.feature, what.reason),
-            what.remedy,
+            format!("{} not available: {}", gap.feature, gap.reason),
+            gap.remedy,
         );
     }
     if missing.is_empty() {
         steps.passed("kernel", "the kernel supports all required features");
     }
-    for what in optional {
-        steps.unknown("optional", what.to_string());
+    for gap in optional {
+        steps.unknown("optional", gap.to_string());
     }
+
     let ports = ClusterPorts::of(config);
     if !running {
-        let (mut needed, vxlan) = (ports.used.clone(), config.vxlan_port);
+        let mut needed = ports.used.clone();
+        let vxlan = config.vxlan_port;
         if is_own_vxlan_port(&config.runtime_dir, vxlan) {
             needed.remove(&vxlan);
             steps.passed("ports", format!("weft's networks use UDP port {vxlan}"));
         }
         check_ports_free(steps, &needed);
     }
+
     firewall::check(steps, config, &ports);
     underlay(steps, config);
     super::resolvers::check(steps, config);

@@ -51,8 +51,10 @@ impl Bandwidth {
                 ),
             )
         };
+
         let inside = plane.namespace(network).map_err(|error| failed(&error))?;
-        let (received, sent) = (self.received.map(bucket), self.sent.map(bucket));
+        let received = self.received.map(bucket);
+        let sent = self.sent.map(bucket);
         let limited = off_worker(move || limit_port(&inside, endpoint, &sandbox, received, sent));
         limited.await.map_err(|error| failed(&error))
     }

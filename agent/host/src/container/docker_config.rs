@@ -61,14 +61,17 @@ impl DockerConfig {
     /// Also fails if the configuration file has changed since then.
     pub fn as_started(pid: u32) -> Result<Self, String> {
         let process = PathBuf::from(format!("/proc/{pid}"));
-        let command = fs::read_to_string(process.join("cmdline")).map_err(|it| it.to_string())?;
+        let command =
+            fs::read_to_string(process.join("cmdline")).map_err(|error| error.to_string())?;
         let started = start_time(&process).ok_or("cannot read the daemon's start time")?;
+
         Self::of(&command, |path| {
             let base = if path.starts_with('/') { "root" } else { "cwd" };
             let base = process.join(base);
             let path = base.join(path.trim_start_matches('/'));
-            // A link can lead elsewhere for the agent than for the daemon.
-            let mut parts = path.ancestors().take_while(|it| *it != base);
+
+            // Do not trust a missing file behind a symlink: the link may resolve for the daemon.
+            let mut parts = path.ancestors().take_while(|ancestor| *ancestor != base);
             if !path.exists() && parts.any(Path::is_symlink) {
                 return Err(io::Error::other("a link in its path is unreadable"));
             }
@@ -82,8 +85,10 @@ impl DockerConfig {
     ///
     /// Fails if the setting is not an address.
     pub fn default_binding(&self) -> Result<Option<IpAddr>, String> {
-        let text = self.network_options.get("bridge").and_then(|it| it.get(BINDING_OPTION));
-        text.map(|it| it.parse().map_err(|_| format!("invalid {BINDING_OPTION}={it}"))).transpose()
+        let text =
+            self.network_options.get("bridge").and_then(|options| options.get(BINDING_OPTION));
+        text.map(|text| text.parse().map_err(|_| format!("invalid {BINDING_OPTION}={text}")))
+            .transpose()
     }
 
     pub fn pools(&self) -> impl Iterator<Item = IpNet> {

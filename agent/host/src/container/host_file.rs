@@ -33,7 +33,8 @@ pub fn first_id_variable(cluster: ClusterId) -> String {
 
 /// Returns whether the file in `directory` belongs to `node`.
 pub fn names(directory: &Path, node: NodeId) -> bool {
-    fs::read_to_string(directory.join(FILE)).is_ok_and(|it| it.contains(&line(node_variable(node))))
+    fs::read_to_string(directory.join(FILE))
+        .is_ok_and(|text| text.contains(&line(node_variable(node))))
 }
 
 /// Writes the files unless they are current, and makes them readable by all.
@@ -42,16 +43,19 @@ pub fn names(directory: &Path, node: NodeId) -> bool {
 ///
 /// Fails if `directory` cannot be created or written.
 pub fn write(directory: &Path, cluster: ClusterId, node: NodeId) -> anyhow::Result<()> {
-    let (file, dockerfile) = (directory.join(FILE), directory.join("Dockerfile"));
+    let file = directory.join(FILE);
+    let dockerfile = directory.join("Dockerfile");
     fs::create_dir_all(directory)?;
     if !dockerfile.try_exists()? {
         weft_storage::write_atomic(&dockerfile, DOCKERFILE.as_bytes())?;
     }
+
     if !names(directory, node) {
         let first = (!file.try_exists()?).then(|| first_id_variable(cluster));
         let text = String::from_iter([node_variable(node)].into_iter().chain(first).map(line));
         weft_storage::write_atomic(&file, text.as_bytes())?;
     }
+
     for (path, mode) in [(directory, 0o755), (&file, 0o644), (&dockerfile, 0o644)] {
         fs::set_permissions(path, Permissions::from_mode(mode))?;
     }

@@ -68,11 +68,13 @@ impl PrivateFile {
         let mount_point = open_path(target)?;
         let source = PathBuf::from(format!("/run/weft-{:032x}", rand::random::<u128>()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&source)?;
+
         let mut fill_and_mount = || -> io::Result<()> {
             file.write_all(content)?;
             // The command may drop its privileges, and the umask may be strict.
             file.set_permissions(Permissions::from_mode(0o644))?;
-            let (none, mount_point) = (None::<&str>, path_of(mount_point.as_raw_fd()));
+            let none = None::<&str>;
+            let mount_point = path_of(mount_point.as_raw_fd());
             Ok(mount(Some(&source), &mount_point, none, MsFlags::MS_BIND, none)?)
         };
         let mounted = fill_and_mount();

@@ -65,15 +65,17 @@ impl Candidates {
         unstable: UnstableAddresses,
     ) -> Self {
         let mut stable = all.clone();
-        stable.retain(|it| !unstable.superseded.contains(&it.ip));
-        let matches = |among| selector.and_then(|it| matching(it, None, among)).is_some();
+        stable.retain(|address| !unstable.superseded.contains(&address.ip));
+
+        let matches =
+            |among| selector.and_then(|selector| matching(selector, None, among)).is_some();
         let addresses = if matches(&all) && !matches(&stable) { all } else { stable };
         Self { selector, addresses, tentative: unstable.tentative }
     }
 
     /// Puts `ip` first, so that it wins among the addresses that an interface or subnet matches.
     pub(super) fn preferring(mut self, ip: Option<IpAddr>) -> Self {
-        self.addresses.sort_by_key(|it| Some(it.ip) != ip);
+        self.addresses.sort_by_key(|address| Some(address.ip) != ip);
         self
     }
 
@@ -94,37 +96,48 @@ impl Fallbacks {
         Candidates { selector, addresses, tentative }: &Candidates,
         detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
     ) -> Result<Selection, UnderlayError> {
-        // An address that returns goes to the end of the kernel's list, behind a floating address.
+        // Prefer the last address to a detected one on the same interface and subnet. An address
+        // that returns goes to the end of the kernel's list, behind a floating address.
         let keep_last = |detected: IpAddr| {
-            let place = |ip| find(ip, addresses).map(|it| (&it.interface, it.subnet));
-            let last = last.filter(|it| it.origin == Some(Origin::Detected)).map(|it| it.ip);
+            let place =
+                |ip| find(ip, addresses).map(|address| (&address.interface, address.subnet));
+            let last =
+                last.filter(|last| last.origin == Some(Origin::Detected)).map(|last| last.ip);
             last.filter(|ip| place(*ip).is_some() && place(*ip) == place(detected))
                 .unwrap_or(detected)
         };
         let selection = Selection::new(*selector, last, addresses, || detect().map(keep_last))?;
+
         let is_allowed = |address: &HostAddress| match *selector {
             None => true,
             Some(Selector::Address(ip)) => ip != selection.ip,
             Some(selector) => matching(selector, None, std::slice::from_ref(address)).is_some(),
         };
+
+        // Return to the earliest lost address that the host has again.
         let earlier = self.predecessors(selection.ip, selection.origin);
-        let back = earlier.filter(|it| {
-            !tentative.contains(&it.from)
-                && find(it.from, addresses)
-                    .is_some_and(|now| is_allowed(now) && it.is_restored_as(now))
+        let restored = earlier.filter(|fallback| {
+            !tentative.contains(&fallback.from)
+                && find(fallback.from, addresses)
+                    .is_some_and(|address| is_allowed(address) && fallback.is_restored_as(address))
         });
-        Ok(Selection { ip: back.last().map_or(selection.ip, |it| it.from), ..selection })
+        let ip = restored.last().map_or(selection.ip, |fallback| fallback.from);
+        Ok(Selection { ip, ..selection })
     }
 
     /// Records `selection` if it replaces `last` because that address is lost. Returns whether it does.
     pub fn record(&mut self, last: &LastAddress, selection: Selection, now: &Candidates) -> bool {
-        let (from, to, origin) = (last.ip, selection.ip, selection.origin);
-        let is_return = self.predecessors(from, origin).any(|it| it.from == to);
+        let from = last.ip;
+        let to = selection.ip;
+        let origin = selection.origin;
+
+        let is_return = self.predecessors(from, origin).any(|fallback| fallback.from == to);
         // A new address in place of the interface's only one is the host's own, unless only the
         // new one is a /32.
         let is_renumbered = last.sole
-            && find(to, &now.addresses).is_some_and(|it| {
-                it.interface == last.interface && (is_single(last.subnet) || !is_single(it.subnet))
+            && find(to, &now.addresses).is_some_and(|address| {
+                address.interface == last.interface
+                    && (is_single(last.subnet) || !is_single(address.subnet))
             });
         if from == to
             || is_return
@@ -134,7 +147,8 @@ impl Fallbacks {
         {
             return false;
         }
-        self.fallbacks.retain(|it| it.to != to && it.origin == origin);
+
+        self.fallbacks.retain(|fallback| fallback.to != to && fallback.origin == origin);
         self.fallbacks.push(Fallback {
             from,
             to,
@@ -149,15 +163,17 @@ impl Fallbacks {
     /// were any.
     pub fn forget(&mut self, is_elsewhere: impl Fn(IpAddr) -> bool) -> bool {
         let count = self.fallbacks.len();
-        self.fallbacks.retain(|it| !is_elsewhere(it.from));
+        self.fallbacks.retain(|fallback| !is_elsewhere(fallback.from));
         self.fallbacks.len() < count
     }
 
     /// Returns the fallback to `ip`, then the one to the address that it replaced, and so on.
     fn predecessors(&self, ip: IpAddr, origin: Origin) -> impl Iterator<Item = &Fallback> {
-        let to =
-            move |ip: IpAddr| self.fallbacks.iter().find(|it| (it.to, it.origin) == (ip, origin));
-        std::iter::successors(to(ip), move |it| to(it.from)).take(MAX_FALLBACKS)
+        let fallback_to = move |ip: IpAddr| {
+            self.fallbacks.iter().find(|fallback| fallback.to == ip && fallback.origin == origin)
+        };
+        std::iter::successors(fallback_to(ip), move |fallback| fallback_to(fallback.from))
+            .take(MAX_FALLBACKS)
     }
 }
 

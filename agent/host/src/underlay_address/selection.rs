@@ -46,11 +46,13 @@ impl Selection {
     ) -> Result<Self, UnderlayError> {
         let detected = |ip, public| Self { selector, ip, origin: Origin::Detected, public };
         let Some(choice) = selector else { return Ok(detected(detect()?, None)) };
+
         let chosen = |ip| Self { selector, ip, origin: Origin::Chosen(choice), public: None };
         let previous = last.filter(|last| stood_for(last, choice));
         if let Some(found) = matching(choice, previous, addresses) {
             return Ok(chosen(found.ip));
         }
+
         let Selector::Address(requested) = choice else {
             let missing = || UnderlayError::NoMatch(choice.to_string());
             return previous.map(|last| chosen(last.ip)).ok_or_else(missing);
@@ -58,6 +60,7 @@ impl Selection {
         if let Some(last) = previous {
             return Ok(chosen(replacement(last, addresses).unwrap_or(last.ip)));
         }
+
         let kept = last.filter(|last| {
             !matches!(last.origin, Some(Origin::Chosen(_))) && find(last.ip, addresses).is_some()
         });
@@ -118,10 +121,16 @@ fn stood_for(last: &LastAddress, selector: Selector) -> bool {
 /// Returns `last` if the host still has it, else an address in its subnet, else the new address of
 /// its interface. An address that the interface already had may belong to another network.
 fn replacement(last: &LastAddress, addresses: &[HostAddress]) -> Option<IpAddr> {
-    let usable =
-        || addresses.iter().filter(|it| it.is_global && it.ip.is_ipv4() == last.ip.is_ipv4());
-    let in_subnet = || usable().find(|it| it.subnet == last.subnet && it.subnet.prefix_len() > 0);
-    let renumbered = || usable().find(|it| last.sole && it.interface == last.interface);
+    let usable = || {
+        addresses
+            .iter()
+            .filter(|address| address.is_global && address.ip.is_ipv4() == last.ip.is_ipv4())
+    };
+    let in_subnet = || {
+        usable().find(|address| address.subnet == last.subnet && address.subnet.prefix_len() > 0)
+    };
+    let renumbered = || usable().find(|address| last.sole && address.interface == last.interface);
+
     find(last.ip, addresses).or_else(in_subnet).or_else(renumbered).map(|found| found.ip)
 }
 

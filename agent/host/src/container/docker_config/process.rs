@@ -15,7 +15,7 @@ static FOUND: AtomicU32 = AtomicU32::new(0);
 /// Returns the daemon's arguments, each of which ends in NUL, or `None` while it is stopped.
 pub(super) fn command() -> Option<String> {
     let proc = Path::new("/proc");
-    let pid = fs::read_to_string(PID_FILE).ok().and_then(|it| it.trim().parse::<u32>().ok());
+    let pid = fs::read_to_string(PID_FILE).ok().and_then(|text| text.trim().parse::<u32>().ok());
     let usual = pid.and_then(|pid| daemon_command(&proc.join(pid.to_string())));
     // Docker's snap has the usual socket, but its own pid file.
     usual.or_else(|| Path::new(SOCKET).exists().then(|| search(proc))?)

@@ -57,6 +57,7 @@ impl Batch {
             header.msg_iov = &raw mut self.iovecs[slot];
             header.msg_iovlen = 1;
         }
+
         // SAFETY: each header points to its own buffers, with the correct lengths. The buffers
         // outlive the call and are not aliased.
         let received = unsafe {

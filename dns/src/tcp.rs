@@ -24,6 +24,7 @@ pub(crate) async fn serve(listener: TcpListener, responder: Responder) {
             () = responder.cancel.cancelled() => return,
             accepted = listener.accept() => accepted,
         };
+
         match accepted {
             Ok((stream, from)) => {
                 // If the client's queue is full, dropping the stream closes the connection.
@@ -148,6 +149,7 @@ impl Connection {
             let Some(query) = next_frame(&mut self.input) else {
                 return true;
             };
+
             let sent = match self.responder.respond(&query, self.from, Transport::Tcp) {
                 Step::Send(message) => self.send(&message).await,
                 // Close the connection if the message is not a DNS query.

@@ -238,6 +238,7 @@ impl Upstream {
             Target::Host(server) if self.resolvers.borrow().needs_tcp(*server) => Transport::Tcp,
             _ => transport,
         };
+
         match Exchange::new(&forward.query).run(target, transport, &self.counters).await {
             Ok(reply) => {
                 self.set_unresponsive(target, false);

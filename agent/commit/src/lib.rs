@@ -22,6 +22,7 @@ const ARCHIVED: &str = "$Format:%H$";
 pub fn commit(_: TokenStream) -> TokenStream {
     let manifest_dir = env::var_os("CARGO_MANIFEST_DIR").unwrap_or_default();
     let root = Path::new(&manifest_dir).join("..");
+
     let mut inputs = Vec::new();
     let hash = checked_out(&root, &mut inputs).unwrap_or_else(|| ARCHIVED.to_owned());
     let commit = match hash.get(..9).filter(|short| short.bytes().all(|b| b.is_ascii_hexdigit())) {
@@ -29,6 +30,7 @@ pub fn commit(_: TokenStream) -> TokenStream {
         Some(short) => short.to_owned(),
         None => "unknown".to_owned(),
     };
+
     // Cargo rebuilds the caller when an included file changes.
     let inputs = inputs.iter().filter(|path| path.is_file());
     let includes: String =
@@ -42,16 +44,19 @@ pub fn commit(_: TokenStream) -> TokenStream {
 /// rejects a repository that another user owns, as under `sudo make install`.
 fn checked_out(root: &Path, inputs: &mut Vec<PathBuf>) -> Option<String> {
     let read = |path: PathBuf| Some(fs::read_to_string(path).ok()?.trim().to_owned());
+
     // In a linked worktree, `.git` is a file and branches live in a shared directory.
     let git_dir = match read(root.join(".git")) {
         Some(link) => root.join(link.strip_prefix("gitdir: ")?),
         None => root.join(".git"),
     };
     let common_dir = git_dir.join(read(git_dir.join("commondir")).unwrap_or_default());
+
     let head = read(git_dir.join("HEAD"))?;
     inputs.extend([git_dir.join("HEAD"), git_dir.join("logs/HEAD")]);
     let Some(branch) = head.strip_prefix("ref: ") else { return Some(head) };
     inputs.push(common_dir.join(branch));
+
     let packed = || {
         let refs = read(common_dir.join("packed-refs"))?;
         let mut refs = refs.lines().filter_map(|line| line.split_once(' '));

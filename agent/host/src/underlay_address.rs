@@ -110,6 +110,7 @@ pub fn configured(
                   configuration";
     let stored = AdvertiseOption::load(&config.state_dir).context(remedy)?;
     let (address, selection) = resolve(config, stored, host)?;
+
     let file = Fallbacks::file(&config.state_dir);
     let mut fallbacks = file.load_or_relearn().unwrap_or_default();
     if let Some(last) = LastAddress::file(&config.state_dir).load_or_relearn()
@@ -117,6 +118,7 @@ pub fn configured(
     {
         file.write_later(fallbacks.clone());
     }
+
     if is_new(&config.state_dir)
         && route_source(host)? == Some(selection.ip)
         && advertise_address(host)?.ip() != selection.ip

@@ -94,16 +94,18 @@ impl Demand {
         let Some(blocks) = local.layout.blocks(family) else {
             return Self { free: 0, pending: 0, reserve: 0 };
         };
+
         let nodes = local.view.live.iter().filter(|&&node| node != own.node).count() + 1;
-        let plenty = local.layout.usable_blocks(family) >= nodes;
-        let expected =
+        let has_block_per_node = local.layout.usable_blocks(family) >= nodes;
+        let expects_requests =
             local.view.nodes <= MAX_SMALL_CLUSTER || own.was_used() || !requests.0.is_empty();
-        let reserve = if plenty && expected {
+        let reserve = if has_block_per_node && expects_requests {
             (blocks.size() as usize / 4).max(1)
                 + Avoided::of(local, own, clock, family).substitutes()
         } else {
             0
         };
+
         let held = own.blocks(family);
         let free = held.map(|(index, hold)| free_in(local, own, clock, (family, index), hold));
         Self { free: free.sum(), pending: requests.any(family), reserve }

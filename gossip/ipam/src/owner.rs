@@ -37,11 +37,13 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
     // Serve urgent requests first, then the node with the fewest blocks.
     let order = |claim: &Claim| (!claim.urgent, claim.has, claim.node);
     let Claim { node: to, urgent, .. } = local.claims(own.node, family).min_by_key(order)?;
+
     // Keep free blocks for urgent requests that are waiting at an exhausted owner. Those nodes
     // switch to this owner as soon as they see its free blocks.
     if !urgent && local.free_blocks(own.node, family) <= local.urgent_shortage(family) {
         return None;
     }
+
     let free = |index| Some((index, local.exceptions(family, index)?));
     // Blocks of low addresses come last. So do those of a removed node, which could not quarantine
     // their addresses.
@@ -52,6 +54,7 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
         let loan = local.loan(Unit::Block(family, index));
         loan.is_some_and(|loan| local.view.revoked.contains(&loan.to))
     };
+
     let share = || local.layout.share(own.node, family).filter_map(free);
     let preferred = share().find(|(index, _)| has_plain(index) && !is_reclaimed(*index));
     let (index, except) = preferred.or_else(|| share().next())?;

@@ -50,16 +50,22 @@ impl Avoided {
     ) -> Self {
         let layout = local.layout;
         let is_free = |ip: &IpAddr| !own.leases.contains_key(ip) && !own.is_quarantined(*ip, clock);
+
         let popular = Popular::of(layout, family);
         let free_popular = own.blocks(family).map(|(index, hold)| {
             let unusable = layout.unusable_in(family, index);
             let is_ours = |ip: &IpAddr| !unusable.contains(ip) && !hold.transferred.contains(ip);
-            let all = layout.ends(family, index).into_iter().flat_map(|ends| popular.within(ends));
-            all.filter(|ip| is_ours(ip) && is_free(ip) && !own.memory.contains_key(ip)).count()
+            let addresses =
+                layout.ends(family, index).into_iter().flat_map(|ends| popular.within(ends));
+            addresses
+                .filter(|ip| is_ours(ip) && is_free(ip) && !own.memory.contains_key(ip))
+                .count()
         });
+
         let remembered = own.memory.keys().filter(|ip| Family::of(**ip) == family && is_free(ip));
         let block_size = layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
         let share = layout.usable_blocks(family) * block_size / 4 / local.view.nodes.max(1);
+
         Self {
             popular,
             free_popular: free_popular.sum(),

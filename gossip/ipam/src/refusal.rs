@@ -117,13 +117,16 @@ impl fmt::Display for Shortage {
             usage.blocks,
             holders.len(),
         )?;
+
         if !holders.is_empty() {
-            let each = holders.iter().map(|(node, count)| format!("{} has {count}", node.short()));
-            write!(f, " ({})", each.collect::<Vec<_>>().join(", "))?;
+            let shares =
+                holders.iter().map(|(node, count)| format!("{} has {count}", node.short()));
+            write!(f, " ({})", shares.collect::<Vec<_>>().join(", "))?;
         }
         if !unreachable.is_empty() {
             write!(f, ", and some block owners are unreachable ({})", list(unreachable))?;
         }
+
         f.write_str(
             "; detach containers to release addresses, or create a network with a larger subnet",
         )

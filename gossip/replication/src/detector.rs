@@ -318,6 +318,7 @@ impl Detector {
                 peer.last_heard = now.min(peer.last_heard + late);
             }
         }
+
         let mut result = TickResult { stalled: late > stall, ..TickResult::default() };
         for node in self.silent(suspect_after, now).collect::<Vec<_>>() {
             let Some(peer) = self.peers.get_mut(&node) else { continue };

@@ -436,17 +436,18 @@ impl Replicator {
     /// Updates the dirty members in the view, which is copied only if the caller shares it.
     fn refresh_view(&mut self, now: Instant) {
         let View { current, removed, successors, listed, blocked, .. } = &self.view;
-        let same = *removed == current.removed
+        let has_same_lists = *removed == current.removed
             && *successors == current.successors
             && *listed == current.listed
             && *blocked == current.blocked;
-        if self.view.dirty.is_empty() && same {
+        if self.view.dirty.is_empty() && has_same_lists {
             return;
         }
-        let mut changed = !same;
+        let mut changed = !has_same_lists;
         for node in std::mem::take(&mut self.view.dirty) {
             changed |= self.refresh_member(node);
         }
+
         if changed {
             let view = Arc::make_mut(&mut self.view.current);
             view.removed = Arc::clone(&self.view.removed);
@@ -505,6 +506,7 @@ impl Replicator {
         let detected = self.detector.tick(now);
         self.counters.frozen += u64::from(detected.stalled);
         self.counters.suspicions += detected.suspects.len() as u64;
+
         for node in detected.suspects {
             tracing::info!(%node, "member timed out and is now suspect");
             self.view.dirty.insert(node);
@@ -513,6 +515,7 @@ impl Replicator {
             tracing::info!(%node, "member's host is up, but its agent does not respond");
             self.view.dirty.insert(node);
         }
+
         // Ping unresponsive peers before they time out. After another half interval without a
         // response, send two pings per tick.
         let Timing { gossip_interval, .. } = self.config.timing;
@@ -525,7 +528,9 @@ impl Replicator {
             if !targets.is_empty() {
                 self.advance_round();
             }
-            targets.into_iter().for_each(|node| self.send(node, Kind::Push, &ping));
+            for node in targets {
+                self.send(node, Kind::Push, &ping);
+            }
         }
     }
 

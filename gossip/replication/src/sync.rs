@@ -119,6 +119,7 @@ impl Sync {
         let mut writer = Writer(Vec::with_capacity(256));
         writer.0.extend(MAGIC.to_le_bytes());
         writer.0.push(PROTOCOL);
+
         match self {
             Self::DigestHash(digest_hash) => {
                 writer.0.push(DIGEST_HASH);
@@ -153,12 +154,14 @@ impl Sync {
         if reader.take()? != MAGIC.to_le_bytes() || reader.byte()? != PROTOCOL {
             return Err(SyncError::Malformed);
         }
+
         let step = reader.byte()?;
         let groups = match step & SOME_GROUPS {
             0 => Groups::ALL,
             _ => Groups(u32::from_le_bytes(reader.take()?)),
         };
-        let read = match step & !SOME_GROUPS {
+
+        let decoded = match step & !SOME_GROUPS {
             DIGEST_HASH => Self::DigestHash(reader.digest_hash()?),
             SYN => {
                 let digest = reader.digest()?;
@@ -169,7 +172,7 @@ impl Sync {
             BAD_CLUSTER => Self::BadCluster,
             _ => return Err(SyncError::Malformed),
         };
-        if reader.0.is_empty() { Ok(read) } else { Err(SyncError::Malformed) }
+        if reader.0.is_empty() { Ok(decoded) } else { Err(SyncError::Malformed) }
     }
 }
 
@@ -221,6 +224,7 @@ impl Writer {
             operations.0.push(LAST_VERSION);
             operations.0.extend(node.to.to_le_bytes());
         }
+
         for block in operations.0.chunks(BLOCK_BYTES) {
             self.0.push(PLAIN);
             self.short(block.len());

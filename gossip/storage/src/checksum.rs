@@ -28,6 +28,7 @@ pub fn verify_checksum(json: &[u8]) -> Result<(), serde_json::Error> {
     struct Object {
         checksum: Option<IgnoredAny>,
     }
+
     let json = json.trim_ascii_end();
     let (covered, stored) = json.split_at(json.len().saturating_sub(trailer(b"").len()));
     if stored == trailer(covered).as_bytes()

@@ -103,6 +103,7 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
         let Format::Versioned(supported) = self.format else {
             return serde_json::from_slice(&bytes).map(Some).map_err(corrupt);
         };
+
         verify_checksum(&bytes).map_err(corrupt)?;
         let Header { version } = serde_json::from_slice(&bytes).map_err(corrupt)?;
         if version != supported {
@@ -137,6 +138,7 @@ impl<T: Storable> StateFile<T> {
         if queue.latest.as_deref() == Some(&value) {
             return;
         }
+
         queue.latest = Some(Arc::new(value));
         if !mem::replace(&mut queue.is_due, true) {
             let file = self.clone();
@@ -151,12 +153,19 @@ impl<T: Storable> StateFile<T> {
 
     fn write_queued(&self) {
         let _writing = lock(&self.writing);
-        let due = {
+        let value = {
             let mut queue = lock(&self.queue);
-            queue.latest.clone().filter(|_| mem::take(&mut queue.is_due))
+            let Some(value) = queue.latest.clone() else { return };
+            if !mem::take(&mut queue.is_due) {
+                return;
+            }
+            value
         };
-        if let Some(Err(error)) = due.map(|value| self.write(&value)) {
+
+        if let Err(error) = self.write(&value) {
             tracing::warn!(error = %Chain(&error), "failed to write a state file");
+
+            // Clear the failed value, so that `write_later` does not skip it as a repetition.
             let mut queue = lock(&self.queue);
             if !queue.is_due {
                 queue.latest = None;
@@ -199,6 +208,7 @@ impl<T: Storable> Persisted<T> {
         let file = Arc::clone(&self.file).lock_owned().await;
         let mut next = T::clone(&self.current());
         let result = edit(&mut next);
+
         if next != *self.current() {
             let value = self.value.clone();
             off_worker(move || file.write(&next).map(|()| drop(value.send_replace(next.into()))))

@@ -106,10 +106,12 @@ impl DockerConfig {
             Ok(text) => serde_json::from_slice(&text).map_err(|error| error.to_string()),
         };
         let mut config: Self = config.map_err(|why| format!("cannot read {path}: {why}"))?;
+
         config.dns.extend(values(command, "--dns").map(str::to_owned));
         let fields = values(command, "--default-address-pool").flat_map(|pool| pool.split(','));
         let bases = fields.filter_map(|field| field.strip_prefix("base=")?.parse().ok());
         config.pools.extend(bases.map(|base| Pool { base }));
+
         for option in values(command, "--default-network-opt") {
             if let [driver, key, value] = option.splitn(3, '=').collect::<Vec<_>>()[..] {
                 config

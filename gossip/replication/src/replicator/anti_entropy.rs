@@ -154,10 +154,12 @@ impl Replicator {
             if self.is_removed(node) {
                 continue;
             }
+
             let before = self.replica.address(node);
             let applied = self.replica.apply(delta, from, now);
             self.count(from, node, applied);
             self.introduce(node, before);
+
             if self.replica.is_member(node) && self.detector.add_relayed(node, now) {
                 self.view.dirty.insert(node);
                 // Contact the new node instead of waiting for it to pick this node at random. Large
@@ -194,6 +196,7 @@ impl Replicator {
         if self.detect_stale_state(delta) {
             return;
         }
+
         let newest = delta.values.iter().map(|value| (peek(&value.text).ver, value));
         let newest = newest.max_by_key(|(ver, _)| *ver);
         // Require the local node's signature, so that a peer cannot force its write numbers up.
@@ -202,6 +205,7 @@ impl Replicator {
         else {
             return;
         };
+
         tracing::error!(
             number,
             "a peer holds records of this node with conflicting write numbers, moving to a \
@@ -209,11 +213,12 @@ impl Replicator {
              another agent uses this identity"
         );
         self.counters.conflicts += 1;
+
         self.own.restart_after(number);
-        let all = self.own.all();
-        self.apply_local(&all, now);
-        let receivers = self.receivers(&all);
-        self.push(&all, 0, receivers, now);
+        let records = self.own.all();
+        self.apply_local(&records, now);
+        let receivers = self.receivers(&records);
+        self.push(&records, 0, receivers, now);
     }
 
     /// Returns whether `delta` holds local records that are newer than the state directory. The

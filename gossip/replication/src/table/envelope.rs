@@ -26,11 +26,13 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
     if !record.fits(key) {
         return Err(EncodeError::Mismatch { key });
     }
+
     let too_long = |bytes, limit| EncodeError::TooLong { key, bytes, limit };
     let json = serde_json::to_string(record).expect("records have only string map keys");
     if json.len() > MAX_RECORD_BYTES {
         return Err(too_long(json.len(), MAX_RECORD_BYTES));
     }
+
     let value = if json.len() < COMPRESS_FROM_BYTES {
         // Splice the JSON into the `Envelope` layout to avoid parsing and serialising it again.
         format!(r#"{{"v":{FORMAT},"ver":{ver},"record":{json}}}"#)
@@ -38,6 +40,7 @@ pub(crate) fn encode(key: Key, record: &Record, ver: u64) -> Result<String, Enco
         let z = BASE64.encode(frame::compress(json.as_bytes()));
         print(&Envelope { v: FORMAT, ver, z: Some(z) })
     };
+
     // Assume the longest write number and a signature, so that the size check gives the same result
     // when the record is rewritten later.
     let digits = ver.checked_ilog10().unwrap_or(0) as usize + 1;

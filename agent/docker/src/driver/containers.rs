@@ -1,6 +1,15 @@
 //! Applies the result of a container inspection to the container's endpoints.
 
-use std::{collections::BTreeSet, path::Path, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    path::Path,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use weft_container::{
     bandwidth::{BANDWIDTH_LABEL, Bandwidth},
@@ -29,6 +38,9 @@ use crate::{
     protocol::EngineId,
     registry::SandboxAttachment,
 };
+
+/// The duration from which an update counts as stalled, and the interval of health polls from then on.
+const STALLED_UPDATE: Duration = Duration::from_secs(1);
 
 /// Updates the names, labels, bandwidth limit, health and ports of a container's endpoints from a
 /// Docker inspection. For a container that shares a network namespace, it returns the owner, which
@@ -72,52 +84,120 @@ async fn describe_owner(
         note_container(cx, &inspected.id, &BTreeSet::new(), EngineHealth::Unchecked);
         return Ok(());
     }
-    let (mut findings, mut unlisted) = (Vec::new(), Vec::new());
-    // The container's DNS queries wait for its description, so the order must be known first.
+
+    // Note the lookup order first, because the description releases the container's waiting DNS queries.
     note_lookup_order(cx, &inspected);
-    let servers = servers_label(cx, &inspected).await;
-    let volume = own_volume(cx, &inspected).await.map(|path| (labels::VOLUME.to_owned(), path));
-    let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
-    for settings in inspected.network_settings.networks.values() {
-        let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
-        let joined = cx.registry().endpoints.get(&id).and_then(|e| e.joined.clone());
-        let Some(joined) = joined else { continue };
-        endpoints.insert(joined.endpoint);
+
+    let mut update = pin!(async {
+        // Note the state first, because the records wait for the disk.
+        note_state(cx, details, &inspected).await?;
+        update_records(cx, &inspected).await
+    });
+    if let Some(outcome) = cx.timeout(STALLED_UPDATE, &mut update).await {
+        return outcome;
+    }
+
+    let is_stalled = Arc::new(AtomicBool::new(true));
+    cx.spawn(|cx| poll_state(cx, inspected.id.clone(), Arc::clone(&is_stalled)));
+    let outcome = update.await;
+    is_stalled.store(false, Ordering::Relaxed);
+    outcome
+}
+
+/// Keeps a container's state current while its next inspection is queued behind a stalled update.
+async fn poll_state(cx: Context, id: String, is_stalled: Arc<AtomicBool>) {
+    while is_stalled.load(Ordering::Relaxed) {
+        let may_have_changed = cx.read(|state| {
+            state.containers.queued.contains(&id) || state.containers.unprobed.contains(&id)
+        });
+        if may_have_changed
+            && let Ok(inspected) = cx.container(&id).await
+            // Check again, or this result could overwrite that of a later inspection.
+            && is_stalled.load(Ordering::Relaxed)
+        {
+            // Leave any failure to the next inspection, which repeats this step.
+            let _ = note_state(&cx, details(&inspected), &inspected).await;
+        }
+        cx.sleep(STALLED_UPDATE).await;
+    }
+}
+
+/// Records a container's health, process and pause, which all take effect without the disk.
+async fn note_state(
+    cx: &Context,
+    details: Inspected,
+    inspected: &ContainerInspect,
+) -> Result<(), Refusal> {
+    let networks = inspected.network_settings.networks.values();
+    let endpoints: BTreeSet<EndpointId> =
+        networks.filter_map(|settings| Some(attachment(cx, settings)?.endpoint)).collect_tree();
+
+    note_details(cx, &inspected.id, (!endpoints.is_empty()).then_some(details));
+    note_container(cx, &inspected.id, &endpoints, inspected.health());
+    exits::note_process(cx, &endpoints, inspected.state.pid).await;
+
+    let is_paused = inspected.state.paused;
+    for endpoint in endpoints {
         let snapshot = cx.snapshot();
-        let Some(local) = snapshot.state.endpoints.by_id.get(&joined.endpoint) else {
-            continue;
-        };
+        let known = &snapshot.state.endpoints;
+        if known.by_id.contains_key(&endpoint) && known.is_paused(endpoint) != is_paused {
+            cx.control(Request::Mark(endpoint, Mark::Paused(is_paused))).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns weft's side of a container's connection to a network, if that is a weft network.
+fn attachment(cx: &Context, settings: &EndpointSettings) -> Option<SandboxAttachment> {
+    let id = EngineId::try_from(settings.endpoint_id.clone()).ok()?;
+    cx.registry().endpoints.get(&id)?.joined.clone()
+}
+
+/// Updates the names, labels, bandwidth limit and ports of a container's endpoints, and reports the
+/// options that have no effect.
+async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<(), Refusal> {
+    let mut added = Labels::new();
+    added.extend(servers_label(cx, inspected).await);
+    if let Some(path) = own_volume(cx, inspected).await {
+        added.insert(labels::VOLUME.to_owned(), path);
+    }
+
+    let mut findings = Vec::new();
+    let mut port_finding = None;
+    let mut is_port_known = false;
+    let mut limited = Ok(());
+    for settings in inspected.network_settings.networks.values() {
+        let Some(joined) = attachment(cx, settings) else { continue };
+        let snapshot = cx.snapshot();
+        let Some(local) = snapshot.state.endpoints.by_id.get(&joined.endpoint) else { continue };
+
         let network = local.endpoint.network;
         let members = cx.read(|state| state.containers.inventory.members_of(&inspected.id));
-        let own = servers.iter().chain(&volume).cloned().collect_tree();
-        let description = description(cx, (&inspected, settings), network, &members, own);
+        let description = description(cx, (inspected, settings), network, &members, added.clone());
+
         let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
-        if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
-            let found = unlisted_ports::finding(&inspected, (&description.name, network), prefixes);
-            // Any network's Docker API may serve the container to Traefik.
-            if found.is_none() || local.gateway_priority.is_some() {
-                unlisted.push(found);
+        if let Some(network) = snapshot.cluster.network(network).map(|network| &network.name) {
+            match unlisted_ports::finding(inspected, (&description.name, network), prefixes) {
+                None => is_port_known = true,
+                Some(finding) if local.gateway_priority.is_some() => port_finding = Some(finding),
+                Some(_) => {}
             }
             let owner = (&description.name, &description.labels);
             findings.extend(ignored_labels(&members, owner, network));
-            findings.extend(names::ignored_options(&inspected, settings, &description, network));
+            findings.extend(names::ignored_options(inspected, settings, &description, network));
         }
+
         limited = limited.and(limit(cx, network, &joined, &description.labels).await);
         update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
-        if snapshot.state.endpoints.is_paused(joined.endpoint) != inspected.state.paused {
-            cx.control(Request::Mark(joined.endpoint, Mark::Paused(inspected.state.paused)))
-                .await?;
-        }
     }
-    // One network that serves the container's labels is enough for Traefik.
-    if unlisted.iter().all(Option::is_some) {
-        findings.extend(unlisted.pop().flatten());
+
+    // Report an unlisted port only if Traefik can learn it from no network's Docker API.
+    if !is_port_known {
+        findings.extend(port_finding);
     }
-    note_details(cx, &inspected.id, (!endpoints.is_empty()).then_some(details));
-    note_container(cx, &inspected.id, &endpoints, inspected.health());
     cx.report(Topic::Options(inspected.id.clone()), findings);
-    exits::note_process(cx, &endpoints, inspected.state.pid).await;
-    limited.and(connectivity::repair_ports(cx, &inspected).await)
+
+    limited.and(connectivity::repair_ports(cx, inspected).await)
 }
 
 /// Describes one endpoint of a container. `own` has the labels that the agent adds.

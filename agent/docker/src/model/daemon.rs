@@ -67,6 +67,7 @@ pub(super) struct Container {
     pub(super) role: &'static str,
     pub(super) restarts: bool,
     pub(super) has_check: bool,
+    pub(super) fails_check: bool,
     pub(super) has_run: bool,
     pub(super) is_running: bool,
     pub(super) is_paused: bool,

@@ -8,6 +8,7 @@ use super::{
     scenario::{self, FIXED},
     world::{Checked, World},
 };
+use crate::health::EngineHealth;
 
 #[test]
 fn container_starts_while_a_lost_endpoint_has_its_name() {
@@ -109,6 +110,29 @@ fn join_of_a_crashed_daemon_leaves_lookups_waiting() {
         world.run_for(6000)?;
         assert!(!world.agent.as_ref().unwrap().expected.is_empty());
         world.delayed = None;
+        Ok(())
+    });
+}
+
+#[test]
+fn health_changes_while_a_new_name_waits_for_the_disk() {
+    play(|world| {
+        let web = run(world, Container { has_check: true, ..container("web") })?;
+        scenario::settle(world)?;
+        world.stalls_descriptions = true;
+        world.daemon.containers[web].name = "new".into();
+
+        // The first inspection stalls, so the second event finds it still in progress.
+        for (health, millis) in [(EngineHealth::Unhealthy, 500), (EngineHealth::Healthy, 2000)] {
+            world.daemon.containers[web].fails_check = health == EngineHealth::Unhealthy;
+            world.daemon.event(web, "health_status");
+            world.run_for(millis)?;
+
+            let containers = world.agent.as_ref().unwrap().containers.values();
+            assert_eq!(Vec::from_iter(containers.map(|container| container.health)), [health]);
+        }
+
+        world.stalls_descriptions = false;
         Ok(())
     });
 }

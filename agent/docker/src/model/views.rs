@@ -125,6 +125,7 @@ impl Container {
     }
 
     fn inspect(&self, at: usize, networks: &[Network]) -> Value {
+        let health = if self.fails_check { "unhealthy" } else { "healthy" };
         let check = self.has_check.then(|| json!({"Test": ["CMD", "true"]}));
         json!({
             "Id": id(at), "Name": format!("/{}", self.name), "Image": "", "Created": "",
@@ -134,7 +135,7 @@ impl Container {
             "State": {
                 "Status": self.status(), "Running": self.is_running, "Paused": self.is_paused,
                 "Restarting": false, "ExitCode": 0,
-                "Health": self.has_check.then(|| json!({"Status": "healthy"})),
+                "Health": self.has_check.then(|| json!({"Status": health})),
             },
         })
     }

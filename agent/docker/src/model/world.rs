@@ -61,6 +61,8 @@ pub(super) struct World {
     pub(super) claims: BTreeMap<String, Option<Duration>>,
     /// An object whose next step waits until a script clears this.
     pub(super) delayed: Option<Subject>,
+    /// Whether new names and labels wait, as they do while the disk hangs.
+    pub(super) stalls_descriptions: bool,
     /// The last container that ran with each address.
     pub(super) holders: BTreeMap<IpAddr, usize>,
     /// Each address with the containers whose role other hosts can have seen there.
@@ -108,6 +110,7 @@ impl World {
             interrupted_pid: None,
             claims: BTreeMap::new(),
             delayed: None,
+            stalls_descriptions: false,
             holders: BTreeMap::new(),
             described: BTreeSet::new(),
             log: Vec::new(),
@@ -254,6 +257,12 @@ impl World {
         match due {
             Due::Step(subject, since) => self.take_step(subject, since)?,
             Due::Input(input) => self.drive(input)?,
+            Due::Operation(id, operation)
+                if self.stalls_descriptions
+                    && matches!(*operation, Operation::Control(Request::Describe(..))) =>
+            {
+                self.after(100, Due::Operation(id, operation));
+            }
             Due::Operation(id, operation) => {
                 if let Some(outcome) = self.perform(id, *operation) {
                     self.soon(Due::Input(Input::Done(id, outcome)));

@@ -6,6 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::Arc,
+    time::Duration,
 };
 
 use weft_model::{
@@ -18,6 +19,7 @@ use weft_model::{ClusterView, Member};
 use crate::{
     cluster::Cluster,
     projection::HostContext,
+    reachability::Reachability,
     request::Sandbox,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
@@ -166,6 +168,20 @@ impl Builder {
     pub fn view(self) -> Arc<ClusterView> {
         let members = self.members.into_iter().map(|(id, member)| (id, Arc::new(member)));
         Arc::new(ClusterView { members: members.collect(), ..ClusterView::default() })
+    }
+
+    /// Builds the cluster of an agent that has just seen `before`. A host that has become suspect
+    /// since then is in its grace period.
+    #[doc(hidden)]
+    pub fn build_after(self, before: Self) -> Cluster {
+        let mut reachability = Reachability::default();
+        let mut cluster = Cluster::default();
+        for view in [before.view(), self.view()] {
+            reachability.update(&view, &BTreeSet::new(), Duration::ZERO);
+            cluster =
+                cluster.renew_reaching(view, &BTreeMap::new(), &BTreeSet::new(), &reachability);
+        }
+        cluster
     }
 
     pub fn build(self) -> Cluster {

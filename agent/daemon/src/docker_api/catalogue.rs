@@ -1,5 +1,7 @@
 //! Derives the containers that a network's API lists, and the events between two such lists.
 
+mod grace;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -183,7 +185,9 @@ impl Catalogue {
         if cluster.is_impaired(id) {
             let tiers =
                 servers.iter().map(|server| (server.id, server.standing.tier)).collect_tree();
-            all.extend(before.into_iter().flat_map(|before| before.lost_containers(cluster)));
+            all.extend(
+                before.into_iter().flat_map(|before| grace::lost_containers(before, cluster)),
+            );
             let replicas: Vec<_> = all
                 .iter()
                 .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
@@ -206,23 +210,6 @@ impl Catalogue {
             all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
         conflicts.extend(remaining);
         Some(Self { network, prefixes, containers, unlisted, conflicts, reserves, decoded })
-    }
-
-    /// Returns the listed, ready containers whose host is in its grace period in `cluster`.
-    fn lost_containers(&self, cluster: &Cluster) -> Vec<Container> {
-        let network = self.network.id;
-        let lost: BTreeSet<_> = cluster
-            .endpoints(network)
-            .filter(|placed| cluster.reach(network, placed.node).is_in_grace())
-            .map(|placed| (placed.node, placed.endpoint.id))
-            .collect_tree();
-
-        self.containers
-            .values()
-            .filter(|container| container.state.is_ready())
-            .filter(|container| lost.contains(&(container.node, container.endpoint)))
-            .map(|container| Container::clone(container))
-            .collect()
     }
 
     /// Returns the listed containers, the newest first.

@@ -1,0 +1,176 @@
+//! Finds the containers that may stay in the list although their host has just become unreachable.
+//!
+//! Another peer may still reach that host and relay its records. A drain, an exit, a failed check or a
+//! withdrawal in them ends a container's grace period at once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use weft_control::cluster::{Cluster, DrainCause, Marks, Placed, is_withdrawn};
+use weft_model::{
+    CheckResult, Condition, EndpointId, NetworkId, reserved::container_state::engine_result,
+};
+
+use super::{Catalogue, Container, Decoded};
+
+/// Returns the listed, ready containers of `before` that are in their grace period in `cluster`.
+pub(super) fn lost_containers(before: &Catalogue, cluster: &Cluster) -> Vec<Container> {
+    let network = before.network.id;
+    let mut lost = Vec::new();
+
+    for placed in cluster.endpoints(network) {
+        if !cluster.reach(network, placed.node).is_in_grace() {
+            continue;
+        }
+        if cluster
+            .condition(&placed)
+            .is_some_and(|condition| is_out_of_service(cluster, network, condition))
+        {
+            continue;
+        }
+        let Some(listing) = latest_listing(cluster, &placed, &before.prefixes) else { continue };
+
+        for details in listing.containers.iter().filter(|details| details.state.is_ready()) {
+            if let Some(listed) = before.containers.get(&details.id)
+                && listed.node == placed.node
+                && listed.state.is_ready()
+            {
+                lost.push(Container::clone(listed));
+            }
+        }
+    }
+
+    if !lost.is_empty() && cluster.has_lasting_drains() {
+        let successors = successors(before, cluster);
+        lost.retain(|container| !is_withdrawn(container.id, &successors));
+    }
+    lost
+}
+
+/// Returns whether an endpoint must get no requests, even as the last replica.
+fn is_out_of_service(cluster: &Cluster, network: NetworkId, condition: &Condition) -> bool {
+    let is_drained = match DrainCause::of(condition) {
+        Some(DrainCause::Container | DrainCause::FinalStop) => true,
+        Some(DrainCause::Host | DrainCause::GracefulStop) | None => false,
+    };
+    let fails_service_check = cluster.services(network).any(|service| {
+        matches!(condition.verdicts.get(service.name), Some(CheckResult::Unhealthy(_)))
+    });
+    is_drained || fails_service_check || engine_result(condition).is_some()
+}
+
+fn latest_listing(
+    cluster: &Cluster,
+    placed: &Placed<'_>,
+    prefixes: &BTreeSet<String>,
+) -> Option<Decoded> {
+    let endpoint = placed.endpoint;
+    let listings = cluster.member(placed.node)?.listings.get(&endpoint.network)?;
+    let parts = listings.range((endpoint.id, 0)..=(endpoint.id, u8::MAX));
+    Decoded::new(endpoint, parts.map(|(_, part)| Arc::clone(part)).collect(), prefixes)
+}
+
+/// Returns the successor of each container of `catalogue` that has one in `cluster`.
+fn successors(catalogue: &Catalogue, cluster: &Cluster) -> BTreeMap<EndpointId, EndpointId> {
+    let mut successors = BTreeMap::new();
+    for container in catalogue.containers.values().chain(catalogue.unlisted.values()) {
+        if let Some(host) = cluster.member(container.node)
+            && let Some(conditions) = host.conditions.get(&catalogue.network.id)
+            && let Some(condition) = conditions.get(&container.endpoint)
+            && condition.draining
+            && let Some(successor) = Marks::of(condition).successors.get(&container.details.role())
+        {
+            successors.insert(container.id, successor);
+        }
+    }
+    successors
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_control::{
+        cluster::{ContainerListing, RunState},
+        fixture::{Builder, endpoint, network, network_id},
+    };
+    use weft_model::{
+        Bucket, Key, Label, Liveness, NetworkSettings, Record,
+        reserved::container_state::{
+            engine_entry, host_drain_entry, stopping_entry, withdrawal_entry,
+        },
+    };
+
+    use super::*;
+
+    const ADDRESS: &str = "10.1.0.8";
+
+    #[test]
+    fn last_container_of_a_lost_host_stays_listed() {
+        assert!(is_listed_after_loss(site(RunState::Healthy)));
+        assert!(is_listed_after_loss(draining(&[host_drain_entry()])));
+    }
+
+    #[test]
+    fn relayed_state_ends_the_grace_period() {
+        let withdrawal = withdrawal_entry("/web", EndpointId::from([7; 16]));
+        let failure = ("web".parse().unwrap(), CheckResult::Unhealthy("refused".into()));
+
+        for (case, relayed) in [
+            ("drain", draining(&[])),
+            ("exit", draining(&[stopping_entry()])),
+            ("withdrawal", draining(&[host_drain_entry(), withdrawal])),
+            ("service check", with_condition(false, &[failure])),
+            ("engine check", with_condition(false, &[engine_entry(Some("unhealthy".into()))])),
+            ("listing", site(RunState::Unhealthy)),
+        ] {
+            assert!(!is_listed_after_loss(relayed), "{case}");
+        }
+    }
+
+    fn is_listed_after_loss(relayed: Builder) -> bool {
+        let before =
+            Catalogue::derive(&site(RunState::Healthy).build(), network_id(1), None).unwrap();
+        assert_eq!(before.containers.len(), 1);
+
+        let lost = relayed.change(2, |host| host.liveness = Liveness::Suspect);
+        let cluster = lost.build_after(site(RunState::Healthy));
+        let after = Catalogue::derive(&cluster, network_id(1), Some(&before)).unwrap();
+        !after.containers.is_empty()
+    }
+
+    /// Returns a cluster in which h2 has the only server of a Traefik site and of the service `web`.
+    fn site(state: RunState) -> Builder {
+        let app = network(1, "app");
+        let settings = NetworkSettings {
+            label_ports: Vec::new(),
+            docker_api: Some(["traefik".into()].into()),
+        };
+        let service = serde_json::from_value(json!({"name": "web", "network": app.id})).unwrap();
+
+        let mut container = ContainerListing { state, ..ContainerListing::default() };
+        container.listing.labels.insert("traefik.enable".into(), "true".into());
+        let listing = Record::Listings(container.split(endpoint(&app, "web", ADDRESS).id).unwrap());
+
+        Builder::default()
+            .node(1)
+            .node(2)
+            .network(1, &app)
+            .service(1, 1, &settings.to_record(app.id))
+            .service(1, 1, &service)
+            .endpoint(2, &app, "web", ADDRESS)
+            .change(2, |host| host.add(Key::Listings(app.id, Bucket::FIRST), &listing))
+    }
+
+    fn draining(entries: &[(Label, CheckResult)]) -> Builder {
+        with_condition(true, entries)
+    }
+
+    fn with_condition(draining: bool, entries: &[(Label, CheckResult)]) -> Builder {
+        let app = network(1, "app");
+        let endpoint = endpoint(&app, "web", ADDRESS).id;
+        let verdicts = entries.iter().cloned().collect();
+        site(RunState::Healthy).condition(2, &app, Condition { endpoint, draining, verdicts })
+    }
+}

@@ -1,8 +1,9 @@
-//! Interprets the names, labels and mounts of containers, for every engine and for the commands.
-//! Performs no I/O.
+//! Decodes containers and interprets their names, labels and mounts, for every engine and for the
+//! commands. Performs no I/O.
 
 #![doc(hidden)]
 
+pub mod engine;
 pub mod inspected;
 pub mod mounts;
 pub mod naming;

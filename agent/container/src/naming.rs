@@ -95,7 +95,23 @@ impl Service {
 
 /// Returns whether `docker compose run` started the container.
 pub fn is_one_off(labels: &Labels) -> bool {
-    labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+    one_off_label(labels) == Some(true)
+}
+
+/// Returns whether `docker compose up` created the container. The labels of its project and service
+/// do not prove that, because a built image passes them on to any container.
+pub fn is_compose_replica(labels: &Labels) -> bool {
+    one_off_label(labels) == Some(false)
+}
+
+/// Reads Compose's one-off label. It is true after `docker compose run`, false after
+/// `docker compose up`, and absent from other containers.
+fn one_off_label(labels: &Labels) -> Option<bool> {
+    match labels.get(ONE_OFF)? {
+        value if value.eq_ignore_ascii_case("true") => Some(true),
+        value if value.eq_ignore_ascii_case("false") => Some(false),
+        _ => None,
+    }
 }
 
 /// Gives a container of `podman-compose run` the labels and aliases that Docker Compose would.

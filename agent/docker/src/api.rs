@@ -7,7 +7,7 @@ use ipnet::Ipv4Net;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::{Value, json};
-use weft_container::inspected::Inspected;
+use weft_container::engine::{ContainerConfig, ContainerInspect, ContainerSummary, Needs};
 
 use crate::protocol::{EngineId, nullable};
 
@@ -63,9 +63,50 @@ impl ApiRequest {
     }
 
     /// Decodes the response to this request.
-    pub fn decode<T: DeserializeOwned>(&self, body: &[u8]) -> Result<T, ClientError> {
+    pub(crate) fn decode<T: ApiResponse>(&self, body: &[u8]) -> Result<T, ClientError> {
+        T::from_body(body).map_err(|source| self.invalid_response(source))
+    }
+
+    pub fn invalid_response(&self, source: serde_json::Error) -> ClientError {
+        ClientError::InvalidResponse { path: self.path(), source }
+    }
+}
+
+/// A response that the driver reads.
+pub(crate) trait ApiResponse: DeserializeOwned {
+    fn from_body(body: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(body)
-            .map_err(|source| ClientError::InvalidResponse { path: self.path(), source })
+    }
+}
+
+impl ApiResponse for Image {}
+impl ApiResponse for NetworkInspect {}
+impl ApiResponse for Vec<NetworkInspect> {}
+
+impl ApiResponse for ContainerInspect {
+    fn from_body(body: &[u8]) -> serde_json::Result<Self> {
+        const NEEDS: Needs = Needs {
+            present: &["Id", "Name", "Config", "NetworkSettings"],
+            valid: &[
+                "Id",
+                "Name",
+                "Image",
+                "Created",
+                "Mounts",
+                "NetworkSettings",
+                "Config.{Labels,ExposedPorts,Healthcheck,StopSignal,StopTimeout}",
+                "HostConfig.{NetworkMode,PortBindings,PublishAllPorts,Dns,RestartPolicy}",
+                "State.{Status,Running,Paused,Pid,Health}",
+            ],
+        };
+        Self::decode(serde_json::from_slice(body)?, NEEDS)
+    }
+}
+
+impl ApiResponse for Vec<ContainerSummary> {
+    fn from_body(body: &[u8]) -> serde_json::Result<Self> {
+        let needed = ["Id", "Names", "Labels", "State", "HostConfig", "NetworkSettings"];
+        ContainerSummary::decode_list(body, &needed)
     }
 }
 
@@ -129,247 +170,6 @@ pub(crate) struct Member {
     pub(crate) name: String,
     #[serde(rename = "EndpointID")]
     pub(crate) endpoint_id: EngineId,
-}
-
-/// An entry in the response to `GET /containers/json`.
-#[derive(Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub struct ContainerSummary {
-    #[serde(default)]
-    pub id: String,
-    pub(crate) network_settings: Option<NetworkSettings>,
-    #[serde(default, deserialize_with = "nullable")]
-    pub(crate) host_config: HostConfig,
-    /// The container's names, each with a leading slash.
-    pub names: Option<Vec<String>>,
-    pub labels: Option<BTreeMap<String, String>>,
-    /// The state, such as `created` or `exited`. It changes only once a start has completed.
-    #[serde(default)]
-    pub state: String,
-}
-
-impl ContainerSummary {
-    /// Returns the container's own name. Its other names come from legacy links.
-    pub fn name(&self) -> Option<&str> {
-        let mut names = self.names.iter().flatten().map(|name| name.trim_start_matches('/'));
-        names.find(|name| !name.contains('/'))
-    }
-
-    pub(crate) fn label(&self, key: &str) -> Option<&str> {
-        self.labels.as_ref()?.get(key).map(String::as_str)
-    }
-
-    pub(crate) fn is_running(&self) -> bool {
-        ["running", "paused", "restarting"].contains(&self.state.as_str())
-    }
-
-    pub(crate) fn networks(&self) -> impl Iterator<Item = (&String, &EndpointSettings)> {
-        self.network_settings.iter().flat_map(|settings| &settings.networks)
-    }
-
-    /// Returns whether the container is configured for a network. Until its first start, the key
-    /// is the name or ID that the user gave.
-    pub(crate) fn uses(&self, id: &EngineId, name: &str) -> bool {
-        let mut keys = self.networks().map(|(name, _)| name);
-        keys.any(|key| key == name || id.as_str().starts_with(key))
-    }
-}
-
-/// The response to `GET /containers/ID/json`.
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerInspect {
-    pub(crate) id: String,
-    /// The container name, with a leading slash.
-    pub(crate) name: String,
-    /// The ID of the container's image.
-    #[serde(default)]
-    pub(crate) image: String,
-    /// The time of creation, in the format of RFC 3339.
-    #[serde(default)]
-    pub(crate) created: String,
-    pub(crate) config: ContainerConfig,
-    #[serde(default, deserialize_with = "nullable")]
-    pub(crate) host_config: HostConfig,
-    pub(crate) network_settings: NetworkSettings,
-    #[serde(default)]
-    pub(crate) state: ContainerState,
-    #[serde(default, deserialize_with = "nullable")]
-    pub(crate) mounts: Vec<Mount>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct Mount {
-    /// For example `volume`, `bind` or `tmpfs`.
-    #[serde(rename = "Type")]
-    pub(crate) kind: String,
-    /// The driver of a volume.
-    pub(crate) driver: String,
-    pub(crate) destination: String,
-    #[serde(rename = "RW")]
-    pub(crate) writable: bool,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct HostConfig {
-    pub(crate) network_mode: String,
-    /// The published ports, with keys such as `80/tcp`.
-    #[serde(deserialize_with = "nullable")]
-    pub(crate) port_bindings: BTreeMap<String, Option<Vec<HostBinding>>>,
-    pub(crate) publish_all_ports: bool,
-    /// The servers from `--dns`.
-    #[serde(deserialize_with = "nullable")]
-    pub(crate) dns: Vec<String>,
-    pub(crate) restart_policy: RestartPolicy,
-}
-
-impl HostConfig {
-    /// Returns the container whose network namespace this one uses.
-    pub(crate) fn owner(&self) -> Option<String> {
-        Inspected::owner_in(&self.network_mode)
-    }
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub struct RestartPolicy {
-    pub name: String,
-    pub maximum_retry_count: u64,
-}
-
-/// The host side of a published port. An empty field selects the default.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct HostBinding {
-    pub(crate) host_ip: String,
-    pub(crate) host_port: String,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerState {
-    #[serde(default)]
-    pub(crate) status: String,
-    #[serde(default)]
-    pub(crate) running: bool,
-    #[serde(default)]
-    pub(crate) paused: bool,
-    #[serde(default)]
-    pub(crate) pid: u32,
-    /// The health status, or `None` if the container has no health check.
-    #[serde(default)]
-    pub(crate) health: Option<Health>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct Health {
-    pub(crate) status: String,
-    #[serde(default)]
-    pub(crate) failing_streak: Option<u32>,
-    /// The latest checks, oldest first.
-    #[serde(default)]
-    pub(crate) log: Option<Vec<HealthCheck>>,
-}
-
-#[derive(Clone, Debug, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct HealthCheck {
-    pub(crate) exit_code: i32,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct ContainerConfig {
-    /// The stop signal's name or number. Docker defaults to SIGTERM.
-    #[serde(default)]
-    pub(crate) stop_signal: Option<String>,
-    /// The stop timeout in seconds.
-    #[serde(default)]
-    /// -1 stands for no limit.
-    pub(crate) stop_timeout: Option<i64>,
-    /// The exposed ports, with keys such as `80/tcp`.
-    #[serde(default)]
-    pub(crate) exposed_ports: Option<BTreeMap<String, serde::de::IgnoredAny>>,
-    #[serde(default)]
-    pub(crate) labels: Option<BTreeMap<String, String>>,
-    pub(crate) healthcheck: Option<HealthConfig>,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(crate) struct HealthConfig {
-    #[serde(deserialize_with = "nullable")]
-    pub(crate) test: Vec<String>,
-    /// Zero selects the default.
-    pub(crate) retries: i64,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct NetworkSettings {
-    /// The path of the container's network namespace.
-    #[serde(default)]
-    pub(crate) sandbox_key: PathBuf,
-    #[serde(default, deserialize_with = "nullable")]
-    pub(crate) networks: BTreeMap<String, EndpointSettings>,
-    /// The ports that Docker's own drivers publish.
-    #[serde(default, deserialize_with = "nullable")]
-    ports: BTreeMap<String, Option<Vec<HostBinding>>>,
-}
-
-impl NetworkSettings {
-    pub(crate) fn has_ports(&self) -> bool {
-        !self.ports.is_empty()
-    }
-
-    pub(crate) fn has_host_ports(&self) -> bool {
-        self.ports.values().flatten().any(|bindings| !bindings.is_empty())
-    }
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(crate) struct EndpointSettings {
-    #[serde(rename = "NetworkID", default)]
-    pub(crate) network_id: String,
-    #[serde(rename = "EndpointID", default)]
-    pub(crate) endpoint_id: String,
-    #[serde(default)]
-    pub(crate) aliases: Option<Vec<String>>,
-    #[serde(default, deserialize_with = "nullable")]
-    pub(crate) driver_opts: BTreeMap<String, String>,
-    /// Legacy container links, each as `CONTAINER:ALIAS`.
-    #[serde(default)]
-    pub(crate) links: Option<Vec<String>>,
-    /// The endpoint's DNS names. Added in API version 1.44.
-    #[serde(rename = "DNSNames", default)]
-    pub(crate) dns_names: Option<Vec<String>>,
-    /// Added in API version 1.48.
-    #[serde(default)]
-    pub(crate) gw_priority: i64,
-    #[serde(default)]
-    pub(crate) gateway: String,
-    #[serde(rename = "IPv6Gateway", default)]
-    pub(crate) gateway_v6: String,
-    #[serde(rename = "IPAddress", default)]
-    pub(crate) address: String,
-    #[serde(rename = "GlobalIPv6Address", default)]
-    pub(crate) address_v6: String,
-    #[serde(rename = "IPAMConfig", default, deserialize_with = "nullable")]
-    pub(crate) fixed: FixedAddresses,
-}
-
-/// The values of `--ip` and `--ip6`.
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default)]
-pub(crate) struct FixedAddresses {
-    #[serde(rename = "IPv4Address")]
-    pub(crate) v4: String,
-    #[serde(rename = "IPv6Address")]
-    pub(crate) v6: String,
 }
 
 /// One event from the `GET /events` stream.

@@ -2,9 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weft_container::engine::ContainerInspect;
 use weft_model::EndpointId;
-
-use crate::api::ContainerInspect;
 
 /// Docker's default for the number of consecutive failures that make a container unhealthy.
 const DEFAULT_RETRIES: i64 = 3;
@@ -45,39 +44,37 @@ impl EngineHealth {
     }
 }
 
-impl ContainerInspect {
-    /// Returns the health that Docker's checks have found. Docker also calls a container unhealthy from
-    /// the start of a pause until a check passes, although too few have failed.
-    pub(crate) fn health(&self) -> EngineHealth {
-        let Some(health) = &self.state.health else { return EngineHealth::Unchecked };
-        let reported = EngineHealth::from_docker(&health.status);
-        let Some(failures) = health.failing_streak else { return reported };
+/// Returns the health that Docker's checks have found. Docker also calls a container unhealthy from
+/// the start of a pause until a check passes, although too few have failed.
+pub(crate) fn health_of(container: &ContainerInspect) -> EngineHealth {
+    let Some(health) = &container.state.health else { return EngineHealth::Unchecked };
+    let reported = EngineHealth::from_docker(&health.status);
+    let Some(failures) = health.failing_streak else { return reported };
 
-        let retries = match &self.config.healthcheck {
-            Some(check) if check.retries > 0 => check.retries,
-            _ => DEFAULT_RETRIES,
-        };
-        if reported != EngineHealth::Unhealthy || i64::from(failures) >= retries {
-            return reported;
-        }
-
-        // Only a pause has made it unhealthy, so go by the check before the current failures.
-        let failures = failures as usize;
-        match health.log.iter().flatten().rev().nth(failures) {
-            Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
-            // That check is no longer in the log, so assume that it passed.
-            None if failures >= LOGGED_CHECKS => EngineHealth::Healthy,
-            Some(_) | None => EngineHealth::Starting,
-        }
+    let retries = match &container.config.healthcheck {
+        Some(check) if check.retries > 0 => check.retries,
+        _ => DEFAULT_RETRIES,
+    };
+    if reported != EngineHealth::Unhealthy || i64::from(failures) >= retries {
+        return reported;
     }
 
-    /// Returns whether failing checks would cause no event, because Docker already reports the
-    /// container as unhealthy.
-    pub(crate) fn awaits_probe(&self) -> bool {
-        let Some(health) = &self.state.health else { return false };
-        let reported = EngineHealth::from_docker(&health.status);
-        self.state.running && !self.state.paused && reported != self.health()
+    // Only a pause has made it unhealthy, so go by the check before the current failures.
+    let failures = failures as usize;
+    match health.log.iter().flatten().rev().nth(failures) {
+        Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
+        // That check is no longer in the log, so assume that it passed.
+        None if failures >= LOGGED_CHECKS => EngineHealth::Healthy,
+        Some(_) | None => EngineHealth::Starting,
     }
+}
+
+/// Returns whether failing checks would cause no event, because Docker already reports the
+/// container as unhealthy.
+pub(crate) fn awaits_probe(container: &ContainerInspect) -> bool {
+    let Some(health) = &container.state.health else { return false };
+    let reported = EngineHealth::from_docker(&health.status);
+    container.state.running && !container.state.paused && reported != health_of(container)
 }
 
 #[cfg(test)]
@@ -103,8 +100,8 @@ mod tests {
                 "NetworkSettings": {}, "State": {"Running": true, "Health": health},
             }))
             .unwrap();
-            assert_eq!(container.health(), expected, "{results:?}");
-            assert_eq!(container.awaits_probe(), expected != EngineHealth::Unhealthy);
+            assert_eq!(health_of(&container), expected, "{results:?}");
+            assert_eq!(awaits_probe(&container), expected != EngineHealth::Unhealthy);
         }
     }
 }

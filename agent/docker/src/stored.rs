@@ -10,8 +10,7 @@ use std::{
 
 use memchr::memmem;
 use serde::Deserialize;
-
-use crate::api::{
+use weft_container::engine::{
     ContainerConfig, ContainerInspect, ContainerState, Health, HostConfig, NetworkSettings,
 };
 
@@ -110,7 +109,7 @@ impl StoredContainer {
             host_config,
             network_settings: stored.network_settings,
             state: ContainerState { running: true, health, ..ContainerState::default() },
-            mounts: Vec::new(),
+            ..ContainerInspect::default()
         };
         Ok(Self { inspect, has_run, is_running, will_start })
     }

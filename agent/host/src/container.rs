@@ -5,4 +5,4 @@ pub mod volumes;
 pub mod host_file;
 pub mod bandwidth;
 
-pub use weft_container::{labels, naming};
+pub use weft_container::{engine, labels, naming};

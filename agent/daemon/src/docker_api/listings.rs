@@ -5,14 +5,13 @@ use std::{
     sync::Arc,
 };
 
-use serde::de::IgnoredAny;
 use tokio::{
     sync::watch,
     task::JoinSet,
     time::{self, Instant},
 };
 use weft_api::types::FindingId;
-use weft_container::inspected::Inspected;
+use weft_container::{engine::Needs, inspected::Inspected, naming::is_one_off};
 use weft_control::{
     Snapshot,
     cluster::{ContainerListing, Listing, RunState},
@@ -193,11 +192,8 @@ async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), Str
         }
     };
     own.ports.extend(local.ports.iter().map(|it| format!("{}/{}", it.container_port, it.protocol)));
-    let is_one_off = |it: &Inspected| {
-        it.labels.get("com.docker.compose.oneoff").is_some_and(|it| it.eq_ignore_ascii_case("true"))
-    };
     let is_running = |it: &Inspected| it.before_pause.unwrap_or(it.state) != RunState::Stopped;
-    let members = members.iter().filter(|it| is_running(it) && !is_one_off(it));
+    let members = members.iter().filter(|it| is_running(it) && !is_one_off(&it.labels));
     let members = members.map(|it| {
         let name = it.label();
         ContainerListing { name: Some(name.clone()), ..listing(it, &name, prefixes) }
@@ -245,10 +241,10 @@ async fn other_labels(local: &LocalEndpoint) -> Result<Labels, String> {
 async fn podman_ports(local: &LocalEndpoint) -> Result<Vec<String>, String> {
     let labels = &local.endpoint.labels;
     let Some((_, container)) = engine_of(labels) else { return Ok(Vec::new()) };
-    let ports: Result<Option<BTreeMap<String, IgnoredAny>>, _> =
-        podman::labels::inspect_field(container, ".NetworkSettings.Ports").await;
-    match ports {
-        Ok(ports) => Ok(ports.unwrap_or_default().into_keys().collect()),
+
+    let needs = Needs::valid(&["NetworkSettings.Ports"]);
+    match podman::labels::inspect_container(container, needs).await {
+        Ok(inspected) => Ok(inspected.network_settings.ports.into_keys().collect()),
         // A CNI endpoint does not name its runtime, which may not be Podman.
         Err(why) if labels::is_chained(labels) && podman::labels::is_foreign(&why) => {
             Ok(Vec::new())

@@ -4,10 +4,10 @@
 //! The exit status is not enough. `docker stop` also causes status 137, and an engine resets the
 //! status when it restarts the container.
 
-use std::{collections::BTreeMap, fmt};
+use std::fmt;
 
-use serde::{Deserialize, Serialize, de::IgnoredAny};
-use weft_docker::api::RestartPolicy;
+use serde::{Deserialize, Serialize};
+use weft_container::engine::{ContainerInspect, ContainerState, Needs};
 
 /// The exit status after SIGKILL.
 pub(super) const KILLED: i32 = 137;
@@ -97,78 +97,59 @@ pub(super) enum Event {
     Exit(i32),
 }
 
-/// The part of a container's inspection that Docker and Podman have in common.
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
+/// The inspection of a container that has lost an endpoint.
 pub(super) struct Inspection {
-    state: State,
-    restart_count: u64,
-    config: Config,
-    host_config: HostConfig,
+    pub(super) container: ContainerInspect,
     /// Whether any signal through the engine disables the restart policy, as in Docker.
-    #[serde(skip)]
     pub(super) signals_end_restarts: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct State {
-    status: String,
-    exit_code: i32,
-    #[serde(rename = "OOMKilled")]
-    oom_killed: bool,
-    /// Only recent versions of Podman have this field.
-    stopped_by_user: bool,
-    /// The reason why the last start failed.
-    error: String,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct Config {
-    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-struct HostConfig {
-    restart_policy: RestartPolicy,
-    auto_remove: bool,
-}
-
 impl Inspection {
+    pub(super) const NEEDS: Needs = Needs::valid(&[
+        "State.{Status,ExitCode,OOMKilled,StoppedByUser,Error}",
+        "RestartCount",
+        "Config.ExposedPorts",
+        "HostConfig.{RestartPolicy,AutoRemove}",
+    ]);
+
     /// Combines the inspection with the container's `history`, which lists the oldest event first.
     pub(super) fn account(&self, history: &[Event]) -> Account {
-        let RestartPolicy { name, maximum_retry_count: most } = &self.host_config.restart_policy;
-        let has_policy = !matches!(name.as_str(), "" | "no");
-        let would_restart = has_policy && (*most == 0 || self.restart_count < *most);
-        let phase = match self.state.status.as_str() {
+        let ContainerInspect { state, config, host_config, .. } = &self.container;
+        let phase = match state.status.as_str() {
             "running" | "paused" => Phase::Running,
             "restarting" => Phase::Restarting,
             _ => Phase::Stopped,
         };
-        let ending = match self.state.status.as_str() {
+
+        let mut ending = match state.status.as_str() {
             "created" => Ending::Clean,
-            "removing" if !self.host_config.auto_remove => Ending::Clean,
-            _ if self.state.stopped_by_user => Ending::Clean,
-            "exited" if would_restart && self.state.error.is_empty() => {
+            "removing" if !host_config.auto_remove => Ending::Clean,
+            _ if state.stopped_by_user => Ending::Clean,
+            "exited" if self.has_restarts_left() && state.error.is_empty() => {
                 self.ending_despite_policy(history)
             }
             _ => last_ending(history).unwrap_or_else(|| self.ending_without_history(phase)),
         };
-        let has_port = self.config.exposed_ports.as_ref().is_some_and(|ports| !ports.is_empty());
-        let ending = match ending {
-            Ending::Failed(Failure::Status(KILLED)) if self.state.oom_killed => {
-                Ending::Failed(Failure::OutOfMemory)
-            }
-            ending => ending,
-        };
+        if state.oom_killed && ending == Ending::Failed(Failure::Status(KILLED)) {
+            ending = Ending::Failed(Failure::OutOfMemory);
+        }
+
+        let has_port = config.exposed_ports.as_ref().is_some_and(|ports| !ports.is_empty());
         Account {
             phase,
             ending,
-            is_server: has_policy || has_port,
-            is_removed: self.host_config.auto_remove && phase == Phase::Stopped,
+            is_server: self.has_restart_policy() || has_port,
+            is_removed: host_config.auto_remove && phase == Phase::Stopped,
         }
+    }
+
+    fn has_restart_policy(&self) -> bool {
+        !matches!(self.container.host_config.restart_policy.name.as_str(), "" | "no")
+    }
+
+    fn has_restarts_left(&self) -> bool {
+        let limit = self.container.host_config.restart_policy.maximum_retry_count;
+        self.has_restart_policy() && (limit == 0 || self.container.restart_count < limit)
     }
 
     /// Decides about a container that its restart policy has not restarted.
@@ -177,7 +158,7 @@ impl Inspection {
             return Ending::Clean;
         }
         let mut last_run = history.iter().rev().take_while(|event| **event != Event::Start);
-        if self.restart_count == 0 || last_run.any(|event| *event == Event::Signal) {
+        if self.container.restart_count == 0 || last_run.any(|event| *event == Event::Signal) {
             return last_ending(history).unwrap_or(Ending::Unknown);
         }
         // A request between two runs of a crash loop may leave no event.
@@ -186,7 +167,7 @@ impl Inspection {
     }
 
     fn ending_without_history(&self, phase: Phase) -> Ending {
-        let State { exit_code, oom_killed, error, .. } = &self.state;
+        let ContainerState { exit_code, oom_killed, error, .. } = &self.container.state;
         match phase {
             Phase::Running => Ending::Unknown,
             Phase::Stopped if *exit_code == KILLED && !oom_killed && error.is_empty() => {
@@ -247,7 +228,7 @@ mod tests {
                 "State": {"Status": status, "ExitCode": code},
                 "HostConfig": {"RestartPolicy": {"Name": policy}},
             });
-            let account = Inspection::deserialize(inspection).unwrap().account(history);
+            let account = of_podman(inspection).account(history);
             assert_eq!(account.ending, expected, "{status} {code} {policy} {history:?}");
         }
     }
@@ -271,7 +252,7 @@ mod tests {
                 "RestartCount": restarts,
                 "HostConfig": {"RestartPolicy": {"Name": "unless-stopped"}},
             });
-            let mut inspection = Inspection::deserialize(inspection).unwrap();
+            let mut inspection = of_podman(inspection);
             assert_eq!(inspection.account(history).ending, Clean, "Podman: {history:?}");
             inspection.signals_end_restarts = true;
             assert_eq!(inspection.account(history).ending, expected, "{restarts} {history:?}");
@@ -300,8 +281,13 @@ mod tests {
                 "RestartCount": 3,
                 "HostConfig": {"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": retries}},
             });
-            let account = Inspection::deserialize(inspection).unwrap().account(&[]);
+            let account = of_podman(inspection).account(&[]);
             assert_eq!(account.ending, Failed(Status(1)), "{error:?}");
         }
+    }
+
+    fn of_podman(json: serde_json::Value) -> Inspection {
+        let container = ContainerInspect::decode(json, Inspection::NEEDS).unwrap();
+        Inspection { container, signals_end_restarts: false }
     }
 }

@@ -18,7 +18,6 @@ pub mod podman;
 mod attachment;
 pub(crate) mod exit;
 pub(crate) mod program;
-pub(crate) mod stopped;
 
 mod port_mapping;
 mod retry;

@@ -6,13 +6,13 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
-use weft_container::naming::{ONE_OFF, SERVICE};
+use weft_container::{
+    engine::{ContainerInspect, ContainerSummary, EndpointSettings},
+    naming::SERVICE,
+};
 
 use super::listing::Listing;
-use crate::{
-    api::{ContainerInspect, ContainerSummary, EndpointSettings},
-    registry::{Connection, Losses, RegistryState},
-};
+use crate::registry::{Connection, Losses, RegistryState};
 
 /// The time in which a container may be connected again without a finding.
 pub(super) const GRACE: Duration = Duration::from_secs(3);
@@ -72,7 +72,9 @@ impl Connections {
         }
 
         match container.label(SERVICE) {
-            Some(service) if is_service(container) => vec!["--alias".into(), service.into()],
+            Some(service) if container.is_compose_replica() => {
+                vec!["--alias".into(), service.into()]
+            }
             _ => Vec::new(),
         }
     }
@@ -283,11 +285,7 @@ fn is_isolated(container: &ContainerSummary) -> bool {
 
 /// Returns whether Compose manages both the container and the network.
 fn is_composed(container: &ContainerSummary, connection: &Connection) -> bool {
-    connection.project.is_some() && is_service(container)
-}
-
-pub(super) fn is_service(container: &ContainerSummary) -> bool {
-    container.label(ONE_OFF) == Some("False")
+    connection.project.is_some() && container.is_compose_replica()
 }
 
 /// Returns the options of `docker network connect` that repeat `settings` on a weft network.

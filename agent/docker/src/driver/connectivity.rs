@@ -6,6 +6,7 @@
 
 use std::net::IpAddr;
 
+use weft_container::engine::ContainerInspect;
 use weft_control::{
     refusal::Refusal,
     request::{Answer, PortRequest, PublishedPort, Request},
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     answers::unexpected,
-    api::ContainerInspect,
     effect::{DefaultRoutes, Operation, Topic},
     protocol::{EndpointRef, EngineId, ProgramExternalConnectivity},
     registry::{DockerEndpoint, Ports},

@@ -13,6 +13,7 @@ use std::{
 
 use weft_container::{
     bandwidth::{BANDWIDTH_LABEL, Bandwidth},
+    engine::{ContainerInspect, EndpointSettings, Mount},
     inspected::{Inspected, ignored_labels, shared_identity},
     labels,
     mounts::may_hold_data,
@@ -32,9 +33,9 @@ use super::{
     names, store, unlisted_ports,
 };
 use crate::{
-    api::{ApiRequest, ClientError, ContainerInspect, EndpointSettings, Image, Mount},
+    api::{ApiRequest, ClientError, Image},
     effect::{Operation, Output, Topic},
-    health::{EngineContainer, EngineHealth},
+    health::{EngineContainer, EngineHealth, awaits_probe, health_of},
     protocol::EngineId,
     registry::SandboxAttachment,
 };
@@ -133,7 +134,7 @@ async fn note_state(
         networks.filter_map(|settings| Some(attachment(cx, settings)?.endpoint)).collect_tree();
 
     note_details(cx, &inspected.id, (!endpoints.is_empty()).then_some(details));
-    note_container(cx, &inspected.id, &endpoints, inspected.health());
+    note_container(cx, &inspected.id, &endpoints, health_of(inspected));
     exits::note_process(cx, &endpoints, inspected.state.pid).await;
 
     let is_paused = inspected.state.paused;
@@ -247,7 +248,7 @@ pub(super) async fn servers_label(
 async fn inspect(cx: &Context, id: &str) -> Result<Option<(Inspected, ContainerInspect)>, Refusal> {
     let outcome = async {
         let inspected = cx.container(id).await?;
-        if inspected.awaits_probe() {
+        if awaits_probe(&inspected) {
             cx.edit(|state| state.containers.unprobed.insert(id.to_owned()));
         }
         Ok::<_, ClientError>((details(&inspected), without_inherited(cx, inspected).await?))
@@ -345,7 +346,7 @@ fn note_container(cx: &Context, id: &str, endpoints: &BTreeSet<EndpointId>, heal
 pub(super) fn note_starting(cx: &Context, container: &ContainerInspect, endpoint: EndpointId) {
     let known = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
     let others = known.iter().filter(|(_, it)| it.id == container.id).map(|(id, _)| *id);
-    let health = container.health();
+    let health = health_of(container);
     note_container(cx, &container.id, &others.chain([endpoint]).collect_tree(), health);
     cx.edit(|state| state.containers.ours.insert(container.id.clone()));
 }
@@ -367,9 +368,9 @@ pub(super) fn forget_container(cx: &Context, id: &str) {
 
 /// Returns the mount point of the first writable volume whose data only this host has.
 async fn own_volume(cx: &Context, inspected: &ContainerInspect) -> Option<String> {
-    let is_candidate = |Mount { kind, driver, destination, writable }: &&Mount| {
+    let is_candidate = |Mount { kind, driver, destination, is_writable, .. }: &&Mount| {
         let is_on_host = kind == "bind" || kind == "volume" && driver == "local";
-        *writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
+        *is_writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
     };
     let mounts = inspected.mounts.iter().filter(is_candidate);
     let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect_tree();

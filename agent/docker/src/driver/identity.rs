@@ -4,13 +4,13 @@
 //! Docker's files map the sandbox. Without either, the container has no identity until it is
 //! inspected.
 
-use weft_container::labels;
+use weft_container::{engine::ContainerInspect, labels};
 use weft_control::request::Description;
 use weft_model::{Chain, EndpointId, Labels, NetworkId};
 
 use super::{containers, inventory, jobs::Context, names, operations::API_TIMEOUT, startup};
 use crate::{
-    api::{ClientError, ContainerInspect, NetworkInspect},
+    api::{ClientError, NetworkInspect},
     protocol::Join,
     stored::Selection,
 };

@@ -2,12 +2,16 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::UNIX_EPOCH};
 
-use weft_container::inspected::Inspected;
+use weft_container::{engine::ContainerInspect, inspected::Inspected};
 use weft_control::cluster::RunState;
 use weft_model::CollectTree as _;
 
 use super::jobs::Context;
-use crate::{api::ContainerInspect, effect::Output, health::EngineHealth, protocol::EngineId};
+use crate::{
+    effect::Output,
+    health::{EngineHealth, health_of},
+    protocol::EngineId,
+};
 
 pub(super) fn note_details(cx: &Context, id: &str, details: Option<Inspected>) {
     let mut known = cx.read(|state| Arc::clone(&state.containers.inventory));
@@ -45,7 +49,7 @@ pub(super) fn details(inspected: &ContainerInspect) -> Inspected {
     // Docker reports no ports for a container without its own network namespace.
     let exposed = config.exposed_ports.iter().filter(|_| owner.is_none());
     let created = humantime::parse_rfc3339(&inspected.created).ok();
-    let health = match inspected.health() {
+    let health = match health_of(inspected) {
         _ if !state.running => RunState::Stopped,
         EngineHealth::Unchecked => RunState::Running,
         EngineHealth::Healthy => RunState::Healthy,

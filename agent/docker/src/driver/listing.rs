@@ -1,11 +1,11 @@
 //! Looks up containers and networks in Docker's lists.
 
-use weft_container::naming::PROJECT;
+use weft_container::{engine::ContainerSummary, naming::PROJECT};
 use weft_control::cluster::Cluster;
 use weft_model::{Family, NetworkId, command};
 
 use crate::{
-    api::{ContainerSummary, NetworkInspect},
+    api::NetworkInspect,
     desired::DesiredNetwork,
     identifiers::{PLUGIN, is_weft_driver},
     protocol::EngineId,

@@ -12,13 +12,13 @@ use std::{
     sync::Arc,
 };
 
+use weft_container::engine::{
+    ContainerInspect, ContainerSummary, EndpointSettings, NetworkSettings,
+};
 use weft_model::{CollectTree as _, DnsName, Label, Network, NetworkId, project_of};
 use weft_zone::{EngineNetwork, Entry, NetworkNames};
 
-use crate::{
-    api::{ContainerInspect, ContainerSummary, EndpointSettings, NetworkSettings},
-    identifiers::is_predefined,
-};
+use crate::identifiers::is_predefined;
 
 /// A sandbox's networks in lookup order.
 type Networks = Arc<[EngineNetwork]>;

@@ -10,12 +10,13 @@ mod tests;
 
 use std::{collections::BTreeSet, mem};
 
+use weft_container::engine::ContainerSummary;
 use weft_model::CollectTree as _;
 
 use self::repair::Repair;
 use super::{connections::GRACE, inspections, jobs::Context, listing::Listing, store};
 use crate::{
-    api::{ContainerSummary, Event, NetworkInspect},
+    api::{Event, NetworkInspect},
     effect::Topic,
     identifiers::is_weft_driver,
 };

@@ -1,6 +1,7 @@
 //! Derives an endpoint's name, aliases, service and labels from Docker's container details.
 
 use weft_container::{
+    engine::{ContainerInspect, EndpointSettings},
     labels::{self, Selected},
     naming::{Names, SERVICE, Service, is_one_off, subject},
 };
@@ -9,10 +10,7 @@ use weft_findings::{FindingId, Found, found};
 use weft_model::{DnsName, Label, Labels, Pending};
 use weft_zone::LINKS_LABEL;
 
-use crate::{
-    api::{ContainerInspect, EndpointSettings},
-    protocol::EngineId,
-};
+use crate::protocol::EngineId;
 
 const ENDPOINT_OPTIONS: &str = "com.docker.network.endpoint.";
 

@@ -9,7 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::Rng as _;
-use serde::de::DeserializeOwned;
+use weft_container::engine::{ContainerInspect, ContainerSummary};
 use weft_control::{
     Snapshot,
     refusal::Refusal,
@@ -21,7 +21,7 @@ use weft_model::NetworkId;
 use super::jobs::Context;
 use crate::{
     answers::{RETRY_INTERVAL, RETRY_WINDOW, is_transient, unexpected},
-    api::{ApiRequest, ClientError, ContainerInspect, ContainerSummary, DEADLINE, NetworkInspect},
+    api::{ApiRequest, ApiResponse, ClientError, DEADLINE, NetworkInspect},
     effect::{DefaultRoutes, Effect, Operation, Outcome, Output, Topic},
     registry::RegistryState,
     stored::{DaemonProcess, Selection, StoredContainer},
@@ -105,10 +105,7 @@ impl Context {
         response.ok_or_else(|| ClientError::TimedOut { path: request.path() })?
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(
-        &self,
-        request: ApiRequest,
-    ) -> Result<T, ClientError> {
+    pub(super) async fn get<T: ApiResponse>(&self, request: ApiRequest) -> Result<T, ClientError> {
         request.decode(&self.send(request.clone()).await?)
     }
 

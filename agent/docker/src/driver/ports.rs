@@ -7,16 +7,14 @@ use std::{
 
 use serde::Deserialize as _;
 use serde_json::Value;
+use weft_container::engine::{ContainerInspect, HostBinding};
 use weft_control::{
     refusal::{Refusal, refuse},
     request::PortRequest,
 };
 use weft_model::{Family, PortSpan, Protocol, parse};
 
-use crate::{
-    api::{ContainerInspect, HostBinding},
-    protocol::PortBinding,
-};
+use crate::protocol::PortBinding;
 
 /// The endpoint option that holds Docker's port mappings.
 const PORT_MAP: &str = "com.docker.network.portmap";

@@ -5,13 +5,14 @@ use std::{
     time::Duration,
 };
 
+use weft_container::engine::ContainerSummary;
 use weft_findings::{FindingId, Found, found};
 use weft_model::{Chain, CollectTree as _, Label, dependencies, project_of};
 use weft_zone::{Container, lasting_names};
 
 use super::{jobs::Context, lost_networks, names, stranded};
 use crate::{
-    api::{ApiRequest, ClientError, ContainerSummary, NetworkInspect},
+    api::{ApiRequest, ClientError, NetworkInspect},
     effect::{Output, Topic},
     identifiers::{has_inherited_labels, is_weft_driver},
 };

@@ -6,7 +6,10 @@
 
 use std::{collections::BTreeMap, future::poll_fn, net::IpAddr, task::Poll, time::Duration};
 
-use weft_container::labels::{self, Selected};
+use weft_container::{
+    engine::ContainerSummary,
+    labels::{self, Selected},
+};
 use weft_control::{
     refusal::{Refusal, RefusalKind},
     request::{Request, Requester},
@@ -21,12 +24,7 @@ use super::{
     startup,
     state::Guess,
 };
-use crate::{
-    api::{ApiRequest, ContainerSummary},
-    effect::Operation,
-    protocol::EngineId,
-    stored::StoredContainer,
-};
+use crate::{api::ApiRequest, effect::Operation, protocol::EngineId, stored::StoredContainer};
 
 /// The minimum time for which an inspection must block to show that its container is starting.
 const MIN_BLOCKED: Duration = Duration::from_millis(50);
@@ -134,7 +132,9 @@ async fn starting(
     let network_name = network.ok()?.name;
 
     let mut candidates = BTreeMap::new();
-    for container in stopped.iter().filter(|container| container.uses(docker, &network_name)) {
+    for container in
+        stopped.iter().filter(|container| container.uses(docker.as_str(), &network_name))
+    {
         let requester = requester(container, selected)?;
         let is_remembered = requester.is_remembered(space, family);
         candidates.insert(container.id.clone(), Candidate { container, requester, is_remembered });

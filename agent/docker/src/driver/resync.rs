@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, mem, time::Duration};
 
+use weft_container::engine::ContainerSummary;
 use weft_control::{refusal::Refusal, request::Sandbox};
 use weft_model::{Chain, CollectTree as _, EndpointId};
 
@@ -13,11 +14,7 @@ use super::{
     networks, reservations,
     state::State,
 };
-use crate::{
-    api::{ApiRequest, ContainerSummary},
-    effect::Topic,
-    protocol::EngineId,
-};
+use crate::{api::ApiRequest, effect::Topic, protocol::EngineId};
 
 /// The interval between full resyncs with Docker, regardless of events.
 const RESYNC: Duration = Duration::from_secs(30);

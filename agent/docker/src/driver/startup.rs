@@ -3,7 +3,10 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use weft_container::labels::Selected;
+use weft_container::{
+    engine::{ContainerInspect, EndpointSettings},
+    labels::Selected,
+};
 use weft_model::Labels;
 
 use super::{
@@ -14,7 +17,7 @@ use super::{
     state::{Daemon, Examination, Progress},
 };
 use crate::{
-    api::{ApiRequest, ContainerInspect, EndpointSettings},
+    api::ApiRequest,
     effect::{ExpectedNames, Output},
     protocol::EngineId,
     stored::{DaemonProcess, Selection, StoredContainer},

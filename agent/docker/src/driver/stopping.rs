@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
+use weft_container::engine::{ContainerConfig, ContainerInspect};
 use weft_control::request::Request;
 use weft_model::{CollectTree as _, EndpointId};
 
 use super::jobs::Context;
-use crate::api::{ContainerConfig, ContainerInspect};
 
 /// Docker's default stop timeout, in seconds.
 const STOP_TIMEOUT: u64 = 10;
@@ -27,7 +27,9 @@ pub(super) async fn drain_stopping(cx: &Context, container: &str, signal: &str) 
     // Skip the inspection for these signals, because a server may exit within milliseconds.
     let usual = ["TERM", "KILL"].map(number_of);
     let is_final = usual.contains(&number_of(signal))
-        || inspected(cx, container).await.is_some_and(|c| c.config.is_ended_by(signal));
+        || inspected(cx, container)
+            .await
+            .is_some_and(|container| is_ended_by(&container.config, signal));
     if !is_final {
         return;
     }
@@ -61,12 +63,10 @@ async fn inspected(cx: &Context, container: &str) -> Option<ContainerInspect> {
     cx.container(container).await.ok()
 }
 
-impl ContainerConfig {
-    /// Returns whether `signal` is the container's configured stop signal.
-    fn is_ended_by(&self, signal: &str) -> bool {
-        let configured = self.stop_signal.as_deref().and_then(number_of);
-        configured.is_some() && configured == number_of(signal)
-    }
+/// Returns whether `signal` is the container's configured stop signal.
+fn is_ended_by(config: &ContainerConfig, signal: &str) -> bool {
+    let configured = config.stop_signal.as_deref().and_then(number_of);
+    configured.is_some() && configured == number_of(signal)
 }
 
 /// Parses a signal in any form that Docker accepts: `SIGQUIT`, `quit`, `3` or `SIGRTMIN+3`.
@@ -106,7 +106,7 @@ mod tests {
         ] {
             let stop_signal = own.map(str::to_owned);
             let config = ContainerConfig { stop_signal, ..ContainerConfig::default() };
-            assert_eq!(config.is_ended_by(sent), ends, "{own:?} {sent}");
+            assert_eq!(is_ended_by(&config, sent), ends, "{own:?} {sent}");
         }
     }
 }

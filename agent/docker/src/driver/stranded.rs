@@ -3,15 +3,15 @@
 //! Docker stores a network's ID in each container, and chooses a new ID when the agent creates the
 //! network again.
 
-use weft_container::naming::{PROJECT, SERVICE};
+use weft_container::{
+    engine::ContainerSummary,
+    naming::{PROJECT, SERVICE},
+};
 use weft_control::Snapshot;
 use weft_findings::{FindingId, Found, found};
 use weft_model::{Label, command};
 
-use crate::{
-    api::{ContainerSummary, NetworkInspect},
-    identifiers::is_weft_driver,
-};
+use crate::{api::NetworkInspect, identifiers::is_weft_driver};
 
 pub(super) fn findings(
     containers: &[ContainerSummary],

@@ -11,6 +11,7 @@ use serde_json::Value;
 use weft_api::types::{EndpointStatus, MemberStatus, NetworkStatus, NodeStatus, Status};
 use weft_host::container::{
     docker_config::DockerConfig,
+    engine::{ContainerInspect, Needs},
     labels::BINDING_OPTION,
     naming::{PROJECT, SERVICE},
     volumes::{has_content, is_local_directory, is_on_shared_storage},
@@ -40,7 +41,7 @@ pub(crate) struct HostState {
     /// Docker's inspections of the project's networks, by name.
     pub(crate) docker_networks: BTreeMap<String, Value>,
     /// Docker's inspections of the project's containers.
-    pub(crate) containers: Vec<Value>,
+    pub(crate) containers: Vec<ContainerInspect>,
     /// The configuration of each service's image, if this host has it.
     pub(crate) images: BTreeMap<String, Value>,
     /// Docker's volumes, and the mounted paths that exist and are not empty directories.
@@ -162,10 +163,11 @@ impl HostState {
         declared.or(existing).or(self.binding.as_deref())
     }
 
-    pub(crate) fn containers_of<'a>(&'a self, service: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.containers
-            .iter()
-            .filter(move |container| container["Config"]["Labels"][SERVICE] == service)
+    pub(crate) fn containers_of<'a>(
+        &'a self,
+        service: &'a str,
+    ) -> impl Iterator<Item = &'a ContainerInspect> {
+        self.containers.iter().filter(move |container| container.label(SERVICE) == Some(service))
     }
 
     pub(crate) fn has_container(&self, service: &str) -> bool {
@@ -175,9 +177,8 @@ impl HostState {
     /// Returns whether a container of the service on this host has a named or anonymous volume.
     pub(crate) fn mounts_volume(&self, service: &str) -> bool {
         self.containers_of(service)
-            .filter_map(|container| container["Mounts"].as_array())
-            .flatten()
-            .any(|mount| mount["Type"] == "volume")
+            .flat_map(|container| &container.mounts)
+            .any(|mount| mount.kind == "volume")
     }
 
     /// Returns whether this host has a container or a volume of the project.
@@ -201,7 +202,7 @@ impl HostState {
         self.stored.extend(docker(&["volume", "ls", "-q"])?.lines().map(Into::into));
 
         let ids = docker(&["ps", "-aq", "--filter", &format!("label={PROJECT}={}", project.name)])?;
-        self.containers = ids.lines().map(|id| inspect("container", id)).collect::<Option<_>>()?;
+        self.containers = ids.lines().map(inspect_container).collect::<Option<_>>()?;
 
         for name in project.service_names() {
             if let Some(mut image) = inspect("image", &project.image_of(name)) {
@@ -282,6 +283,11 @@ fn resolutions(path: &Path) -> BTreeSet<PathBuf> {
         }
     }
     names
+}
+
+fn inspect_container(id: &str) -> Option<ContainerInspect> {
+    let needs = Needs::valid(&["Id", "Config.Labels", "Mounts"]);
+    ContainerInspect::decode(inspect("container", id)?, needs).ok()
 }
 
 fn inspect(kind: &str, name: &str) -> Option<Value> {

@@ -6,13 +6,10 @@ use tokio::task::JoinSet;
 use weft_api::types::{
     EndpointStatus, MemberStatus, NodeLiveness, NodeStatus, ProjectContainer, ProjectOnHost,
 };
-use weft_host::container::naming::{PROJECT, SERVICE};
+use weft_host::container::naming::{PROJECT, SERVICE, is_one_off};
 use weft_model::{Capability, CollectTree as _, NodeId};
 
-use super::{
-    advice::join_with_and,
-    project::{ONE_OFF, Project},
-};
+use super::{advice::join_with_and, project::Project};
 use crate::{Client, client::encode};
 
 pub(crate) struct Host {
@@ -165,7 +162,7 @@ fn is_capable(node: &NodeStatus) -> bool {
 /// Returns the service of an endpoint, if it is a regular container of `project`.
 pub(crate) fn service_of<'a>(endpoint: &'a EndpointStatus, project: &str) -> Option<&'a str> {
     let label = |key: &str| endpoint.labels.get(key).map_or("", String::as_str);
-    (label(PROJECT) == project && label(ONE_OFF) != "True").then(|| label(SERVICE))
+    (label(PROJECT) == project && !is_one_off(&endpoint.labels)).then(|| label(SERVICE))
 }
 
 fn part_from_gossip(project: &str, node: NodeId, endpoints: &[EndpointStatus]) -> ProjectOnHost {

@@ -10,8 +10,6 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_model::Labels;
 
-/// The label that is `True` on the containers of `docker compose run`.
-pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The start of the profiles that select services in the written file.
 pub(crate) const PROFILE_PREFIX: &str = "weft-";
 

@@ -15,11 +15,12 @@ use hyper::{
     client::conn::http1,
 };
 use hyper_util::rt::TokioIo;
-use serde::{Deserialize, de::DeserializeOwned};
+use serde::Deserialize;
 use tokio::{net::UnixStream, time};
 use tokio_util::task::TaskTracker;
 use weft_api::client::encode;
-use weft_docker::api::{ApiRequest, ClientError, ContainerSummary, DEADLINE, Event};
+use weft_container::engine::{ContainerInspect, ContainerSummary, Needs};
+use weft_docker::api::{ApiRequest, ClientError, DEADLINE, Event};
 use weft_model::DnsName;
 
 use super::activation::Activation;
@@ -50,11 +51,26 @@ impl Client {
         self.body(method, &request.path(), body).await
     }
 
-    pub(super) async fn get<A: DeserializeOwned>(
+    pub(super) async fn inspect(
+        &self,
+        id: &str,
+        needs: Needs,
+    ) -> Result<ContainerInspect, ClientError> {
+        let request = ApiRequest::Container(id.to_owned());
+        serde_json::from_slice(&self.send(&request).await?)
+            .and_then(|json| ContainerInspect::decode(json, needs))
+            .map_err(|error| request.invalid_response(error))
+    }
+
+    /// Lists containers for a reader of the `needed` fields.
+    pub(super) async fn list(
         &self,
         request: &ApiRequest,
-    ) -> Result<A, ClientError> {
-        request.decode(&self.send(request).await?)
+        needed: &[&str],
+    ) -> Result<Vec<ContainerSummary>, ClientError> {
+        let body = self.send(request).await?;
+        ContainerSummary::decode_list(&body, needed)
+            .map_err(|error| request.invalid_response(error))
     }
 
     pub(super) async fn read(&self, path: &str) -> Result<Bytes, ClientError> {
@@ -63,12 +79,14 @@ impl Client {
 
     /// Returns the ID of the container whose name becomes `name` in DNS.
     pub(super) async fn id_of(&self, name: &DnsName) -> Result<Option<String>, ClientError> {
-        let listed: Vec<ContainerSummary> =
-            self.get(&ApiRequest::NamedLike(name.to_string())).await?;
-        let is_same = |own: &String| {
-            DnsName::askable(own.trim_start_matches('/')).ok().as_ref() == Some(name)
+        let listed = self.list(&ApiRequest::NamedLike(name.to_string()), &["Id", "Names"]).await?;
+
+        let is_same = |given: &String| {
+            DnsName::askable(given.trim_start_matches('/')).is_ok_and(|given| given == *name)
         };
-        Ok(listed.into_iter().find(|it| it.names.iter().flatten().any(is_same)).map(|it| it.id))
+        let named =
+            listed.into_iter().find(|container| container.names.iter().flatten().any(is_same));
+        Ok(named.map(|container| container.id))
     }
 
     /// Returns the past events of one container or of all, the oldest first. Docker keeps its last

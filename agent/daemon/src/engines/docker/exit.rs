@@ -1,7 +1,7 @@
 //! Asks Docker how a container has exited.
 
 use nix::sys::signal::Signal;
-use weft_docker::api::{self, ApiRequest, ClientError};
+use weft_docker::api::{self, ClientError};
 use weft_model::{DnsName, Endpoint};
 
 use super::client::Client;
@@ -23,11 +23,11 @@ pub(super) async fn account(
         return removed(client, endpoint).await;
     };
     // The inspection waits until Docker has handled the exit, so the history comes second.
-    let mut inspection: Inspection = match client.get(&ApiRequest::Container(id.clone())).await {
+    let container = match client.inspect(&id, Inspection::NEEDS).await {
         Err(error) if error.is_missing() => return removed(client, endpoint).await,
-        inspection => inspection?,
+        container => container?,
     };
-    inspection.signals_end_restarts = true;
+    let inspection = Inspection { container, signals_end_restarts: true };
     let history = Vec::from_iter(client.history(Some(&id)).await?.iter().filter_map(event));
     Ok(Some(inspection.account(&history)))
 }

@@ -24,10 +24,11 @@ use std::{
     time::Duration,
 };
 
+use bytes::Bytes;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_api::types::{CreateNetwork, ProjectOnHost};
-use weft_container::inspected::Inventory;
+use weft_container::{engine::ContainerSummary, inspected::Inventory};
 use weft_control::refusal::{Refusal, RefusalKind};
 use weft_desired::EgressSources;
 use weft_docker::{
@@ -40,7 +41,7 @@ use weft_host::{
     config::{AgentConfig, Config},
     socket::{self, SocketError},
 };
-use weft_model::{Chain, Endpoint, EndpointId, Network, NetworkId};
+use weft_model::{Chain, Endpoint, EndpointId, Label, Network, NetworkId};
 
 pub use self::registry::RegistryError;
 #[doc(hidden)]
@@ -54,7 +55,7 @@ use self::{
 use crate::{
     control::{Control, Snapshots},
     dns::Listeners,
-    engines::{exit::Account, program::Program, stopped::Stopped},
+    engines::{exit::Account, program::Program},
     health::EngineContainers,
 };
 
@@ -133,20 +134,27 @@ impl Handle {
     /// Returns the program of the container that has `endpoint`, if Docker responds.
     pub(crate) async fn program(&self, endpoint: EndpointId) -> Option<Program> {
         let id = self.driver.outputs.containers.borrow().get(&endpoint)?.id.clone();
-        self.client.get(&ApiRequest::Container(id)).await.ok()
+        self.client.inspect(&id, Program::NEEDS).await.ok().map(Program)
     }
 
     /// Returns the containers of `network` that do not run, or `None` if Docker does not list them.
-    pub(crate) async fn stopped(&self, network: &Network) -> Option<Vec<Stopped>> {
+    pub(crate) async fn stopped(&self, network: &Network) -> Option<Vec<ContainerSummary>> {
         let registry = Arc::clone(&self.driver.outputs.registry.borrow());
         let bound = registry.networks.iter().filter(|(_, it)| it.network == Some(network.id));
         let ids = Vec::from_iter(bound.map(|(id, _)| id.as_str()));
         if ids.is_empty() {
             return Some(Vec::new());
         }
-        let mut all: Vec<Stopped> = self.client.get(&ApiRequest::Stopped).await.ok()?;
-        all.retain(|it| it.uses(&network.name, &ids));
-        Some(all)
+
+        let needed = ["Names", "Labels", "NetworkSettings.Networks.*.NetworkID"];
+        let mut stopped = self.client.list(&ApiRequest::Stopped, &needed).await.ok()?;
+        stopped.retain(|container| {
+            container.networks().any(|(name, settings)| {
+                Label::standing_for(name) == network.name
+                    || ids.contains(&settings.network_id.as_str())
+            })
+        });
+        Some(stopped)
     }
 
     /// Returns Docker's part of the Compose project `name`, and the state of each line of `paths`.
@@ -159,16 +167,19 @@ impl Handle {
             let message = format!("cannot read project {name} from Docker: {}", Chain(error));
             Refusal::new(RefusalKind::Unavailable, message)
         };
-        let mut lists = <[serde_json::Value; 3]>::default();
-        for (list, path) in lists.iter_mut().zip(project::LISTS) {
-            *list = match self.client.read(path).await {
-                Ok(body) => serde_json::from_slice(&body).map_err(|error| failed(&error))?,
+
+        let mut bodies = <[Bytes; 3]>::default();
+        for (body, path) in bodies.iter_mut().zip(project::LISTS) {
+            *body = match self.client.read(path).await {
+                Ok(body) => body,
                 Err(ClientError::Unreachable { .. } | ClientError::Podman { .. }) => {
                     return Ok(ProjectOnHost::default());
                 }
                 Err(error) => return Err(failed(&error)),
             };
         }
+        let lists = project::Lists::decode(&bodies).map_err(|error| failed(&error))?;
+
         let name = name.to_owned();
         Ok(weft_storage::off_worker(move || project::read(&name, &lists, &paths)).await)
     }

@@ -2,9 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use bytes::Bytes;
 use serde_json::Value;
 use weft_api::types::{ProjectContainer, ProjectOnHost};
 use weft_host::container::{
+    engine::{ContainerSummary, is_anonymous_volume},
     naming::{PROJECT, SERVICE},
     volumes::{PLACEHOLDER, has_content, is_local_directory, is_on_shared_storage},
 };
@@ -19,19 +21,37 @@ const INIT: &str = "/proc/1";
 const DEPLOYMENTS: &str = "/var/lib/weft-deploy";
 const MAX_PATHS: usize = 256;
 
-/// Summarises the responses to [`LISTS`], and inspects the mounted paths and volumes. Blocks.
+/// The responses to [`LISTS`].
+pub(super) struct Lists {
+    containers: Vec<ContainerSummary>,
+    networks: Value,
+    volumes: Value,
+}
+
+impl Lists {
+    pub(super) fn decode([containers, networks, volumes]: &[Bytes; 3]) -> serde_json::Result<Self> {
+        let needed = ["Names", "Labels", "State", "Ports", "Mounts", "NetworkSettings.Networks"];
+        Ok(Self {
+            containers: ContainerSummary::decode_list(containers, &needed)?,
+            networks: serde_json::from_slice(networks)?,
+            volumes: serde_json::from_slice(volumes)?,
+        })
+    }
+}
+
+/// Summarises the lists, and inspects the mounted paths and volumes. Blocks.
 pub(super) fn read(
     name: &str,
-    [containers, networks, volumes]: &[Value; 3],
+    Lists { containers, networks, volumes }: &Lists,
     paths: &str,
 ) -> ProjectOnHost {
     let mut part = ProjectOnHost { docker: true, ..ProjectOnHost::default() };
     part.deployed = on_host(&format!("{DEPLOYMENTS}/{name}")).exists();
 
-    for container in items(containers) {
-        if container["Labels"][PROJECT] != name {
+    for container in containers {
+        if container.label(PROJECT) != Some(name) {
             part.taken_ports.extend(public_ports(container));
-        } else if is_service_container(container) {
+        } else if container.is_compose_replica() {
             add_container(&mut part, container);
         }
     }
@@ -42,7 +62,7 @@ pub(super) fn read(
 
     for volume in items(&volumes["Volumes"]) {
         let volume_name = text(&volume["Name"]);
-        if is_anonymous(&volume_name) {
+        if is_anonymous_volume(&volume_name) {
             continue;
         }
         if is_empty(volume) {
@@ -57,39 +77,32 @@ pub(super) fn read(
     part
 }
 
-/// The project's label is not enough, because a built image passes it on to any container.
-fn is_service_container(container: &Value) -> bool {
-    container["Labels"]["com.docker.compose.oneoff"] == "False"
+fn public_ports(container: &ContainerSummary) -> impl Iterator<Item = String> {
+    let public = container.ports.iter().filter(|port| port.host_ip == "0.0.0.0");
+    public.map(|port| format!("{}/{}", port.public_port, port.protocol))
 }
 
-fn public_ports(container: &Value) -> impl Iterator<Item = String> {
-    items(&container["Ports"])
-        .filter(|port| port["IP"] == "0.0.0.0")
-        .map(|port| format!("{}/{}", port["PublicPort"], text(&port["Type"])))
-}
-
-fn add_container(part: &mut ProjectOnHost, listed: &Value) {
-    let networks = listed["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+fn add_container(part: &mut ProjectOnHost, listed: &ContainerSummary) {
     let mut container = ProjectContainer {
-        name: text(&listed["Names"][0]).trim_start_matches('/').into(),
-        service: text(&listed["Labels"][SERVICE]),
-        state: text(&listed["State"]),
-        networks: networks.map(|(name, _)| name.clone()).collect_tree(),
+        name: listed.name().unwrap_or_default().into(),
+        service: listed.label(SERVICE).unwrap_or_default().into(),
+        state: listed.state.clone(),
+        networks: listed.networks().map(|(name, _)| name.clone()).collect_tree(),
         ..ProjectContainer::default()
     };
 
-    for mount in items(&listed["Mounts"]) {
-        let path = text(&mount["Source"]);
-        let source = match mount["Type"].as_str() {
-            Some("volume") => text(&mount["Name"]),
-            Some("bind") if is_local_directory(Path::new(INIT), Path::new(&path)) => path,
-            Some("bind") if is_local_file(&path) => {
+    for mount in &listed.mounts {
+        let path = mount.source.clone();
+        let source = match mount.kind.as_str() {
+            "volume" => mount.name.clone(),
+            "bind" if is_local_directory(Path::new(INIT), Path::new(&path)) => path,
+            "bind" if is_local_file(&path) => {
                 part.files.insert(path.clone());
                 path
             }
             _ => continue,
         };
-        container.mounts.insert(text(&mount["Destination"]), source);
+        container.mounts.insert(mount.destination.clone(), source);
     }
     part.containers.push(container);
 }
@@ -124,10 +137,6 @@ fn is_empty(volume: &Value) -> bool {
         && volume["Options"].as_object().is_none_or(|options| options.is_empty());
     let directory = on_host(&text(&volume["Mountpoint"]));
     is_plain && directory.exists() && has_content(&directory) == Some(false)
-}
-
-fn is_anonymous(volume: &str) -> bool {
-    volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn on_host(path: &str) -> PathBuf {

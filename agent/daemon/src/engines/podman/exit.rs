@@ -5,7 +5,7 @@ use serde::Deserialize;
 use weft_model::Labels;
 
 use super::{
-    labels::{inspect_field, is_foreign, run},
+    labels::{inspect_container, is_foreign, run},
     unit::{self, Unit},
 };
 use crate::engines::exit::{Account, Event, Inspection, KILLED};
@@ -20,10 +20,10 @@ pub(crate) async fn account(
     labels: &Labels,
     since: u64,
 ) -> Result<Option<Account>, String> {
-    let inspection: Option<Inspection> = match inspect_field(id, "(.)").await {
+    let inspection = match inspect_container(id, Inspection::NEEDS).await {
         Err(why) if why.contains("no such container") => None,
         Err(why) if is_foreign(&why) => return Ok(None),
-        inspection => Some(inspection?),
+        container => Some(Inspection { container: container?, signals_end_restarts: false }),
     };
     let (since, filter) = (format!("--since={since}"), format!("--filter=container={id}"));
     // This fails if Podman is configured to record no events.

@@ -8,10 +8,11 @@ use std::{fs, iter::successors, net::IpAddr, path::PathBuf, process::Stdio, time
 
 use serde::Deserialize;
 use tokio::{process::Command, time};
+use weft_container::engine::{ContainerInspect, ContainerSummary, Needs};
 use weft_host::container::labels::{self, DNS_LABEL};
 use weft_model::{Label, Labels, Pending};
 
-use crate::{dns::sandboxes::RESOLVER, engines::stopped::Stopped, health::podman_command};
+use crate::{dns::sandboxes::RESOLVER, engines::program::Program, health::podman_command};
 
 /// The longest that reading the labels may delay a container's start.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,33 +117,49 @@ pub(crate) async fn at_attach(caller: Option<Caller>, container: &str, mut own: 
 
 /// Returns the labels of a container in Podman's default storage. Waits while it is starting.
 pub(crate) async fn inspect(container: &str) -> Result<Labels, String> {
-    let labels = inspect_field(container, ".Config.Labels").await?;
-    let servers: Option<Vec<IpAddr>> = inspect_field(container, ".HostConfig.Dns").await?;
-    Ok(with_servers(labels, &servers.unwrap_or_default()))
+    const NEEDS: Needs =
+        Needs { present: &["Config"], valid: &["Config.Labels", "HostConfig.Dns"] };
+    let ContainerInspect { config, host_config, .. } = inspect_container(container, NEEDS).await?;
+
+    let servers: Result<Vec<IpAddr>, _> =
+        host_config.dns.iter().map(|server| server.parse()).collect();
+    Ok(with_servers(config.labels, &servers.map_err(unreadable)?))
 }
 
-/// Returns a field of `podman inspect`, such as `.Config`.
-pub(crate) async fn inspect_field<T: serde::de::DeserializeOwned>(
+/// Returns the program of a container, if Podman responds.
+pub(crate) async fn program(container: &str) -> Option<Program> {
+    inspect_container(container, Program::NEEDS).await.ok().map(Program)
+}
+
+pub(crate) async fn inspect_container(
     container: &str,
-    field: &str,
-) -> Result<T, String> {
+    needs: Needs,
+) -> Result<ContainerInspect, String> {
     if !is_container_id(container) {
         return Err(format!("{container:?} is not a Podman container ID"));
     }
-    let format = format!("--format={{{{json {field}}}}}");
-    output(podman_command(&["container", "inspect", &format, container]), AGENT_TIMEOUT).await
+
+    // Without the parentheses, Podman ignores the template and prints an array.
+    let command = podman_command(&["container", "inspect", "--format={{json (.)}}", container]);
+    ContainerInspect::decode(output(command, AGENT_TIMEOUT).await?, needs).map_err(unreadable)
 }
 
 /// Returns the containers of `network` in Podman's default storage that do not run.
-pub(crate) async fn stopped(network: &Label) -> Result<Vec<Stopped>, String> {
-    let list =
+pub(crate) async fn stopped(network: &Label) -> Result<Vec<ContainerSummary>, String> {
+    let arguments =
         ["ps", "--all", "--format=json", "--filter=status=exited", "--filter=status=created"];
-    let mut all: Vec<Stopped> = output(podman_command(&list), AGENT_TIMEOUT).await?;
-    all.retain(|it| it.uses(network, &[]));
-    Ok(all)
+    let list = run(&arguments).await?;
+
+    let needed = ["Names", "Labels", "Networks"];
+    let mut stopped =
+        ContainerSummary::decode_list(list.as_bytes(), &needed).map_err(unreadable)?;
+    stopped.retain(|container| {
+        container.podman_networks.iter().any(|name| Label::standing_for(name) == *network)
+    });
+    Ok(stopped)
 }
 
-/// Returns whether an error of [`inspect_field`] means that Podman does not manage the container.
+/// Returns whether an error of [`inspect_container`] means that Podman does not manage the container.
 pub(crate) fn is_foreign(error: &str) -> bool {
     let mut programs = ["/usr/bin/podman", "/usr/local/bin/podman"].into_iter();
     ["no such container", "not a Podman container ID"].iter().any(|words| error.contains(words))
@@ -174,8 +191,11 @@ async fn output<T: serde::de::DeserializeOwned>(
     command: Command,
     timeout: Duration,
 ) -> Result<T, String> {
-    serde_json::from_str(&text_output("podman", command, timeout).await?)
-        .map_err(|error| format!("cannot parse the output of podman: {error}"))
+    serde_json::from_str(&text_output("podman", command, timeout).await?).map_err(unreadable)
+}
+
+fn unreadable(error: impl std::error::Error) -> String {
+    format!("cannot parse the output of podman: {error}")
 }
 
 pub(super) async fn text_output(

@@ -12,19 +12,21 @@ use std::{
     time::Duration,
 };
 
-use serde::{Deserialize, de::IgnoredAny};
 use tokio::{
     sync::watch,
     task::spawn_blocking,
     time::{self, Instant},
 };
 use weft_api::types::FindingId;
-use weft_container::inspected::{Inspected, Inventory, ignored_labels};
+use weft_container::{
+    engine::{ContainerInspect, Needs},
+    inspected::{Inspected, Inventory, ignored_labels},
+};
 use weft_control::Snapshot;
 use weft_host::container::labels::engine_of;
-use weft_model::{CollectTree as _, Labels, command};
+use weft_model::{CollectTree as _, command};
 
-use super::labels::{inspect_field, is_foreign};
+use super::labels::{inspect_container, is_foreign};
 use crate::{
     control::Snapshots,
     findings::{Found, Reporter, found},
@@ -154,30 +156,19 @@ fn monitored_container(pid: u32) -> Option<String> {
 
 /// Returns `None` for a container that has its own network namespace.
 async fn inspect(id: &str) -> Result<Option<Inspected>, String> {
-    #[derive(Deserialize)]
-    #[serde(rename_all = "PascalCase")]
-    struct Container {
-        name: String,
-        config: Part,
-        host_config: Part,
-        network_settings: Part,
-    }
-    #[derive(Default, Deserialize)]
-    #[serde(default, rename_all = "PascalCase")]
-    struct Part {
-        labels: Option<Labels>,
-        network_mode: String,
-        ports: Option<BTreeMap<String, IgnoredAny>>,
-    }
-    // Without the parentheses, Podman ignores the template and prints an array.
-    let Container { name, config, host_config, network_settings } =
-        inspect_field(id, "(.)").await?;
-    Ok(Inspected::owner_in(&host_config.network_mode).map(|owner| Inspected {
+    const NEEDS: Needs = Needs {
+        present: &["Name", "Config", "HostConfig", "NetworkSettings"],
+        valid: &["Name", "Config.Labels", "HostConfig.NetworkMode", "NetworkSettings.Ports"],
+    };
+    let ContainerInspect { name, config, host_config, network_settings, .. } =
+        inspect_container(id, NEEDS).await?;
+
+    Ok(host_config.owner().map(|owner| Inspected {
         id: id.to_owned(),
         name,
         owner: Some(owner),
         labels: config.labels.unwrap_or_default(),
-        ports: network_settings.ports.unwrap_or_default().into_keys().collect(),
+        ports: network_settings.ports.into_keys().collect(),
         ..Inspected::default()
     }))
 }

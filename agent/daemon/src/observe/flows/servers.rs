@@ -15,7 +15,7 @@ use weft_host::{container::labels::engine_of, sandbox::Locate as _};
 use weft_model::{CollectTree as _, EndpointId, NetworkId, PolicyPort};
 
 use crate::{
-    engines::{docker, podman::labels::inspect_field, program::Program},
+    engines::{docker, podman, program::Program},
     health::connections,
 };
 
@@ -118,7 +118,7 @@ async fn sockets(snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Server> {
 
 async fn program(docker: Option<&docker::Handle>, local: &LocalEndpoint) -> Option<Program> {
     match engine_of(&local.endpoint.labels) {
-        Some((_, container)) => inspect_field(container, "(.)").await.ok(),
+        Some((_, container)) => podman::labels::program(container).await,
         None => docker?.program(local.endpoint.id).await,
     }
 }

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time;
 use weft_control::{HOST_SANDBOX, Snapshot, cluster::Cluster};
 use weft_host::container::{
+    engine::ContainerSummary,
     labels::{engine_of, stable_selector},
     naming::{Service, is_one_off},
 };
@@ -20,7 +21,7 @@ use super::{
     suggest::looks_generated,
     verdicts::selector_text,
 };
-use crate::engines::{docker, podman, stopped::Stopped};
+use crate::engines::{docker, podman};
 
 /// The starts of services on one network, by selector.
 #[derive(Debug, Default, Deserialize, JsonSchema, Serialize)]
@@ -65,7 +66,12 @@ impl Starts {
             .collect_tree()
     }
 
-    fn of(cluster: &Cluster, journal: &Journal, from: Millis, stopped: &[Stopped]) -> Self {
+    fn of(
+        cluster: &Cluster,
+        journal: &Journal,
+        from: Millis,
+        stopped: &[ContainerSummary],
+    ) -> Self {
         let mut started = Vec::new();
         for (&id, &at) in &journal.starts {
             let Some(record) = journal.holders.record(id) else { continue };
@@ -82,8 +88,8 @@ impl Starts {
 }
 
 /// Returns the selector of a stopped container that may run again, unless it is among the `started`.
-fn unseen_service(container: &Stopped, started: &[&Endpoint]) -> Option<String> {
-    let name = container.name()?;
+fn unseen_service(container: &ContainerSummary, started: &[&Endpoint]) -> Option<String> {
+    let name = Label::standing_for(container.name()?);
     if started.iter().any(|record| record.name == name) {
         return None;
     }
@@ -128,7 +134,7 @@ async fn stopped(
     snapshot: &Snapshot,
     network: &Network,
     docker: Option<&docker::Handle>,
-) -> Option<Vec<Stopped>> {
+) -> Option<Vec<ContainerSummary>> {
     let mut containers = match docker {
         Some(docker) => docker.stopped(network).await?,
         None => Vec::new(),
@@ -236,7 +242,7 @@ mod tests {
         journal: &Journal,
         from: Millis,
         policies: &[(&str, Value)],
-        stopped: &[Stopped],
+        stopped: &[ContainerSummary],
     ) -> String {
         let cluster = snapshot(&CONTAINERS, policies).cluster;
         let starts = Starts::of(&cluster, journal, from, stopped);

@@ -2,16 +2,13 @@
 
 use std::path::Path;
 
-use weft_container::naming::PROJECT;
+use weft_container::{engine::ContainerSummary, naming::PROJECT};
 use weft_findings::{FindingId, Found, found};
 use weft_model::{Label, command};
 
 use crate::{
-    api::{ContainerSummary, NetworkInspect},
-    driver::{
-        connections::{Connections, is_service},
-        listing::Listing,
-    },
+    api::NetworkInspect,
+    driver::{connections::Connections, listing::Listing},
     registry::{Connection, Losses},
 };
 
@@ -85,7 +82,7 @@ impl<'a> Repair<'a> {
     fn compose_remedy(&self) -> Option<String> {
         let project = self.project()?;
         let is_in_project = |container: &&ContainerSummary| {
-            container.label(PROJECT) == Some(project) && is_service(container)
+            container.label(PROJECT) == Some(project) && container.is_compose_replica()
         };
 
         let check = self.listing.containers.iter().filter(is_in_project).find_map(compose_check)?;

@@ -3,49 +3,35 @@
 use std::collections::BTreeMap;
 
 use serde::Deserialize;
+use serde_json::Value;
 use weft_host::container::{
-    naming::{PROJECT, SERVICE},
+    engine::{ContainerInspect, ContainerState, Mount, Needs},
+    naming::{PROJECT, SERVICE, is_compose_replica},
     volumes::PLACEHOLDER,
 };
-
-use crate::containers::compose::project::ONE_OFF;
+use weft_model::Labels;
 
 /// The template for `docker inspect`. It omits the environment, which has other projects' secrets.
-pub(super) const FORMAT: &str = r#"{"Name":{{json .Name}},"State":{{json .State}},"Labels":{{json .Config.Labels}},"Mounts":{{json .Mounts}}}"#;
+pub(super) const FORMAT: &str = r#"{"Name":{{json .Name}},"State":{{json .State}},"Config":{"Labels":{{json .Config.Labels}}},"Mounts":{{json .Mounts}}}"#;
+
+const NEEDS: Needs = Needs {
+    present: &["Name", "State", "Mounts"],
+    valid: &[
+        "Name",
+        "State.{Status,ExitCode,StartedAt}",
+        "State.Health.Status",
+        "Config.Labels",
+        "Mounts",
+    ],
+};
 
 #[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
+#[serde(try_from = "Value")]
 pub(super) struct Container {
     name: String,
-    pub(super) state: State,
-    labels: Option<BTreeMap<String, String>>,
-    pub(super) mounts: Vec<Mounted>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-pub(super) struct State {
-    status: String,
-    exit_code: i32,
-    pub(super) started_at: String,
-    health: Option<Health>,
-}
-
-#[derive(Deserialize)]
-#[serde(rename_all = "PascalCase")]
-struct Health {
-    status: String,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(super) struct Mounted {
-    /// The name of the volume, or empty for a path.
-    pub(super) name: String,
-    pub(super) source: String,
-    pub(super) destination: String,
-    #[serde(rename = "RW")]
-    pub(super) is_writable: bool,
+    pub(super) state: ContainerState,
+    labels: Labels,
+    pub(super) mounts: Vec<Mount>,
 }
 
 #[derive(Deserialize)]
@@ -79,7 +65,7 @@ impl Container {
 
     /// Returns whether `docker compose up` has created it for `project`.
     pub(super) fn belongs_to(&self, project: &str) -> bool {
-        self.project() == project && self.label(ONE_OFF) == "False"
+        self.project() == project && is_compose_replica(&self.labels)
     }
 
     pub(super) fn is_running(&self) -> bool {
@@ -108,13 +94,17 @@ impl Container {
     }
 
     fn label(&self, key: &str) -> &str {
-        self.labels.as_ref().and_then(|labels| labels.get(key)).map_or("", String::as_str)
+        self.labels.get(key).map_or("", String::as_str)
     }
 }
 
-impl Mounted {
-    pub(super) fn is_anonymous(&self) -> bool {
-        self.name.len() == 64 && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+impl TryFrom<Value> for Container {
+    type Error = serde_json::Error;
+
+    fn try_from(json: Value) -> serde_json::Result<Self> {
+        let ContainerInspect { name, state, config, mounts, .. } =
+            ContainerInspect::decode(json, NEEDS)?;
+        Ok(Self { name, state, labels: config.labels.unwrap_or_default(), mounts })
     }
 }
 

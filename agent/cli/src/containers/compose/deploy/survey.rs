@@ -3,11 +3,12 @@
 use std::{collections::BTreeMap, path::Path};
 
 use anyhow::Context as _;
+use weft_host::container::engine::Mount;
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     connection::Probe,
-    container::{Container, DockerVolume, Mounted},
+    container::{Container, DockerVolume},
     fleet::Fleet,
     host::Host,
     inventory::{self, Use},
@@ -224,7 +225,7 @@ impl Surveyed {
     fn other_users(&self, host: &Host<'_>) -> Vec<String> {
         let place = Path::new(&self.places[&host.id].path);
         // A backup job can mount a parent. Monitors mount `/` or Docker's directory, and do not count.
-        let is_parent = |mount: &Mounted| {
+        let is_parent = |mount: &Mount| {
             place.starts_with(&mount.source)
                 && !Path::new(&host.volume_path("")).starts_with(&mount.source)
         };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use weft_host::container::naming::is_one_off;
 use weft_model::{Label, project_labels};
 
 use super::yaml::read_entry;
@@ -10,7 +11,7 @@ use crate::containers::compose::{
     host_state::{HostState, keys},
     hosts::Host,
     mounts::is_of_host,
-    project::{Link, Mount, Network, ONE_OFF, Project, Service},
+    project::{Link, Mount, Network, Project, Service},
 };
 
 /// A project in its cluster, with the networks that a written file changes.
@@ -155,7 +156,9 @@ impl<'a> Layout<'a> {
     /// Returns whether `docker compose stop` covers a container. It skips orphans and one-offs.
     fn is_stopped_by_compose(&self, id: &str) -> bool {
         self.project.service_names().flat_map(|name| self.state.containers_of(name)).any(
-            |container| container["Id"] == id && container["Config"]["Labels"][ONE_OFF] != "True",
+            |container| {
+                container.id == id && !container.config.labels.as_ref().is_some_and(is_one_off)
+            },
         )
     }
 }

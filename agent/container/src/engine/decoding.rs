@@ -1,0 +1,80 @@
+//! Decodes a container, and skips the invalid fields that its reader does not need.
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{DeserializeOwned, Error as _},
+};
+use serde_json::{Error, Value};
+use serde_path_to_error::Segment;
+
+/// The fields of an inspection that a reader relies on.
+#[derive(Clone, Copy, Debug)]
+pub struct Needs {
+    /// The top-level fields that must exist.
+    pub present: &'static [&'static str],
+    /// The fields that must be valid if they exist, with everything in them. Each is a path such as
+    /// `Config.Labels`, in which `{Pid,Health}` stands for both keys and `*` for any.
+    pub valid: &'static [&'static str],
+}
+
+impl Needs {
+    /// Returns the needs of a reader that accepts the absence of any field.
+    pub const fn valid(valid: &'static [&'static str]) -> Self {
+        Self { present: &[], valid }
+    }
+
+    pub(super) fn check_presence(self, json: &Value) -> Result<(), Error> {
+        match self.present.iter().find(|field| json[field].is_null()) {
+            Some(field) => Err(Error::missing_field(field)),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Removes one invalid field after another, until `json` decodes or such a field is `needed`.
+pub(super) fn decode<T: DeserializeOwned>(mut json: Value, needed: &[&str]) -> Result<T, Error> {
+    loop {
+        let error = match serde_path_to_error::deserialize(&json) {
+            Ok(decoded) => return Ok(decoded),
+            Err(error) => error,
+        };
+
+        // End the path at the first array, so that an invalid item removes its whole list.
+        let path: Vec<&str> = error.path().iter().map_while(key).collect();
+        let is_needed = needed.iter().any(|pattern| overlaps(pattern, &path));
+        if is_needed || remove(&mut json, &path).is_none() {
+            return Err(Error::custom(error));
+        }
+    }
+}
+
+fn key(segment: &Segment) -> Option<&str> {
+    match segment {
+        Segment::Map { key } => Some(key),
+        _ => None,
+    }
+}
+
+/// Returns whether the field at `path` contains one that `pattern` names, or is part of one.
+fn overlaps(pattern: &str, path: &[&str]) -> bool {
+    pattern.split('.').zip(path).all(|(keys, key)| {
+        keys == "*" || keys.trim_matches(['{', '}']).split(',').any(|named| named == *key)
+    })
+}
+
+fn remove(mut json: &mut Value, path: &[&str]) -> Option<Value> {
+    let (field, parents) = path.split_last()?;
+    for parent in parents {
+        json = json.get_mut(parent)?;
+    }
+    json.as_object_mut()?.remove(*field)
+}
+
+/// Decodes `null` as the default, because Go writes it for an empty map or list.
+pub(super) fn nullable<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de> + Default,
+{
+    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
+}

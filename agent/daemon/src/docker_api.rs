@@ -18,14 +18,10 @@ mod reserves;
 mod socket;
 mod traefik;
 
-use std::{
-    collections::{BTreeMap, btree_map::Entry},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use tokio::{
+    net::UnixListener,
     sync::watch,
     time::{self, Instant},
 };
@@ -71,6 +67,7 @@ pub(crate) fn start(
 ) {
     let publish = listings::follow(control.clone(), control.follow(Input::Workloads), docker, pods);
     tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
+
     let sockets = Sockets {
         root: config.socket.with_file_name(DIRECTORY),
         control: control.clone(),
@@ -107,23 +104,26 @@ impl Sockets {
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             let failures = self.bind(&snapshot.cluster);
+
             catch_up.take_if(|catch_up| catch_up.is_over(&snapshot));
             let pause = if catch_up.is_some() {
                 CATCH_UP_POLL
             } else {
                 self.update(&snapshot.cluster);
-                let is_withdrawing = self.withdraw(&snapshot).await;
-                let agrees = self.served.values().all(|served| served.disagreements.is_empty());
-                if is_withdrawing {
+                let has_disagreements =
+                    self.served.values().any(|served| !served.disagreements.is_empty());
+                if self.withdraw(&snapshot).await {
                     WITHDRAWAL_POLL
-                } else if failures.is_empty() && agrees {
-                    Duration::MAX
-                } else {
+                } else if has_disagreements || !failures.is_empty() {
                     RETRY_DELAY
+                } else {
+                    Duration::MAX
                 }
             };
+
             let lasting = self.served.values().flat_map(|served| served.disagreements.findings());
             findings.set(failures.into_iter().chain(lasting));
+
             if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
                 return;
             }
@@ -149,44 +149,54 @@ impl Sockets {
                 && cluster.conflict(id).is_none()
                 && cluster.settings(id).docker_api.is_some()
         };
+
         self.served.retain(|id, served| {
             if !is_enabled(*id) {
                 socket::remove(&self.root, &served.name);
             }
             is_enabled(*id)
         });
+
         let mut failures = Vec::new();
         for network in cluster.networks().filter(|network| is_enabled(network.id)) {
-            let Entry::Vacant(entry) = self.served.entry(network.id) else { continue };
+            if self.served.contains_key(&network.id) {
+                continue;
+            }
             match socket::bind(&self.root, &network.name) {
-                Ok(listener) => {
-                    let ((feed, updates), stop) =
-                        (watch::channel(Feed::default()), CancellationToken::new());
-                    let (name, tracker) = (network.name.clone(), self.tracker.clone());
-                    self.tracker.spawn(server::serve(
-                        name,
-                        listener,
-                        updates,
-                        self.control.findings.reporter(),
-                        tracker,
-                        stop.clone(),
-                    ));
-                    entry.insert(Served {
-                        name: network.name.clone(),
-                        feed,
-                        disagreements: Disagreements::default(),
-                        _stop: stop.drop_guard(),
-                    });
-                    self.previous = None;
-                }
+                Ok(listener) => self.serve(network, listener),
                 Err(error) => failures.push(self.bind_failure(network, &error)),
             }
         }
         failures
     }
 
+    fn serve(&mut self, network: &Network, listener: UnixListener) {
+        let (feed, updates) = watch::channel(Feed::default());
+        let stop = CancellationToken::new();
+        self.tracker.spawn(server::serve(
+            network.name.clone(),
+            listener,
+            updates,
+            self.control.findings.reporter(),
+            self.tracker.clone(),
+            stop.clone(),
+        ));
+
+        let served = Served {
+            name: network.name.clone(),
+            feed,
+            disagreements: Disagreements::default(),
+            _stop: stop.drop_guard(),
+        };
+        self.served.insert(network.id, served);
+
+        // Make the next update fill the new feed, even if the cluster has not changed.
+        self.previous = None;
+    }
+
     fn bind_failure(&self, network: &Network, error: &std::io::Error) -> Found {
-        let (name, path) = (&network.name, socket::path(&self.root, &network.name));
+        let name = &network.name;
+        let path = socket::path(&self.root, &network.name);
         found(
             FindingId::DockerApi,
             format!("network {name}"),
@@ -213,27 +223,30 @@ impl Sockets {
 /// a proxy drops every container that a list omits.
 struct CatchUp {
     started: Instant,
-    /// The highest number of entries so far, and the time at which it was reached.
-    peak: (usize, Instant),
+    /// The highest number of entries so far.
+    most_entries: usize,
+    last_growth: Instant,
 }
 
 impl CatchUp {
     fn new() -> Self {
-        Self { started: Instant::now(), peak: (0, Instant::now()) }
+        Self { started: Instant::now(), most_entries: 0, last_growth: Instant::now() }
     }
 
     fn is_over(&mut self, snapshot: &Snapshot) -> bool {
         let cluster = &snapshot.cluster;
-        let members = cluster.members().filter(|member| cluster.is_alive(member.id));
-        let entries = members.map(|member| {
-            let endpoints = member.endpoints.values().map(BTreeMap::len);
-            endpoints.chain(member.listings.values().map(BTreeMap::len)).sum::<usize>()
-        });
-        let entries: usize = entries.sum();
-        if entries > self.peak.0 {
-            self.peak = (entries, Instant::now());
+        let mut entries = 0;
+        for member in cluster.members().filter(|member| cluster.is_alive(member.id)) {
+            entries += member.endpoints.values().map(BTreeMap::len).sum::<usize>();
+            entries += member.listings.values().map(BTreeMap::len).sum::<usize>();
         }
+        if entries > self.most_entries {
+            self.most_entries = entries;
+            self.last_growth = Instant::now();
+        }
+
         !snapshot.warming_up
-            && (self.peak.1.elapsed() >= CATCH_UP_QUIET || self.started.elapsed() >= MAX_CATCH_UP)
+            && (self.last_growth.elapsed() >= CATCH_UP_QUIET
+                || self.started.elapsed() >= MAX_CATCH_UP)
     }
 }

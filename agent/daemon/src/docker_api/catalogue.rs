@@ -1,4 +1,9 @@
 //! Derives the containers that a network's API lists, and the events between two such lists.
+//!
+//! A catalogue starts from the listings of the hosts that are up. Three rules then leave containers
+//! out: `reserves` those that are drained or paused and have a replica, `reach` those that this host
+//! reaches worse than a replica, and `traefik` those whose labels contradict another version of a
+//! site.
 
 mod grace;
 
@@ -11,7 +16,7 @@ use std::{
 };
 
 use weft_control::cluster::{
-    Cluster, ContainerListing, Listing, Marks, Reach, RunState, Standing, Tier,
+    Cluster, ContainerListing, Listing, Marks, Placed, Reach, RunState, Standing, Tier,
 };
 use weft_model::{
     CollectTree as _, Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId,
@@ -45,7 +50,30 @@ pub(super) struct Container {
 }
 
 impl Container {
-    /// `tiers` lacks the containers of lost hosts, which follow every tier anyway.
+    fn new(placed: &Placed<'_>, details: &Arc<Details>, state: RunState) -> Self {
+        let endpoint = placed.endpoint;
+        Self {
+            id: details.id,
+            endpoint: endpoint.id,
+            node: placed.node,
+            mac: endpoint.mac,
+            ips: endpoint.ips().collect(),
+            state,
+            details: Arc::clone(details),
+            seq: endpoint.seq,
+        }
+    }
+
+    fn as_candidate(&self) -> Candidate<'_> {
+        Candidate {
+            id: self.id,
+            definitions: &self.details.definitions,
+            is_ready: self.state.is_ready(),
+            seq: self.seq,
+        }
+    }
+
+    /// A container of a lost host is not in `tiers`. Any tier will do for it, because it ranks last.
     fn as_replica(&self, tiers: &BTreeMap<EndpointId, Tier>, reach: Reach) -> Replica<'_> {
         Replica {
             id: self.id,
@@ -85,7 +113,8 @@ impl Details {
 struct Decoded {
     parts: Vec<Arc<ListingPart>>,
     containers: Vec<Arc<Details>>,
-    /// Kept apart from the details, so that a pause causes no event for a container that stays.
+    /// The paused containers. This is not part of their details, or a pause would cause events for a
+    /// container that stays listed.
     paused: Vec<EndpointId>,
 }
 
@@ -96,31 +125,130 @@ impl Decoded {
         prefixes: &BTreeSet<String>,
     ) -> Option<Self> {
         let mut owner = ContainerListing::join(&parts)?;
-        let members = std::mem::take(&mut owner.members).into_iter().filter_map(|member| {
-            let digest = endpoint.id.digest(member.id.as_ref()?.as_bytes());
-            Some((EndpointId::from(*digest.first_chunk::<16>()?), member.name.clone()?, member))
-        });
-        let all = [(endpoint.id, endpoint.name.clone(), owner)].into_iter().chain(members);
-        let mut paused = Vec::new();
-        let containers = all.map(|(id, label, own)| {
-            paused.extend(own.before_pause.map(|_| id));
-            let state = own.before_pause.unwrap_or(own.state);
-            let ContainerListing { mut listing, id: engine_id, engine_name, created, .. } = own;
-            let name = engine_name.filter(|it| is_name(it)).unwrap_or_else(|| label.to_string());
-            // The container's host may not have applied a change of the prefixes yet.
-            listing.retain_labels(prefixes);
-            let definitions = Definitions::of(&name, &listing.labels);
-            // An endpoint's `seq` starts from the time of its attach.
-            let created = created.unwrap_or(endpoint.seq);
-            Arc::new(Details { id, label, name, engine_id, created, listing, state, definitions })
-        });
-        Some(Self { parts, containers: containers.collect(), paused })
+        let members = std::mem::take(&mut owner.members);
+
+        let mut decoded = Self { parts, containers: Vec::new(), paused: Vec::new() };
+        decoded.add(endpoint.id, endpoint.name.clone(), owner, endpoint, prefixes);
+        for member in members {
+            if let Some(id) = member_id(endpoint, &member)
+                && let Some(label) = member.name.clone()
+            {
+                decoded.add(id, label, member, endpoint, prefixes);
+            }
+        }
+        Some(decoded)
     }
+
+    fn add(
+        &mut self,
+        id: EndpointId,
+        label: Label,
+        container: ContainerListing,
+        endpoint: &Endpoint,
+        prefixes: &BTreeSet<String>,
+    ) {
+        if container.before_pause.is_some() {
+            self.paused.push(id);
+        }
+        let name =
+            container.engine_name.filter(|name| is_name(name)).unwrap_or_else(|| label.to_string());
+
+        // Filter the labels again, because the container's host may still have older prefixes.
+        let mut listing = container.listing;
+        listing.retain_labels(prefixes);
+
+        self.containers.push(Arc::new(Details {
+            id,
+            label,
+            engine_id: container.id,
+            // Fall back to `seq`, which starts from the time of the attach.
+            created: container.created.unwrap_or(endpoint.seq),
+            state: container.before_pause.unwrap_or(container.state),
+            definitions: Definitions::of(&name, &listing.labels),
+            name,
+            listing,
+        }));
+    }
+
+    /// Returns whether decoding `parts` for `endpoint` would give the same result.
+    fn is_current(&self, endpoint: &Endpoint, parts: &[Arc<ListingPart>]) -> bool {
+        self.parts == parts && self.containers[0].label == endpoint.name
+    }
+}
+
+/// Derives the ID of a container that shares the network namespace of `endpoint`.
+fn member_id(endpoint: &Endpoint, member: &ContainerListing) -> Option<EndpointId> {
+    let digest = endpoint.id.digest(member.id.as_ref()?.as_bytes());
+    Some(EndpointId::from(*digest.first_chunk::<16>()?))
 }
 
 /// Returns whether a name from a peer has only the characters that Docker allows.
 fn is_name(text: &str) -> bool {
-    !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
+    !text.is_empty()
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte))
+}
+
+/// The containers of the hosts that are up, before any is left out.
+#[derive(Default)]
+struct Published {
+    entries: Vec<Entry>,
+    decoded: BTreeMap<EndpointId, Arc<Decoded>>,
+}
+
+struct Entry {
+    container: Container,
+    standing: Standing,
+    /// The container that has taken over during the host's drain.
+    successor: Option<EndpointId>,
+}
+
+impl Published {
+    fn read(
+        cluster: &Cluster,
+        network: NetworkId,
+        prefixes: &BTreeSet<String>,
+        before: Option<&Catalogue>,
+    ) -> Self {
+        let mut published = Self::default();
+        let has_withdrawals = cluster.has_lasting_drains();
+
+        for (placed, standing, parts) in cluster.listed_containers(network) {
+            let endpoint = placed.endpoint;
+            let decoded = match before.and_then(|before| before.decoded.get(&endpoint.id)) {
+                Some(known) if known.is_current(endpoint, &parts) => Some(Arc::clone(known)),
+                _ => Decoded::new(endpoint, parts, prefixes).map(Arc::new),
+            };
+            let Some(decoded) = decoded else { continue };
+
+            let drain = cluster
+                .condition(&placed)
+                .filter(|condition| condition.draining && has_withdrawals);
+            for details in &decoded.containers {
+                let state = standing.state.max(details.state);
+                let tier =
+                    if decoded.paused.contains(&details.id) { Tier::Paused } else { standing.tier };
+                published.entries.push(Entry {
+                    container: Container::new(&placed, details, state),
+                    standing: Standing { tier, state, ..standing },
+                    successor: drain
+                        .and_then(|drain| Marks::of(drain).successors.get(&details.role())),
+                });
+            }
+            published.decoded.insert(endpoint.id, decoded);
+        }
+        published
+    }
+}
+
+impl Entry {
+    fn as_server(&self) -> Server<'_> {
+        Server {
+            id: self.container.id,
+            definitions: &self.container.details.definitions,
+            standing: self.standing,
+            successor: self.successor,
+        }
+    }
 }
 
 /// The containers of one network.
@@ -145,50 +273,20 @@ impl Catalogue {
         let network = Arc::clone(cluster.network(id)?);
         let prefixes = cluster.settings(id).docker_api.clone()?;
         let before = before.filter(|before| before.prefixes == prefixes);
-        let (mut all, mut decoded) = (Vec::new(), BTreeMap::new());
-        let (mut standings, has_withdrawals) = (Vec::new(), cluster.has_lasting_drains());
-        for (placed, standing, parts) in cluster.listed_containers(id) {
-            let Endpoint { id, name, mac, seq, .. } = placed.endpoint;
-            let known = before.and_then(|before| before.decoded.get(id));
-            let known = known.filter(|it| it.parts == parts && it.containers[0].label == *name);
-            let new = || Decoded::new(placed.endpoint, parts, &prefixes).map(Arc::new);
-            let Some(own) = known.cloned().or_else(new) else { continue };
-            all.extend(own.containers.iter().map(|details| Container {
-                id: details.id,
-                endpoint: *id,
-                node: placed.node,
-                mac: *mac,
-                ips: placed.endpoint.ips().collect(),
-                state: standing.state.max(details.state),
-                details: Arc::clone(details),
-                seq: *seq,
-            }));
-            let drain = cluster.condition(&placed).filter(|it| it.draining && has_withdrawals);
-            standings.extend(own.containers.iter().map(|it| {
-                let tier = if own.paused.contains(&it.id) { Tier::Paused } else { standing.tier };
-                let successor = drain.and_then(|drain| Marks::of(drain).successors.get(&it.role()));
-                (Standing { tier, state: standing.state.max(it.state), ..standing }, successor)
-            }));
-            decoded.insert(*id, own);
-        }
-        let servers = all.iter().zip(standings).map(|(it, (standing, successor))| Server {
-            id: it.id,
-            definitions: &it.details.definitions,
-            standing,
-            successor,
-        });
-        let servers = Vec::from_iter(servers);
-        let reserves = Reserves::choose(&servers);
+
+        let Published { entries, decoded } = Published::read(cluster, id, &prefixes, before);
+        let reserves = Reserves::choose(&Vec::from_iter(entries.iter().map(Entry::as_server)));
+        let tiers =
+            entries.iter().map(|entry| (entry.container.id, entry.standing.tier)).collect_tree();
+        let mut known = Vec::from_iter(entries.into_iter().map(|entry| entry.container));
 
         // Apply this host's reach only now, so that it affects no withdrawal.
         let mut omitted = reserves.omitted.clone();
         if cluster.is_impaired(id) {
-            let tiers =
-                servers.iter().map(|server| (server.id, server.standing.tier)).collect_tree();
-            all.extend(
-                before.into_iter().flat_map(|before| grace::lost_containers(before, cluster)),
-            );
-            let replicas: Vec<_> = all
+            if let Some(before) = before {
+                known.extend(grace::lost_containers(before, cluster));
+            }
+            let replicas: Vec<_> = known
                 .iter()
                 .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
                 .map(|container| container.as_replica(&tiers, cluster.reach(id, container.node)))
@@ -196,27 +294,30 @@ impl Catalogue {
             omitted.extend(reach::replaced(cluster, id, &replicas));
         }
 
-        let is_running = |container: &Container| {
+        // Among the rest, settle the conflicts between Traefik labels.
+        let is_eligible = |container: &Container| {
             container.state != RunState::Stopped && !omitted.contains(&container.id)
         };
-        let candidates = all.iter().filter(|it| is_running(it)).map(|it| {
-            let (definitions, is_ready) = (&it.details.definitions, it.state.is_ready());
-            Candidate { id: it.id, definitions, is_ready, seq: it.seq }
-        });
+        let candidates =
+            known.iter().filter(|container| is_eligible(container)).map(Container::as_candidate);
         let mut conflicts = traefik::conflicts(candidates.clone());
-        let remaining = traefik::remaining(candidates.filter(|it| !conflicts.contains_key(&it.id)));
-        let all = all.into_iter().map(|container| (container.id, Arc::new(container)));
-        let (containers, unlisted) =
-            all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
+        let remaining = traefik::remaining(
+            candidates.filter(|candidate| !conflicts.contains_key(&candidate.id)),
+        );
+
+        let (containers, unlisted) = known
+            .into_iter()
+            .map(|container| (container.id, Arc::new(container)))
+            .partition(|(id, container)| is_eligible(container) && !conflicts.contains_key(id));
         conflicts.extend(remaining);
         Some(Self { network, prefixes, containers, unlisted, conflicts, reserves, decoded })
     }
 
     /// Returns the listed containers, the newest first.
     pub(super) fn newest_first(&self) -> Vec<&Arc<Container>> {
-        let mut all = Vec::from_iter(self.containers.values());
-        all.sort_by_key(|it| Reverse((it.details.created, it.seq)));
-        all
+        let mut listed = Vec::from_iter(self.containers.values());
+        listed.sort_by_key(|container| Reverse((container.details.created, container.seq)));
+        listed
     }
 
     /// Returns a container, listed or not.
@@ -226,13 +327,17 @@ impl Catalogue {
 
     /// Finds a container, listed or not, by its engine's full or short ID.
     pub(super) fn by_engine_id(&self, text: &str) -> Option<&Arc<Container>> {
-        let mut all = self.containers.values().chain(self.unlisted.values());
-        all.find(|it| it.details.engine_id.as_ref().is_some_and(|id| id.starts_with(text)))
+        let mut known = self.containers.values().chain(self.unlisted.values());
+        known.find(|container| {
+            container.details.engine_id.as_ref().is_some_and(|id| id.starts_with(text))
+        })
     }
 
     /// Returns the containers that `other` lacks or has with different details.
     fn difference<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = &'a Arc<Container>> {
-        self.containers.values().filter(|own| other.containers.get(&own.id) != Some(own))
+        self.containers
+            .values()
+            .filter(|container| other.containers.get(&container.id) != Some(container))
     }
 }
 
@@ -274,19 +379,22 @@ impl Feed {
         if after.as_ref() == self.catalogue.as_deref() {
             return false;
         }
+
         let time = unix_time();
         if let Some((before, after)) = self.catalogue.as_deref().zip(after.as_ref()) {
-            let gone = before.difference(after).map(|container| ("die", container));
-            for (action, container) in
-                gone.chain(after.difference(before).map(|new| ("start", new)))
-            {
-                self.events.push_back(Event { action, time, container: Arc::clone(container) });
+            for container in before.difference(after).cloned() {
+                self.events.push_back(Event { action: "die", time, container });
+            }
+            for container in after.difference(before).cloned() {
+                self.events.push_back(Event { action: "start", time, container });
             }
         }
+
         let expired = self.events.iter().take_while(|event| event.time + MAX_EVENT_AGE < time);
         let excess = expired.count().max(self.events.len().saturating_sub(MAX_EVENTS));
         self.events.drain(..excess);
         self.dropped += excess;
+
         self.catalogue = after.map(Arc::new);
         true
     }

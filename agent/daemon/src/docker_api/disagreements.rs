@@ -29,45 +29,60 @@ struct Disagreement {
 
 impl Disagreements {
     pub(super) fn update(&mut self, cluster: &Cluster, catalogue: &Catalogue) {
-        let mut objects: BTreeMap<&String, (EndpointId, BTreeSet<EndpointId>)> = BTreeMap::new();
+        let mut losers_by_object: BTreeMap<&String, BTreeSet<EndpointId>> = BTreeMap::new();
         for (id, conflict) in &catalogue.conflicts {
-            let new = || (conflict.winner, BTreeSet::new());
-            objects.entry(&conflict.object).or_insert_with(new).1.insert(*id);
+            losers_by_object.entry(&conflict.object).or_default().insert(*id);
         }
+
         let before = std::mem::take(&mut self.0);
-        // With three versions of a site, the winner of one conflict may lose another.
-        let container = |id| catalogue.containers.get(&id).or_else(|| catalogue.unlisted.get(&id));
-        for (object, (winner, losers)) in objects {
-            let same = before.get(object).filter(|before| before.losers == losers);
-            let since = same.map_or_else(Instant::now, |same| same.since);
-            let first = losers.first().copied().and_then(container);
-            let Some((loser, winner)) = first.zip(container(winner)) else { continue };
-            let name =
-                |it: &Container| format!("{} on {}", it.details.name, cluster.node_name(it.node));
-            let (network, count) = (&catalogue.network.name, losers.len());
-            let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
-            let effect = if catalogue.containers.contains_key(&loser.id) {
-                format!("Traefik may drop the routers of container {}{more}", name(loser))
-            } else {
-                format!("the Docker API of network {network} omits container {}{more}", name(loser))
-            };
-            let finding = found(
-                FindingId::LabelConflict,
-                format!("traefik.{object} in network {network}"),
-                format!("{effect}, because {} defines traefik.{object} differently", name(winner)),
-                "finish or roll back the deployment; if the containers belong to different sites, \
-                 use another name in the labels of one",
-            );
+        for (object, losers) in losers_by_object {
+            let Some(finding) = finding(cluster, catalogue, &losers) else { continue };
+            let unchanged = before.get(object).filter(|before| before.losers == losers);
+            let since = unchanged.map_or_else(Instant::now, |unchanged| unchanged.since);
             self.0.insert(object.clone(), Disagreement { losers, since, finding });
         }
     }
 
     pub(super) fn findings(&self) -> impl Iterator<Item = Found> {
-        let lasting = self.0.values().filter(|it| it.since.elapsed() >= DEPLOYMENT_PAUSE);
-        lasting.map(|it| it.finding.clone())
+        let lasting =
+            self.0.values().filter(|disagreement| disagreement.since.elapsed() >= DEPLOYMENT_PAUSE);
+        lasting.map(|disagreement| disagreement.finding.clone())
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
+}
+
+/// Describes the conflict of the first of `losers`, which all concern the same object.
+fn finding(
+    cluster: &Cluster,
+    catalogue: &Catalogue,
+    losers: &BTreeSet<EndpointId>,
+) -> Option<Found> {
+    let loser = catalogue.get(losers.first()?)?;
+    let conflict = &catalogue.conflicts[&loser.id];
+    let object = &conflict.object;
+    // Accept an unlisted winner. With three versions of a site, it may have lost another conflict.
+    let winner = catalogue.get(&conflict.winner)?;
+
+    let name = |container: &Container| {
+        format!("{} on {}", container.details.name, cluster.node_name(container.node))
+    };
+    let network = &catalogue.network.name;
+    let count = losers.len();
+    let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+    let effect = if catalogue.containers.contains_key(&loser.id) {
+        format!("Traefik may drop the routers of container {}{more}", name(loser))
+    } else {
+        format!("the Docker API of network {network} omits container {}{more}", name(loser))
+    };
+
+    Some(found(
+        FindingId::LabelConflict,
+        format!("traefik.{object} in network {network}"),
+        format!("{effect}, because {} defines traefik.{object} differently", name(winner)),
+        "finish or roll back the deployment; if the containers belong to different sites, \
+         use another name in the labels of one",
+    ))
 }

@@ -20,11 +20,14 @@ pub(crate) fn kept_sites(
 ) -> BTreeMap<EndpointId, Vec<String>> {
     let mut sites: BTreeMap<_, Vec<_>> = BTreeMap::new();
     let Some(catalogue) = Catalogue::derive(cluster, network, None) else { return sites };
+
     for (id, services) in &catalogue.reserves.sites {
         let Some(container) = catalogue.get(id) else { continue };
-        let kept = services.iter().filter(|_| catalogue.containers.contains_key(id));
-        let names = kept.filter_map(|it| it.rsplit('.').next()).map(Label::standing_for);
-        sites.entry(container.endpoint).or_default().extend(names.map(|it| format!("{it}@docker")));
+        let names = sites.entry(container.endpoint).or_default();
+        if catalogue.containers.contains_key(id) {
+            let short_names = services.iter().filter_map(|service| service.rsplit('.').next());
+            names.extend(short_names.map(|name| format!("{}@docker", Label::standing_for(name))));
+        }
     }
     sites
 }

@@ -55,6 +55,7 @@ impl Subscription {
             let since = self.since.unwrap_or_else(|| unix_time().saturating_sub(REPLAY));
             dropped + events.iter().take_while(|event| event.time < since).count()
         };
+
         tracker.spawn(async move {
             tokio::select! {
                 _ = self.send(feed, next, &sender) => {}
@@ -78,11 +79,13 @@ impl Subscription {
                 events.get(next.checked_sub(*dropped)?).cloned()
             };
             let Some(event) = event else {
+                // Wait for the next event, but not beyond the subscription's end.
                 let left =
                     self.until.map_or(Duration::MAX, |until| until.saturating_sub(unix_time()));
                 time::timeout(left, feed.changed()).await.ok()?.ok()?;
                 continue;
             };
+
             if self.until.is_some_and(|until| event.time > until) {
                 return None;
             }

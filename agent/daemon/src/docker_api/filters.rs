@@ -35,11 +35,13 @@ impl Filters {
         }
         let given: BTreeMap<String, Values> =
             serde_json::from_str(text).map_err(|error| format!("invalid filters: {error}"))?;
+
         let mut filters = BTreeMap::new();
         for (key, values) in given {
             if !supported.contains(&key.as_str()) {
                 return Err(format!("invalid filter {key:?}: expected {}", supported.join(", ")));
             }
+
             let values: Vec<String> = match values {
                 Values::List(values) => values,
                 Values::Set(values) => values.into_keys().collect(),
@@ -61,6 +63,7 @@ impl Filters {
         let is_named = |text: &str| {
             names.iter().any(|name| has_name(name, text) || has_name(&format!("/{name}"), text))
         };
+
         self.match_labels(container)
             && self.any("health", |text| text == json::health(container).unwrap_or("none"))
             && self.any("id", |id| container.id.to_string().starts_with(id))
@@ -93,7 +96,7 @@ impl Filters {
     fn match_labels(&self, container: &Container) -> bool {
         let labels = &container.details.listing.labels;
         self.0.get("label").into_iter().flatten().all(|text| match text.split_once('=') {
-            Some((key, value)) => labels.get(key).is_some_and(|own| own == value),
+            Some((key, value)) => labels.get(key).is_some_and(|actual| actual == value),
             None => labels.contains_key(text),
         })
     }
@@ -119,13 +122,20 @@ fn is_plain(pattern: &str) -> bool {
     text.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c))
 }
 
+/// Matches a [plain](is_plain) pattern. The name gets literal anchors, so that those of the pattern
+/// match like any other character.
 fn has_name(name: &str, pattern: &str) -> bool {
-    let matches =
-        |(own, wanted): (&u8, u8)| *own == wanted || wanted == b'.' && !b"^$".contains(own);
+    if pattern.is_empty() {
+        return true;
+    }
+
     let anchored = format!("^{name}$");
-    pattern.is_empty()
-        || anchored
-            .as_bytes()
-            .windows(pattern.len())
-            .any(|it| it.iter().zip(pattern.bytes()).all(matches))
+    anchored.as_bytes().windows(pattern.len()).any(|window| {
+        window.iter().zip(pattern.bytes()).all(|(actual, wanted)| matches_byte(*actual, wanted))
+    })
+}
+
+fn matches_byte(actual: u8, wanted: u8) -> bool {
+    let is_anchor = actual == b'^' || actual == b'$';
+    actual == wanted || (wanted == b'.' && !is_anchor)
 }

@@ -1,13 +1,10 @@
 //! Formats containers, networks and events as the Docker Engine API does.
 
-use std::{
-    net::IpAddr,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::time::{Duration, UNIX_EPOCH};
 
 use serde_json::{Map, Value, json};
 use weft_control::cluster::RunState;
-use weft_model::Network;
+use weft_model::{Family, Network};
 
 use super::catalogue::{Catalogue, Container, Event};
 
@@ -44,6 +41,7 @@ pub(super) fn summary(network: &Network, container: &Container) -> Value {
         Some("starting") => "Up (health: starting)".to_owned(),
         Some(health) => format!("Up ({health})"),
     };
+
     json!({
         "Id": container.id,
         "Names": [format!("/{}", container.details.name)],
@@ -69,6 +67,7 @@ pub(super) fn inspection(network: &Network, container: &Container) -> Value {
     }
     let created = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(created(container)));
     let labels = &container.details.listing.labels;
+
     json!({
         "Id": container.id,
         "Name": format!("/{}", container.details.name),
@@ -102,7 +101,7 @@ pub(super) fn health(container: &Container) -> Option<&'static str> {
     }
 }
 
-/// Returns the time of creation. A peer chooses it, and RFC 3339 ends with the year 9999.
+/// Returns the time of creation, capped at the last second of RFC 3339, because a peer can send any.
 fn created(container: &Container) -> u64 {
     container.details.created.min(253_402_300_799)
 }
@@ -119,25 +118,40 @@ fn usable_attachments(network: &Network, container: &Container) -> Value {
     if container.state.is_ready() { attachments(network, container) } else { json!({}) }
 }
 
-fn attachments(network: &Network, container: &Container) -> Value {
-    let family = |is_member: fn(&IpAddr) -> bool| {
-        let ip = container.ips.iter().copied().find(is_member);
-        let found = ip.and_then(|ip| Some((ip, network.pool_of(ip)?)));
-        found.map_or_else(Default::default, |(ip, pool)| {
-            (ip.to_string(), pool.subnet.net().prefix_len(), pool.gateway.to_string())
+/// A container's address in one family. Docker writes empty values if there is none.
+#[derive(Default)]
+struct Address {
+    ip: String,
+    prefix_len: u8,
+    gateway: String,
+}
+
+impl Address {
+    fn of(network: &Network, container: &Container, family: Family) -> Option<Self> {
+        let ip = container.ips.iter().copied().find(|ip| Family::of(*ip) == family)?;
+        let pool = network.pool_of(ip)?;
+        Some(Self {
+            ip: ip.to_string(),
+            prefix_len: pool.subnet.prefix_len(),
+            gateway: pool.gateway.to_string(),
         })
-    };
-    let (v4, v6) = (family(IpAddr::is_ipv4), family(IpAddr::is_ipv6));
+    }
+}
+
+fn attachments(network: &Network, container: &Container) -> Value {
+    let v4 = Address::of(network, container, Family::V4).unwrap_or_default();
+    let v6 = Address::of(network, container, Family::V6).unwrap_or_default();
+
     json!({network.name.as_str(): {
         "NetworkID": network.id,
         "EndpointID": container.id,
         "MacAddress": container.mac,
-        "IPAddress": v4.0,
-        "IPPrefixLen": v4.1,
-        "Gateway": v4.2,
-        "GlobalIPv6Address": v6.0,
-        "GlobalIPv6PrefixLen": v6.1,
-        "IPv6Gateway": v6.2,
+        "IPAddress": v4.ip,
+        "IPPrefixLen": v4.prefix_len,
+        "Gateway": v4.gateway,
+        "GlobalIPv6Address": v6.ip,
+        "GlobalIPv6PrefixLen": v6.prefix_len,
+        "IPv6Gateway": v6.gateway,
     }})
 }
 
@@ -160,20 +174,22 @@ pub(super) fn network(network: &Network) -> Value {
 /// Returns the response to `GET /networks/ID`, which adds the members.
 pub(super) fn network_inspection(catalogue: &Catalogue) -> Value {
     let members = catalogue.containers.values().map(|container| {
-        let address = |is_member: fn(&IpAddr) -> bool| {
-            let ip = container.ips.iter().copied().find(is_member);
-            let ip = ip.filter(|_| container.state.is_ready())?;
-            Some(format!("{ip}/{}", catalogue.network.pool_of(ip)?.subnet.prefix_len()))
+        let address = |family| match Address::of(&catalogue.network, container, family) {
+            Some(Address { ip, prefix_len, .. }) if container.state.is_ready() => {
+                format!("{ip}/{prefix_len}")
+            }
+            _ => String::new(),
         };
         let member = json!({
             "Name": container.details.name,
             "EndpointID": container.id,
             "MacAddress": container.mac,
-            "IPv4Address": address(IpAddr::is_ipv4).unwrap_or_default(),
-            "IPv6Address": address(IpAddr::is_ipv6).unwrap_or_default(),
+            "IPv4Address": address(Family::V4),
+            "IPv6Address": address(Family::V6),
         });
         (container.id.to_string(), member)
     });
+
     let mut inspection = network(&catalogue.network);
     inspection["Containers"] = Value::Object(members.collect());
     inspection

@@ -11,7 +11,11 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_api::types::FindingId;
-use weft_container::{engine::Needs, inspected::Inspected, naming::is_one_off};
+use weft_container::{
+    engine::Needs,
+    inspected::{Inspected, Inventory},
+    naming::is_one_off,
+};
 use weft_control::{
     Snapshot,
     cluster::{ContainerListing, Listing, RunState},
@@ -29,6 +33,7 @@ use crate::{
         podman::{self, members::Members},
     },
     findings::{Found, found},
+    health::EngineContainers,
 };
 
 /// The maximum number of containers that are inspected concurrently.
@@ -41,6 +46,12 @@ const MAX_PORTS: usize = 1024;
 struct Inputs {
     local: LocalEndpoint,
     prefixes: BTreeSet<String>,
+    occupants: Occupants,
+}
+
+/// The containers in an endpoint's network namespace.
+#[derive(Clone, PartialEq)]
+struct Occupants {
     /// The Docker container behind the endpoint.
     container: Option<Arc<Inspected>>,
     /// The containers that share its network namespace.
@@ -55,6 +66,60 @@ struct Update {
     outcome: Result<bool, (Instant, String)>,
 }
 
+impl Inputs {
+    fn are(
+        &self,
+        local: &LocalEndpoint,
+        prefixes: &BTreeSet<String>,
+        occupants: &Occupants,
+    ) -> bool {
+        self.local == *local && self.prefixes == *prefixes && self.occupants == *occupants
+    }
+}
+
+impl Update {
+    /// Returns whether the update must be repeated even with the same inputs.
+    fn needs_repeat(&self, snapshot: &Snapshot) -> bool {
+        match &self.outcome {
+            Ok(is_stored) => {
+                *is_stored != snapshot.state.listings.contains_key(&self.inputs.local.endpoint.id)
+            }
+            Err((failed_at, _)) => failed_at.elapsed() >= RETRY_DELAY,
+        }
+    }
+}
+
+/// The containers that the engines have reported so far.
+struct Reported {
+    by_endpoint: Arc<EngineContainers>,
+    docker: Arc<Inventory>,
+    podman: Option<Arc<Inventory>>,
+}
+
+impl Reported {
+    /// Returns `None` until the endpoint's engine has reported its containers, so that the stored
+    /// listing stays after a restart.
+    fn occupants(&self, snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Occupants> {
+        let id = local.endpoint.id;
+        if let Some(container) =
+            self.by_endpoint.get(&id).and_then(|container| self.docker.get(&container.id))
+        {
+            let members = self.docker.members_of(&container.id);
+            return Some(Occupants { container: Some(Arc::clone(container)), members });
+        }
+        if matches!(local.sandbox, Sandbox::Engine(_)) {
+            return None;
+        }
+
+        let members = match (engine_of(&local.endpoint.labels), &self.podman) {
+            (Some((_, owner)), Some(podman)) => podman.members_of(owner),
+            (Some(_), None) if is_stored_with_members(snapshot, id) => return None,
+            _ => Vec::new(),
+        };
+        Some(Occupants { container: None, members })
+    }
+}
+
 /// Keeps the listings up to date, and reports the containers that cannot be listed.
 pub(super) async fn follow(
     control: Control,
@@ -65,50 +130,44 @@ pub(super) async fn follow(
     let findings = control.findings.reporter();
     let (mut containers, mut inventory) = match &docker {
         Some(docker) => (docker.containers(), docker.inventory()),
-        None => (watch::channel(Arc::default()).1, watch::channel(Arc::default()).1),
+        None => (watch::Sender::default().subscribe(), watch::Sender::default().subscribe()),
     };
     let mut updates: BTreeMap<EndpointId, Update> = BTreeMap::new();
     let mut running = JoinSet::new();
+
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
-        let known = Arc::clone(&containers.borrow_and_update());
-        let of_docker = Arc::clone(&inventory.borrow_and_update());
-        let of_podman = pods.borrow_and_update().clone();
+        let reported = Reported {
+            by_endpoint: Arc::clone(&containers.borrow_and_update()),
+            docker: Arc::clone(&inventory.borrow_and_update()),
+            podman: pods.borrow_and_update().clone(),
+        };
+
         let wanted = wanted(&snapshot);
         updates.retain(|id, update| update.is_running || wanted.contains_key(id));
         for (id, (local, prefixes)) in wanted {
-            let container = known.get(&id).and_then(|container| of_docker.get(&container.id));
-            // After a restart, the stored listing stays until the engine has reported its containers.
-            let members = match (container, engine_of(&local.endpoint.labels), &of_podman) {
-                (Some(container), ..) => of_docker.members_of(&container.id),
-                (None, ..) if matches!(local.sandbox, Sandbox::Engine(_)) => continue,
-                (None, Some((_, owner)), Some(inventory)) => inventory.members_of(owner),
-                (None, Some(_), None) if is_stored_with_members(&snapshot, id) => continue,
-                (None, ..) => Vec::new(),
-            };
+            let Some(occupants) = reported.occupants(&snapshot, local) else { continue };
             let before = updates.get(&id);
-            let is_current = before.is_some_and(|Update { inputs, is_running, outcome }| {
-                let is_valid = match outcome {
-                    Ok(is_stored) => *is_stored == snapshot.state.listings.contains_key(&id),
-                    Err((at, _)) => at.elapsed() < RETRY_DELAY,
-                };
-                let given = (&inputs.local, &inputs.prefixes, inputs.container.as_ref());
-                *is_running
-                    || is_valid
-                        && given == (local, prefixes, container)
-                        && inputs.members == members
-            });
-            if is_current || running.len() >= MAX_UPDATES {
+            let is_due = match before {
+                None => true,
+                Some(update) if update.is_running => false,
+                Some(update) => {
+                    update.needs_repeat(&snapshot)
+                        || !update.inputs.are(local, prefixes, &occupants)
+                }
+            };
+            if !is_due || running.len() >= MAX_UPDATES {
                 continue;
             }
-            let (local, prefixes, container) =
-                (local.clone(), prefixes.clone(), container.cloned());
-            let inputs = Inputs { local, prefixes, container, members };
+
+            let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
             running.spawn(publish(control.clone(), inputs.clone()));
             let outcome = before.map_or(Ok(false), |before| before.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }
-        findings.set(updates.values().filter_map(|one| failure(&snapshot, one)));
+        findings.set(updates.values().filter_map(|update| failure(&snapshot, update)));
+
+        let has_failures = updates.values().any(|update| update.outcome.is_err());
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },
             Ok(()) = containers.changed() => {}
@@ -120,14 +179,14 @@ pub(super) async fn follow(
                     update.outcome = outcome.map_err(|why| (Instant::now(), why));
                 }
             }
-            () = time::sleep(RETRY_DELAY), if updates.values().any(|one| one.outcome.is_err()) => {}
+            () = time::sleep(RETRY_DELAY), if has_failures => {}
         }
     }
 }
 
 /// Returns the local containers that should have a listing, each with its network's label prefixes.
 fn wanted(snapshot: &Snapshot) -> BTreeMap<EndpointId, (&LocalEndpoint, &BTreeSet<String>)> {
-    let all = snapshot.state.endpoints.by_id.iter().filter_map(|(id, local)| {
+    let containers = snapshot.state.endpoints.by_id.iter().filter_map(|(id, local)| {
         let prefixes = snapshot.cluster.settings(local.endpoint.network).docker_api.as_ref()?;
         let is_container = local.state == EndpointState::Attached
             && local.sandbox != Sandbox::Host
@@ -135,7 +194,7 @@ fn wanted(snapshot: &Snapshot) -> BTreeMap<EndpointId, (&LocalEndpoint, &BTreeSe
             && !local.endpoint.is_one_off();
         is_container.then_some((*id, (local, prefixes)))
     });
-    all.collect_tree()
+    containers.collect_tree()
 }
 
 fn is_stored_with_members(snapshot: &Snapshot, id: EndpointId) -> bool {
@@ -144,8 +203,10 @@ fn is_stored_with_members(snapshot: &Snapshot, id: EndpointId) -> bool {
 }
 
 fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
-    let ((_, why), endpoint) = (update.outcome.as_ref().err()?, &update.inputs.local.endpoint);
-    let (name, network) = (&endpoint.name, &snapshot.cluster.network(endpoint.network)?.name);
+    let (_, why) = update.outcome.as_ref().err()?;
+    let endpoint = &update.inputs.local.endpoint;
+    let name = &endpoint.name;
+    let network = &snapshot.cluster.network(endpoint.network)?.name;
     Some(found(
         FindingId::DockerApi,
         format!("container {name} in network {network}"),
@@ -164,7 +225,7 @@ async fn publish(control: Control, inputs: Inputs) -> (EndpointId, Result<bool, 
     let outcome = async {
         let (listing, omission) = read(&inputs).await?;
         if let Err(refusal) = control.list_container(id, listing).await {
-            // The previous listing lacks labels, which could include a proxy's access rules.
+            // Remove the previous listing, because the labels that it lacks could be access rules.
             let _ = control.set_listing(id, None).await;
             return Err(refusal.message);
         }
@@ -175,66 +236,93 @@ async fn publish(control: Control, inputs: Inputs) -> (EndpointId, Result<bool, 
 
 /// Reads a container's listing. Also returns the error if the listing lacks the exposed ports.
 async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), String> {
-    let Inputs { local, prefixes, container, members } = inputs;
-    let (mut own, omission) = match container {
+    let Inputs { local, prefixes, occupants } = inputs;
+    let (mut owner, omission) = match &occupants.container {
         Some(container) => (Inspected::clone(container), None),
-        None => {
-            let (labels, ports) = (other_labels(local).await?, podman_ports(local).await);
-            let why =
-                ports.as_ref().err().map(|why| format!("cannot read its exposed ports: {why}"));
-            let id = engine_of(&local.endpoint.labels).map(|(_, id)| id.to_owned());
-            let (id, ports) = (id.unwrap_or_default(), ports.unwrap_or_default());
-            // An endpoint that is named by an ID has the container's name as its first alias.
-            let is_by_id = id.get(..12) == Some(local.endpoint.name.as_str());
-            let name = local.endpoint.aliases.first().filter(|_| is_by_id);
-            let name = name.map(|alias| alias.as_str().to_owned()).unwrap_or_default();
-            (Inspected { id, name, labels, ports, ..Inspected::default() }, why)
-        }
+        None => inspect_other(local).await?,
     };
-    own.ports.extend(local.ports.iter().map(|it| format!("{}/{}", it.container_port, it.protocol)));
-    let is_running = |it: &Inspected| it.before_pause.unwrap_or(it.state) != RunState::Stopped;
-    let members = members.iter().filter(|it| is_running(it) && !is_one_off(&it.labels));
-    let members = members.map(|it| {
-        let name = it.label();
-        ContainerListing { name: Some(name.clone()), ..listing(it, &name, prefixes) }
-    });
-    let own = listing(&own, &local.endpoint.name, prefixes);
-    Ok((ContainerListing { members: members.collect(), ..own }, omission))
+    owner.ports.extend(
+        local.ports.iter().map(|port| format!("{}/{}", port.container_port, port.protocol)),
+    );
+
+    let mut whole = listing(&owner, &local.endpoint.name, prefixes);
+    for member in &occupants.members {
+        let is_running = member.before_pause.unwrap_or(member.state) != RunState::Stopped;
+        if is_running && !is_one_off(&member.labels) {
+            let name = member.label();
+            whole.members.push(ContainerListing {
+                name: Some(name.clone()),
+                ..listing(member, &name, prefixes)
+            });
+        }
+    }
+    Ok((whole, omission))
+}
+
+/// Describes a container that Docker does not manage. Also returns the error if its ports are unknown.
+async fn inspect_other(local: &LocalEndpoint) -> Result<(Inspected, Option<String>), String> {
+    let endpoint = &local.endpoint;
+    let mut container = Inspected { labels: other_labels(local).await?, ..Inspected::default() };
+    if let Some((_, id)) = engine_of(&endpoint.labels) {
+        container.id = id.to_owned();
+    }
+
+    // An endpoint that is named by an ID has the container's name as its first alias.
+    if container.id.get(..12) == Some(endpoint.name.as_str())
+        && let Some(alias) = endpoint.aliases.first()
+    {
+        container.name = alias.as_str().to_owned();
+    }
+
+    Ok(match podman_ports(local).await {
+        Ok(ports) => (Inspected { ports, ..container }, None),
+        Err(why) => (container, Some(format!("cannot read its exposed ports: {why}"))),
+    })
 }
 
 fn listing(container: &Inspected, name: &Label, prefixes: &BTreeSet<String>) -> ContainerListing {
-    let Inspected { id, labels, ports, created, state, .. } = container;
-    let of = |protocol| {
-        let all = ports.iter().chain(labels.get("weft.port")).filter_map(|text| port(text));
-        let all: BTreeSet<u16> = all.filter(|it| it.1 == protocol).map(|it| it.0).collect_tree();
-        all.into_iter().take(MAX_PORTS).collect_tree()
+    let mut listing = Listing {
+        labels: container.labels.clone(),
+        tcp: exposed_ports(container, Protocol::Tcp),
+        udp: exposed_ports(container, Protocol::Udp),
     };
-    let (tcp, udp) = (of(Protocol::Tcp), of(Protocol::Udp));
-    let mut listing = Listing { labels: labels.clone(), tcp, udp };
     listing.retain_labels(prefixes);
-    let id = Some(id.clone()).filter(|id| !id.is_empty());
-    let engine_name = Some(container.name.trim_start_matches('/'));
-    let engine_name = engine_name.filter(|it| !["", name.as_str()].contains(it)).map(str::to_owned);
+
+    let engine_name = container.name.trim_start_matches('/');
+    let has_other_name = !engine_name.is_empty() && engine_name != name.as_str();
     ContainerListing {
         listing,
-        id,
-        engine_name,
-        created: *created,
-        state: *state,
+        id: Some(container.id.clone()).filter(|id| !id.is_empty()),
+        engine_name: has_other_name.then(|| engine_name.to_owned()),
+        created: container.created,
+        state: container.state,
         before_pause: container.before_pause,
         ..Default::default()
     }
 }
 
+/// Returns the lowest ports that a container exposes or names in `weft.port`.
+fn exposed_ports(container: &Inspected, wanted: Protocol) -> BTreeSet<u16> {
+    let mut numbers = BTreeSet::new();
+    for text in container.ports.iter().chain(container.labels.get("weft.port")) {
+        if let Some((number, protocol)) = port(text)
+            && protocol == wanted
+        {
+            numbers.insert(number);
+        }
+    }
+    numbers.into_iter().take(MAX_PORTS).collect_tree()
+}
+
 /// Returns the labels of a container that Docker does not manage.
 async fn other_labels(local: &LocalEndpoint) -> Result<Labels, String> {
-    let mut all = local.endpoint.labels.clone();
+    let mut complete = local.endpoint.labels.clone();
     if let Some((_, container)) = engine_of(&local.endpoint.labels)
         && labels::is_oversized(&local.endpoint)
     {
-        all.extend(podman::labels::inspect(container).await?);
+        complete.extend(podman::labels::inspect(container).await?);
     }
-    Ok(all)
+    Ok(complete)
 }
 
 /// Returns the ports that a container exposes, if Podman manages it.

@@ -73,12 +73,15 @@ impl Api {
             let message = format!("{method} is not allowed: weft's Docker API is read-only");
             return Err((StatusCode::METHOD_NOT_ALLOWED, message));
         }
+
         let Query(Parameters { filters, since, until, limit }) =
             Query::try_from_uri(uri).map_err(|error| invalid(error.body_text()))?;
         let filters = |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
+
         let is_version = |word: &&str| word.starts_with("v1.");
         let words = uri.path().split('/').filter(|word| !word.is_empty()).skip_while(is_version);
         let words: Vec<&str> = words.collect();
+
         let value = match words[..] {
             ["_ping"] => return Ok("OK".into_response()),
             ["version"] => json::version(),
@@ -88,20 +91,26 @@ impl Api {
             }
             ["containers", text, "json"] => self.inspect(text).await?,
             ["events"] => {
-                let (filters, since, until) =
-                    (filters(filters::OF_EVENTS)?, time(&since)?, time(&until)?);
+                let filters = filters(filters::OF_EVENTS)?;
+                let since = time(&since)?;
+                let until = time(&until)?;
                 let lines =
                     Subscription { filters, since, until }.start(self.feed.clone(), &self.tracker);
                 return Ok(json_response(Body::new(lines)));
             }
             ["networks"] => {
-                let (filters, catalogue) =
-                    (filters(filters::OF_NETWORKS)?, self.catalogue().await?);
-                let found = Some(&*catalogue.network).filter(|own| filters.match_network(own));
-                found.into_iter().map(json::network).collect()
+                let filters = filters(filters::OF_NETWORKS)?;
+                let catalogue = self.catalogue().await?;
+                if filters.match_network(&catalogue.network) {
+                    json!([json::network(&catalogue.network)])
+                } else {
+                    json!([])
+                }
             }
             ["networks", text] => match &*self.catalogue().await? {
-                own if filters::is_network(&own.network, text) => json::network_inspection(own),
+                catalogue if filters::is_network(&catalogue.network, text) => {
+                    json::network_inspection(catalogue)
+                }
                 _ => return Err((StatusCode::NOT_FOUND, format!("network {text} not found"))),
             },
             _ => {
@@ -115,39 +124,54 @@ impl Api {
     async fn inspect(&self, text: &str) -> Result<Value, Failure> {
         let catalogue = self.catalogue().await?;
         self.last_read.send_replace(Some(Instant::now()));
+
         let failure = match find(&catalogue, text) {
             Ok(container) => return Ok(json::inspection(&catalogue.network, container)),
             Err(failure) => failure,
         };
+
         if let Some(container) = text.parse().ok().and_then(|id| self.feed.borrow().departed(id)) {
             return Ok(json::inspection(&catalogue.network, &container));
         }
+
         let is_engine_id =
             [12, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
         if !is_engine_id {
             return Err(failure);
         }
-        let own = |feed: &Feed| feed.catalogue.as_ref()?.by_engine_id(text).cloned();
-        let mut feed = self.feed.clone();
-        let found = timeout(LISTING_DELAY, feed.wait_for(|feed| own(feed).is_some())).await;
-        let container = found.ok().and_then(|feed| own(&*feed.ok()?)).ok_or(failure)?;
+        let container = self.wait_for_listing(text).await.ok_or(failure)?;
         Ok(json::own_inspection(&catalogue.network, &container))
+    }
+
+    /// Waits briefly for the container with this ID in its engine, which may have only just started.
+    async fn wait_for_listing(&self, engine_id: &str) -> Option<Arc<Container>> {
+        let container_in = |feed: &Feed| feed.catalogue.as_ref()?.by_engine_id(engine_id).cloned();
+
+        let mut updates = self.feed.clone();
+        let arrival = updates.wait_for(|feed| container_in(feed).is_some());
+        let feed = timeout(LISTING_DELAY, arrival).await.ok()?.ok()?;
+        container_in(&feed)
     }
 
     async fn list(&self, filters: Filters, limit: usize) -> Result<Response, Failure> {
         let turn = Arc::clone(&self.encoding).lock_owned().await;
         let catalogue = self.catalogue().await?;
-        // A client inspects each listed container, and drops those whose inspection fails.
+        // Send no list during shutdown. The client would inspect each container in it, and drop those
+        // whose inspection then fails.
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
         self.last_read.send_replace(Some(Instant::now()));
+
         let encoded = spawn_blocking(move || {
-            let (_turn, network) = (turn, &catalogue.network);
-            let all = catalogue.newest_first().into_iter();
-            let found = all.filter(|container| filters.match_container(network, container));
-            let entries: Vec<_> =
-                found.take(limit).map(|one| json::summary(network, one).to_string()).collect();
+            let _turn = turn;
+            let network = &catalogue.network;
+            let listed = catalogue.newest_first().into_iter();
+            let matching = listed.filter(|container| filters.match_container(network, container));
+            let entries: Vec<_> = matching
+                .take(limit)
+                .map(|container| json::summary(network, container).to_string())
+                .collect();
             format!("[{}]\n", entries.join(","))
         });
         Ok(json_response(encoded.await.map_err(|_| stopping())?.into()))
@@ -166,18 +190,21 @@ fn find<'a>(catalogue: &'a Catalogue, text: &str) -> Result<&'a Container, Failu
     if let Some(container) = text.parse().ok().and_then(|id| catalogue.containers.get(&id)) {
         return Ok(container);
     }
-    let all = || catalogue.containers.values();
-    let mut found: Vec<_> = all().filter(|one| one.details.name.as_str() == text).collect();
-    if found.is_empty() {
-        found.extend(all().filter(|one| one.details.label.as_str() == text));
+
+    let listed = || catalogue.containers.values();
+    let mut matching: Vec<_> =
+        listed().filter(|container| container.details.name.as_str() == text).collect();
+    if matching.is_empty() {
+        matching.extend(listed().filter(|container| container.details.label.as_str() == text));
     }
-    if found.is_empty() {
-        found.extend(all().filter(|one| filters::is_container(one, text)));
+    if matching.is_empty() {
+        matching.extend(listed().filter(|container| filters::is_container(container, text)));
     }
-    match found[..] {
+
+    match matching[..] {
         [container] => Ok(container),
         [] => Err((StatusCode::NOT_FOUND, format!("No such container: {text}"))),
-        _ => Err(invalid(format!("{text} matches {} containers; use the ID", found.len()))),
+        _ => Err(invalid(format!("{text} matches {} containers; use the ID", matching.len()))),
     }
 }
 

@@ -31,22 +31,27 @@ pub(super) async fn serve(
     stop: CancellationToken,
 ) {
     let api = Arc::new(Api::new(feed, tracker, stop.clone()));
-    let finished = async {
-        stop.cancelled().await;
-        let deadline = Instant::now() + MAX_LINGER;
-        let idle_at = || api.last_read.borrow().map(|last| deadline.min(last + LINGER));
-        while let Some(at) = idle_at().filter(|at| *at > Instant::now()) {
-            time::sleep_until(at).await;
-        }
-    };
     let shared = Arc::clone(&api);
     let service = service_fn(move |request: Request<Incoming>| {
-        let (api, (head, _)) = (Arc::clone(&shared), request.into_parts());
+        let api = Arc::clone(&shared);
+        let (head, _) = request.into_parts();
         async move { Ok::<_, Infallible>(api.respond(&head.method, &head.uri).await) }
     });
+
     let name = format!("the Docker API of network {network}");
     tokio::select! {
-        () = finished => {}
+        () = until_idle(&api, &stop) => {}
         never = http::serve(&name, MAX_CONNECTIONS, listener, service, findings) => match never {},
+    }
+}
+
+/// Waits for `stop`, and then until no client has read a container for a while.
+async fn until_idle(api: &Api, stop: &CancellationToken) {
+    stop.cancelled().await;
+
+    let deadline = Instant::now() + MAX_LINGER;
+    let idle_at = || api.last_read.borrow().map(|last| deadline.min(last + LINGER));
+    while let Some(at) = idle_at().filter(|at| *at > Instant::now()) {
+        time::sleep_until(at).await;
     }
 }

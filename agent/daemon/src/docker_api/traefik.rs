@@ -8,7 +8,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use weft_model::{EndpointId, Labels};
+use weft_model::{CollectTree as _, EndpointId, Labels};
 
 /// The settings of each object that one container defines, by a name such as `http.routers.shop`.
 #[derive(Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -42,68 +42,80 @@ impl Definitions {
     /// Reads the labels of the container `name`, and adds the objects and settings that Traefik
     /// derives from that name.
     pub(super) fn of(name: &str, labels: &Labels) -> Self {
-        let (mut own, mut is_traefik) = (Self::default(), false);
+        let mut definitions = Self::default();
+        let mut is_traefik = false;
         for (key, value) in labels {
             let words: Vec<&str> = key.splitn(5, '.').collect();
             if words.len() < 2 || !words[0].eq_ignore_ascii_case("traefik") {
                 continue;
             }
             is_traefik = true;
+
             match words[1..] {
                 [word] if word.eq_ignore_ascii_case("enable") => match boolean(value) {
-                    Some(true) => own.is_enabled = true,
+                    Some(true) => definitions.is_enabled = true,
                     Some(false) | None => return Self::default(),
                 },
                 [protocol, kind, name, key] => {
                     let kind = format!("{protocol}.{kind}").to_ascii_lowercase();
                     if PROTOCOLS.iter().any(|known| protocol.eq_ignore_ascii_case(known)) {
-                        let settings = own.objects.entry(format!("{kind}.{name}")).or_default();
+                        let settings =
+                            definitions.objects.entry(format!("{kind}.{name}")).or_default();
                         settings.extend(setting(key, value));
                     }
                 }
                 _ => {}
             }
         }
+
         if is_traefik {
-            own.add_defaults(&default_name(name, labels));
+            definitions.add_defaults(&default_name(name, labels));
         }
-        own
+        definitions
     }
 
     fn add_defaults(&mut self, name: &str) {
-        let has = |protocol: &str| self.objects.keys().any(|it| it.starts_with(protocol));
-        let is_used =
-            |protocol: &&str| has(protocol) || *protocol == "http" && self.objects.is_empty();
-        for protocol in Vec::from_iter(PROTOCOLS.into_iter().filter(is_used)) {
-            let (routers, services) =
-                (format!("{protocol}.routers."), format!("{protocol}.services."));
-            if self.names(&services).is_empty() {
-                self.objects.insert(format!("{services}{name}"), Settings::new());
-            }
-            // Traefik derives nothing for a container with several services.
-            let [service] = &self.names(&services)[..] else { continue };
-            if protocol == "http" && self.names(&routers).is_empty() {
-                self.objects.insert(format!("{routers}{name}"), Settings::new());
-            }
-            for (_, router) in self.objects.iter_mut().filter(|(it, _)| it.starts_with(&routers)) {
-                router.entry("service".into()).or_insert_with(|| service.clone());
-                if protocol == "http" {
-                    router.entry("rule".into()).or_insert_with(|| format!("Host(`{name}`)"));
-                }
+        let mut protocols = Vec::from(PROTOCOLS);
+        protocols.retain(|protocol| self.objects.keys().any(|object| object.starts_with(protocol)));
+        if self.objects.is_empty() {
+            protocols.push("http");
+        }
+
+        for protocol in protocols {
+            self.add_defaults_for(protocol, name);
+        }
+    }
+
+    fn add_defaults_for(&mut self, protocol: &str, name: &str) {
+        let services = format!("{protocol}.services.");
+        if self.names(&services).is_empty() {
+            self.objects.insert(format!("{services}{name}"), Settings::new());
+        }
+        // Traefik derives nothing for a container with several services.
+        let [service] = &self.names(&services)[..] else { return };
+
+        let routers = format!("{protocol}.routers.");
+        if protocol == "http" && self.names(&routers).is_empty() {
+            self.objects.insert(format!("{routers}{name}"), Settings::new());
+        }
+
+        for (_, router) in
+            self.objects.iter_mut().filter(|(object, _)| object.starts_with(&routers))
+        {
+            router.entry("service".into()).or_insert_with(|| service.clone());
+            if protocol == "http" {
+                router.entry("rule".into()).or_insert_with(|| default_rule(name));
             }
         }
     }
 
     /// Returns the services, by names such as `http.services.shop`.
     pub(super) fn services(&self) -> impl Iterator<Item = &str> {
-        self.objects
-            .keys()
-            .map(String::as_str)
-            .filter(|it| it.split('.').nth(1) == Some("services"))
+        self.objects.keys().map(String::as_str).filter(|object| is_service(object))
     }
 
     pub(super) fn routers(&self) -> impl Iterator<Item = &str> {
-        self.objects.keys().map(String::as_str).filter(|it| is_router(it))
+        self.objects.keys().map(String::as_str).filter(|object| is_router(object))
     }
 
     /// Returns the objects without which a site would break: the services, the routers from
@@ -112,20 +124,29 @@ impl Definitions {
         &'a self,
         others: impl Iterator<Item = &'a Self> + Clone,
     ) -> impl Iterator<Item = &'a str> {
-        self.objects.keys().map(String::as_str).filter(move |it| {
-            if is_middleware(it) {
-                !self.uses(it) || others.clone().any(|other| other.uses(it))
+        self.objects.keys().map(String::as_str).filter(move |object| {
+            if is_middleware(object) {
+                !self.uses(object) || others.clone().any(|other| other.uses(object))
             } else {
-                let default =
-                    it.strip_prefix("http.routers.").map(|name| format!("Host(`{name}`)"));
-                default.is_none() || default.as_ref() != self.objects[*it].get("rule")
+                !self.is_default_router(object)
             }
         })
     }
 
+    /// Returns whether `object` is a router with the rule that Traefik derives from its name.
+    fn is_default_router(&self, object: &str) -> bool {
+        let Some(name) = object.strip_prefix("http.routers.") else { return false };
+        self.objects[object].get("rule") == Some(&default_rule(name))
+    }
+
+    /// Returns whether every Traefik that reads the labels of `other` reads these too.
+    fn is_as_visible_as(&self, other: &Self) -> bool {
+        self.is_enabled || !other.is_enabled
+    }
+
     /// Returns whether Traefik gets `object` of the container `other` from this one too.
     pub(super) fn replaces(&self, other: &Self, object: &str) -> bool {
-        self.objects.contains_key(object) && (self.is_enabled || !other.is_enabled)
+        self.objects.contains_key(object) && self.is_as_visible_as(other)
             || self.has_route(other, object)
     }
 
@@ -137,7 +158,7 @@ impl Definitions {
                 .iter()
                 .all(|key| self.objects[name].get(*key) == wanted.get(*key))
         };
-        is_router(router) && (self.is_enabled || !other.is_enabled) && self.routers().any(is_same)
+        is_router(router) && self.is_as_visible_as(other) && self.routers().any(is_same)
     }
 
     /// Returns the first object that `other` defines differently.
@@ -151,13 +172,18 @@ impl Definitions {
     /// Returns whether a setting refers to the service or middleware `object`.
     fn uses(&self, object: &str) -> bool {
         let key = if is_middleware(object) { "middlewares" } else { "service" };
-        let settings = self.objects.values().flatten().filter(|(own, _)| own.ends_with(key));
+        let settings =
+            self.objects.values().flatten().filter(|(setting, _)| setting.ends_with(key));
         let mut names = settings.flat_map(|(_, value)| value.split(','));
         names.any(|name| name.split('@').next() == object.rsplit('.').next())
     }
 
     fn names(&self, kind: &str) -> Vec<String> {
-        self.objects.keys().filter_map(|it| it.strip_prefix(kind)).map(str::to_owned).collect()
+        self.objects
+            .keys()
+            .filter_map(|object| object.strip_prefix(kind))
+            .map(str::to_owned)
+            .collect()
     }
 }
 
@@ -170,28 +196,39 @@ impl Definitions {
 pub(super) fn conflicts<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
 ) -> BTreeMap<EndpointId, Conflict> {
-    let mut groups: BTreeMap<&Definitions, Vec<Candidate<'_>>> = BTreeMap::new();
-    for candidate in candidates.filter(|it| !it.definitions.objects.is_empty()) {
-        groups.entry(candidate.definitions).or_default().push(candidate);
+    let groups = ranked_groups(candidates);
+    let mut listed = Listed::new(&groups);
+
+    // Try the worst group first, so that a better one goes only if the worse one must stay.
+    let mut omitted = BTreeMap::new();
+    for (rank, group) in groups.iter().enumerate().rev() {
+        if let Some(conflict) = listed.conflict_of(rank)
+            && listed.can_spare(rank)
+        {
+            listed.groups.remove(&rank);
+            omitted.extend(group.members.iter().map(|member| (member.id, conflict.clone())));
+        }
     }
-    let mut groups = Vec::from_iter(groups);
-    groups.sort_by_cached_key(|(definitions, all)| {
-        let ready = all.iter().filter(|it| it.is_ready).count();
-        let oldest = all.iter().map(|it| (it.seq, it.id)).min();
-        (ready == 0, !definitions.is_enabled, Reverse(ready), oldest)
-    });
-    let mut listed = Listed::default();
-    for (rank, (definitions, all)) in groups.iter().enumerate() {
-        listed.insert(rank, Group { definitions, is_ready: all.iter().any(|it| it.is_ready) });
+    omitted
+}
+
+/// Groups the candidates that have Traefik labels, and returns the best group first.
+fn ranked_groups<'a>(candidates: impl Iterator<Item = Candidate<'a>>) -> Vec<Group<'a>> {
+    let mut groups = BTreeMap::new();
+    for candidate in candidates.filter(|candidate| !candidate.definitions.objects.is_empty()) {
+        let definitions = candidate.definitions;
+        let group = groups.entry(definitions).or_insert_with(|| Group {
+            definitions,
+            members: Vec::new(),
+            is_ready: false,
+        });
+        group.members.push(candidate);
+        group.is_ready |= candidate.is_ready;
     }
-    let mut lost = BTreeMap::new();
-    for (rank, (_, all)) in groups.iter().enumerate().rev() {
-        let Some((object, winner)) = listed.reason_to_omit(rank) else { continue };
-        let Some(winner) = groups[winner].1.iter().map(|it| it.id).min() else { continue };
-        listed.groups.remove(&rank);
-        lost.extend(all.iter().map(|it| (it.id, Conflict { object: object.clone(), winner })));
-    }
-    lost
+
+    let mut groups = Vec::from_iter(groups.into_values());
+    groups.sort_by_cached_key(Group::order);
+    groups
 }
 
 /// Returns the ready ones of the `listed` containers that define an object differently from an older
@@ -199,74 +236,130 @@ pub(super) fn conflicts<'a>(
 pub(super) fn remaining<'a>(
     listed: impl Iterator<Item = Candidate<'a>>,
 ) -> BTreeMap<EndpointId, Conflict> {
-    let mut ready = Vec::from_iter(listed.filter(|it| it.is_ready));
-    ready.sort_by_key(|it| (it.seq, it.id));
-    let (mut oldest, mut found) = (BTreeMap::new(), BTreeMap::new());
+    let mut ready = Vec::from_iter(listed.filter(|candidate| candidate.is_ready));
+    ready.sort_by_key(|candidate| (candidate.seq, candidate.id));
+
+    let mut oldest = BTreeMap::new();
+    let mut conflicts = BTreeMap::new();
     for Candidate { id, definitions, .. } in ready {
         for (object, settings) in &definitions.objects {
             let (winner, first) = *oldest.entry(object).or_insert((id, settings));
             if first != settings {
-                found.entry(id).or_insert_with(|| Conflict { object: object.clone(), winner });
+                conflicts.entry(id).or_insert_with(|| Conflict { object: object.clone(), winner });
             }
         }
     }
-    found
+    conflicts
 }
 
-#[derive(Clone, Copy)]
+/// The containers that have equal definitions.
 struct Group<'a> {
     definitions: &'a Definitions,
+    members: Vec<Candidate<'a>>,
+    /// Whether any member is ready.
     is_ready: bool,
+}
+
+/// The order of groups, the best first. The fields are compared in order.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Order {
+    has_no_ready_member: bool,
+    lacks_enable_label: bool,
+    ready_members: Reverse<usize>,
+    /// The `seq` and ID of the oldest member.
+    oldest: Option<(u64, EndpointId)>,
+}
+
+impl Group<'_> {
+    fn order(&self) -> Order {
+        Order {
+            has_no_ready_member: !self.is_ready,
+            lacks_enable_label: !self.definitions.is_enabled,
+            ready_members: Reverse(self.members.iter().filter(|member| member.is_ready).count()),
+            oldest: self.members.iter().map(|member| (member.seq, member.id)).min(),
+        }
+    }
 }
 
 /// The groups that have not been omitted.
 #[derive(Default)]
 struct Listed<'a> {
     /// By rank, with the best first.
-    groups: BTreeMap<usize, Group<'a>>,
+    groups: BTreeMap<usize, &'a Group<'a>>,
     /// The ranks of all groups that define each object.
     ranks: BTreeMap<&'a str, Vec<usize>>,
 }
 
 impl<'a> Listed<'a> {
-    fn insert(&mut self, rank: usize, group: Group<'a>) {
-        self.groups.insert(rank, group);
-        for object in group.definitions.objects.keys() {
-            self.ranks.entry(object).or_default().push(rank);
+    fn new(groups: &'a [Group<'a>]) -> Self {
+        let mut listed = Self::default();
+        for (rank, group) in groups.iter().enumerate() {
+            listed.groups.insert(rank, group);
+            for object in group.definitions.objects.keys() {
+                listed.ranks.entry(object).or_default().push(rank);
+            }
         }
+        listed
     }
 
-    /// Returns a conflicting object and the rank of its other group, if omitting this group takes
-    /// nothing from any site.
-    fn reason_to_omit(&self, rank: usize) -> Option<(&'a String, usize)> {
-        let Group { definitions: own, is_ready } = *self.groups.get(&rank)?;
-        let shared = own.objects.keys().filter(|object| !is_ready || is_router(object));
-        let conflicts = shared.flat_map(|object| self.others_with(object, rank));
-        let conflicts =
-            conflicts.filter_map(|(at, other)| Some((own.conflict_with(other.definitions)?, at)));
-        let conflict = conflicts.min_by_key(|(_, at)| *at)?;
-        let is_replaced = |object: &str| {
-            self.others_with(object, rank).iter().any(|(_, other)| {
-                other.is_ready && (other.definitions.is_enabled || !own.is_enabled)
-            })
-        };
-        // An entry point or a file may use a middleware that no label refers to.
-        let is_needed = |object: &str| {
-            is_router(object)
-                || is_middleware(object) && !own.uses(object)
-                || self
-                    .groups
-                    .iter()
-                    .any(|(at, other)| *at != rank && other.definitions.uses(object))
-        };
-        let is_spare = !is_ready || own.objects.keys().all(|it| is_replaced(it) || !is_needed(it));
-        is_spare.then_some(conflict)
+    /// Returns the conflict of a group with its best rival. The rivals of a ready group share a router
+    /// with it. For any other group, one shared object is enough.
+    fn conflict_of(&self, rank: usize) -> Option<Conflict> {
+        let Group { definitions, is_ready, .. } = self.groups[&rank];
+        let contested = definitions.objects.keys().filter(|object| !is_ready || is_router(object));
+        let rivals: BTreeMap<_, _> =
+            contested.flat_map(|object| self.others_with(object, rank)).collect_tree();
+
+        rivals.into_values().find_map(|rival| {
+            let object = definitions.conflict_with(rival.definitions)?.clone();
+            let winner = rival.members.iter().map(|member| member.id).min()?;
+            Some(Conflict { object, winner })
+        })
     }
 
-    fn others_with(&self, object: &str, rank: usize) -> Vec<(usize, Group<'a>)> {
-        let others = self.ranks.get(object).into_iter().flatten().filter(|at| **at != rank);
-        others.filter_map(|at| Some((*at, *self.groups.get(at)?))).collect()
+    /// Returns whether omitting a group takes nothing from any site.
+    fn can_spare(&self, rank: usize) -> bool {
+        let group = self.groups[&rank];
+        let mut objects = group.definitions.objects.keys();
+        !group.is_ready
+            || objects.all(|object| self.is_replaced(object, rank) || !self.is_needed(object, rank))
     }
+
+    /// Returns whether Traefik also gets a group's `object` from another ready group.
+    fn is_replaced(&self, object: &str, rank: usize) -> bool {
+        let definitions = self.groups[&rank].definitions;
+        self.others_with(object, rank)
+            .any(|(_, other)| other.is_ready && other.definitions.is_as_visible_as(definitions))
+    }
+
+    /// Returns whether anything outside a group may depend on its `object`.
+    fn is_needed(&self, object: &str, rank: usize) -> bool {
+        // Keep a middleware that the group itself does not use, because an entry point or a file may.
+        let is_for_others = is_middleware(object) && !self.groups[&rank].definitions.uses(object);
+        let mut others = self.groups.iter().filter(|(other, _)| **other != rank);
+        is_router(object)
+            || is_for_others
+            || others.any(|(_, other)| other.definitions.uses(object))
+    }
+
+    /// Returns the other listed groups that define `object`, with their ranks.
+    fn others_with(
+        &self,
+        object: &str,
+        rank: usize,
+    ) -> impl Iterator<Item = (usize, &'a Group<'a>)> {
+        let others =
+            self.ranks.get(object).into_iter().flatten().filter(move |other| **other != rank);
+        others.filter_map(|other| Some((*other, *self.groups.get(other)?)))
+    }
+}
+
+fn default_rule(name: &str) -> String {
+    format!("Host(`{name}`)")
+}
+
+fn is_service(object: &str) -> bool {
+    object.split('.').nth(1) == Some("services")
 }
 
 fn is_router(object: &str) -> bool {
@@ -280,17 +373,18 @@ fn is_middleware(object: &str) -> bool {
 /// Returns a setting in one spelling, or `None` if it cannot cause a conflict.
 fn setting(key: &str, value: &str) -> Option<(String, String)> {
     let lower = key.to_ascii_lowercase();
-    // Header names and a plugin's options are map keys, whose case matters.
+    // Keep the case of header names and of a plugin's options, because they are map keys.
     let verbatim = VERBATIM_AFTER.iter().find_map(|word| Some(lower.find(word)? + word.len()));
     let (key, value) = match verbatim {
         Some(at) => (format!("{}{}", &lower[..at], &key[at..]), value.to_owned()),
         None if lower == "rule" => (lower, value.to_owned()),
         None => {
             let list = || value.split(',').map(str::trim).collect::<Vec<_>>().join(",");
-            (lower, boolean(value).map_or_else(list, |it| it.to_string()))
+            (lower, boolean(value).map_or_else(list, |flag| flag.to_string()))
         }
     };
-    // Traefik merges the servers of a service.
+
+    // Ignore the servers of a service, because Traefik merges them.
     let is_neutral = key.starts_with("loadbalancer.server.") || DEFAULTS.contains(&(&key, &value));
     (!is_neutral).then_some((key, value))
 }

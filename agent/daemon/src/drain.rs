@@ -1,5 +1,6 @@
 //! Draining: stops new connections to an endpoint and lets its open connections finish.
 
+mod compat;
 mod clients;
 
 use std::{
@@ -25,9 +26,12 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_host::{container::labels, sandbox::Locate};
-use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, NetworkId, NodeId, QualifiedName};
+use weft_model::{
+    Chain, CollectTree as _, Endpoint, EndpointId, Network, NetworkId, NodeId, QualifiedName,
+};
 use weft_vxlan::DataPlane;
 
+pub use self::compat::unacknowledged;
 use crate::{
     control::{Control, Snapshots},
     docker_api::kept_sites,
@@ -54,15 +58,7 @@ pub struct Drains {
 impl Drains {
     /// Starts draining the target and returns its progress. Idempotent.
     ///
-    /// # Errors
-    ///
-    /// Fails if the target is not on this host, or if `to_stop` is set and weft cannot stop the
-    /// container.
-    pub async fn begin(&self, request: &Drain) -> Result<Vec<DrainStatus>, Refusal> {
-        self.begin_with(request, None).await.map(without_peers)
-    }
-
-    /// Like [`begin`](Self::begin). `plane` identifies the connections of health checks.
+    /// `plane` identifies the connections of health checks.
     pub(crate) async fn begin_with(
         &self,
         request: &Drain,
@@ -75,6 +71,7 @@ impl Drains {
                 self.stop_method(local)?;
             }
         }
+
         let endpoints = self.set(&targets, true).await?;
         self.control.initial_connections.reset(|id| endpoints.contains(id));
         self.status(plane, |id| endpoints.contains(id)).await
@@ -92,14 +89,7 @@ impl Drains {
 
     /// Returns the progress of all draining endpoints on this host.
     ///
-    /// # Errors
-    ///
-    /// Fails if a container's namespace cannot be entered.
-    pub async fn list(&self) -> Result<Vec<DrainStatus>, Refusal> {
-        self.list_with(None).await.map(without_peers)
-    }
-
-    /// Like [`list`](Self::list). `plane` identifies the connections of health checks.
+    /// `plane` identifies the connections of health checks.
     pub(crate) async fn list_with(
         &self,
         plane: Option<&DataPlane>,
@@ -124,6 +114,7 @@ impl Drains {
             .endpoints(&snapshot)
             .map(|local| (&local.endpoint.sandbox, local))
             .collect_tree();
+
         let mut outcome = Ok(());
         for local in by_container.into_values() {
             outcome = outcome.and(self.stop_container(local).await);
@@ -147,6 +138,7 @@ impl Drains {
         let refuse = |remedy: String| {
             Err(Refusal::field("target", format!("weft cannot stop {name}: {remedy}")))
         };
+
         match (&local.sandbox, labels::engine_of(&local.endpoint.labels)) {
             (_, Some((engine, container))) => refuse(format!(
                 "it is managed by {engine}; drain it without --stop, then stop container \
@@ -201,8 +193,9 @@ impl Drains {
     fn find(&self, snapshot: &Snapshot, request: &Drain) -> Result<Targets, Refusal> {
         let containers = self.containers.borrow();
         let by_container = |text: &str| -> BTreeSet<EndpointId> {
-            let named =
-                containers.iter().filter(|(_, c)| text.len() >= 8 && c.id.starts_with(text));
+            let named = containers
+                .iter()
+                .filter(|(_, container)| text.len() >= 8 && container.id.starts_with(text));
             named.map(|(endpoint, _)| *endpoint).collect_tree()
         };
         find(snapshot, request, by_container)
@@ -214,56 +207,79 @@ impl Drains {
         is_wanted: impl Fn(&EndpointId) -> bool,
     ) -> Result<Vec<DrainDetails>, Refusal> {
         let snapshot = self.snapshot();
-        let cluster = &snapshot.cluster;
-        let (own, initial) = (&snapshot.state.endpoints, &self.control.initial_connections);
-        initial.reset(|id| own.get(*id).is_none() || !own.is_draining(*id));
-        let (mut all, mut sites) = (Vec::new(), BTreeMap::new());
-        let endpoints = own.by_id.iter().filter(|(id, local)| is_wanted(id) && !is_host(local));
-        for (id, local) in endpoints {
-            let name = local.endpoint.name.clone();
-            let Some(network) = cluster.network(local.endpoint.network) else { continue };
-            // A restarted agent takes its peers for unreachable until it has contacted them.
-            let waits_for = awaited(cluster, network.id, *id, snapshot.warming_up).into_iter();
-            let mut serves = fallback_services(cluster, &local.endpoint);
-            let waits_for = waits_for
-                .filter(|_| serves.is_empty())
-                .map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id })
-                .collect();
-            let kept = (!own.draining.contains(id)).then(|| {
-                sites
+        let endpoints = &snapshot.state.endpoints;
+        self.control
+            .initial_connections
+            .reset(|id| endpoints.get(*id).is_none() || !endpoints.is_draining(*id));
+
+        let mut drains = Vec::new();
+        let mut sites_by_network = BTreeMap::new();
+        for (id, local) in
+            endpoints.by_id.iter().filter(|(id, local)| is_wanted(id) && !is_host(local))
+        {
+            let Some(network) = snapshot.cluster.network(local.endpoint.network) else { continue };
+
+            // Skip the sites for a container's own drain, which takes it out of all of them.
+            let sites = if endpoints.draining.contains(id) {
+                None
+            } else {
+                sites_by_network
                     .entry(network.id)
-                    .or_insert_with(|| kept_sites(cluster, network.id))
+                    .or_insert_with(|| kept_sites(&snapshot.cluster, network.id))
                     .remove(id)
-            });
-            let mut grace = Duration::ZERO;
-            match kept.flatten() {
-                Some(kept) if kept.is_empty() => grace = PROXY_RELOAD,
-                Some(kept) if serves.is_empty() => serves = kept,
-                Some(_) | None => {}
-            }
-            let narrow = |open: &mut _| {
-                if !serves.is_empty() {
-                    initial.narrow(*id, open, grace);
-                }
             };
-            let mut peers =
-                clients::read(cluster, network, local, plane, narrow).await.map_err(|error| {
-                    let message =
-                        format!("cannot count the connections of {name}: {}", Chain(&error));
-                    Refusal::new(RefusalKind::Failed, message)
-                })?;
-            let connections = peers.iter().map(|peer| peer.connections).sum();
-            peers.truncate(MAX_PEERS);
-            let status = DrainStatus {
-                id: *id,
-                name,
-                network: network.name.clone(),
-                waits_for,
-                connections,
-            };
-            all.push(DrainDetails { status, peers, replicas: Vec::new(), serves });
+            drains.push(self.progress(&snapshot, network, local, sites, plane).await?);
         }
-        Ok(all)
+        Ok(drains)
+    }
+
+    /// Returns the progress of one endpoint's drain. `sites` is its entry in [`kept_sites`].
+    async fn progress(
+        &self,
+        snapshot: &Snapshot,
+        network: &Network,
+        local: &LocalEndpoint,
+        sites: Option<Vec<String>>,
+        plane: Option<&DataPlane>,
+    ) -> Result<DrainDetails, Refusal> {
+        let cluster = &snapshot.cluster;
+        let id = local.endpoint.id;
+        let name = local.endpoint.name.clone();
+
+        let mut serves = fallback_services(cluster, &local.endpoint);
+        let mut waits_for = Vec::new();
+        if serves.is_empty() {
+            // During the warm-up, also wait for unreachable peers, which may just not be contacted
+            // yet.
+            for node_id in awaited(cluster, network.id, id, snapshot.warming_up) {
+                waits_for.push(WaitedFor { node: cluster.node_name(node_id), node_id });
+            }
+        }
+
+        let mut grace = Duration::ZERO;
+        match sites {
+            Some(sites) if sites.is_empty() => grace = PROXY_RELOAD,
+            Some(sites) if serves.is_empty() => serves = sites,
+            Some(_) | None => {}
+        }
+
+        // An endpoint that still serves keeps getting connections, so count only its initial ones.
+        let narrow = |open: &mut _| {
+            if !serves.is_empty() {
+                self.control.initial_connections.narrow(id, open, grace);
+            }
+        };
+        let mut peers =
+            clients::read(cluster, network, local, plane, narrow).await.map_err(|error| {
+                let message = format!("cannot count the connections of {name}: {}", Chain(&error));
+                Refusal::new(RefusalKind::Failed, message)
+            })?;
+        let connections = peers.iter().map(|peer| peer.connections).sum();
+        peers.truncate(MAX_PEERS);
+
+        let status =
+            DrainStatus { id, name, network: network.name.clone(), waits_for, connections };
+        Ok(DrainDetails { status, peers, replicas: Vec::new(), serves })
     }
 
     fn snapshot(&self) -> Arc<Snapshot> {
@@ -295,16 +311,9 @@ impl Targets {
 /// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
 /// its network that have not acknowledged the drain.
 ///
-/// Unreachable nodes are excluded. They cannot acknowledge, and their clients are cut off by the
-/// same fault. A host whose agent is stopped is included, because its kernel keeps balancing.
-pub fn unacknowledged(
-    cluster: &Cluster,
-    network: NetworkId,
-    endpoint: EndpointId,
-) -> BTreeSet<NodeId> {
-    awaited(cluster, network, endpoint, false)
-}
-
+/// Unreachable nodes count only `with_unreachable`. They cannot acknowledge, and their clients are
+/// cut off by the same fault. A host whose agent is stopped counts, because its kernel keeps
+/// balancing.
 fn awaited(
     cluster: &Cluster,
     network: NetworkId,
@@ -323,8 +332,10 @@ fn awaited(
 
 /// Returns the services that `endpoint` keeps serving although it is draining.
 fn fallback_services(cluster: &Cluster, endpoint: &Endpoint) -> Vec<String> {
-    let own = cluster.fallbacks(endpoint.network).filter(|(_, it)| it.endpoint.id == endpoint.id);
-    own.map(|(service, _)| match QualifiedName::within(service.name, endpoint) {
+    let kept = cluster
+        .fallbacks(endpoint.network)
+        .filter(|(_, backend)| backend.endpoint.id == endpoint.id);
+    kept.map(|(service, _)| match QualifiedName::within(service.name, endpoint) {
         Some(qualified) if service.definition().is_none() => qualified.to_string(),
         Some(_) | None => service.name.as_service().to_string(),
     })
@@ -345,21 +356,19 @@ fn find(
         None => None,
         Some(name) => Some(lookup::network(cluster, name)?.id),
     };
-    let mut found = by_container(text);
-    // The endpoint of `weft expose` has the node's name, which then means the node.
-    let named = state.endpoints.by_id.values();
-    let named = named.filter(|it| !(is_host(it) && wanted.is_name(&it.endpoint.name)));
-    let named = named.map(|local| &local.endpoint);
-    let named = named.filter(|it| wanted.matches(&it.name, it.id) || wanted.is_service_of(it));
-    found.extend(named.map(|endpoint| endpoint.id));
-    let sandboxes: BTreeSet<_> = found
-        .iter()
-        .filter_map(|id| Some(&state.endpoints.by_id.get(id)?.endpoint.sandbox))
-        .collect_tree();
-    let whole = state.endpoints.by_id.values().map(|local| &local.endpoint).filter(|endpoint| {
-        sandboxes.contains(&endpoint.sandbox) && network.is_none_or(|id| id == endpoint.network)
-    });
-    let endpoints: BTreeSet<EndpointId> = whole.map(|endpoint| endpoint.id).collect_tree();
+
+    let mut named = by_container(text);
+    for local in state.endpoints.by_id.values() {
+        let endpoint = &local.endpoint;
+        // Skip the endpoint of `weft expose`. It has the node's name, which means the whole node.
+        let means_node = is_host(local) && wanted.is_name(&endpoint.name);
+        if !means_node
+            && (wanted.matches(&endpoint.name, endpoint.id) || wanted.is_service_of(endpoint))
+        {
+            named.insert(endpoint.id);
+        }
+    }
+    let endpoints = whole_containers(snapshot, &named, network);
 
     match (endpoints.is_empty(), lookup::optional_node(cluster, text)?) {
         (false, Some(node)) if node.id == *me => Err(Refusal::field(
@@ -373,6 +382,25 @@ fn find(
         ))),
         (true, _) => Err(not_here(cluster, text, network)),
     }
+}
+
+/// Returns all endpoints of the containers that have a `named` one, within `network` if it is given.
+fn whole_containers(
+    snapshot: &Snapshot,
+    named: &BTreeSet<EndpointId>,
+    network: Option<NetworkId>,
+) -> BTreeSet<EndpointId> {
+    let by_id = &snapshot.state.endpoints.by_id;
+    let sandboxes: BTreeSet<_> =
+        named.iter().filter_map(|id| Some(&by_id.get(id)?.endpoint.sandbox)).collect_tree();
+
+    by_id
+        .values()
+        .map(|local| &local.endpoint)
+        .filter(|endpoint| sandboxes.contains(&endpoint.sandbox))
+        .filter(|endpoint| network.is_none_or(|id| id == endpoint.network))
+        .map(|endpoint| endpoint.id)
+        .collect_tree()
 }
 
 /// Returns the error for a target that is not on this host, naming the endpoint's node if it is
@@ -396,10 +424,6 @@ fn is_host(local: &LocalEndpoint) -> bool {
     local.sandbox == Sandbox::Host
 }
 
-fn without_peers(all: Vec<DrainDetails>) -> Vec<DrainStatus> {
-    all.into_iter().map(|details| details.status).collect()
-}
-
 #[cfg(test)]
 mod tests {
     use weft_control::{
@@ -412,7 +436,7 @@ mod tests {
         ServicesStatus as Status,
     };
     use weft_gossip::Liveness;
-    use weft_model::{Condition, Network, ServiceRecord, ServiceState};
+    use weft_model::{Condition, ServiceRecord, ServiceState};
 
     use super::*;
 
@@ -421,7 +445,7 @@ mod tests {
         let app = network(1, "app");
         let web = endpoint(&app, "web", "10.1.0.8").id;
         let start = || cluster(&app);
-        let waits = |cluster: Builder| unacknowledged(&cluster.build(), app.id, web);
+        let waits = |cluster: Builder| awaited(&cluster.build(), app.id, web, false);
         // Node 4 has no endpoint on the network, so it need not acknowledge.
         assert_eq!(waits(start()), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
         let acked = |cluster: Builder, n| {

@@ -32,21 +32,24 @@ pub(super) async fn read(
     let Ok(Some(namespace)) = local.sandbox.open_if(&endpoint.sandbox) else {
         return Ok(Vec::new());
     };
+
     let targets = target_ports(cluster, local);
     let read = || connections::open(&namespace, endpoint.ips().collect_tree(), targets.clone());
     let mut inbound = read().await?;
     narrow(&mut inbound.open);
-    // Checks come from the gateway, like translated clients, but have a socket in its namespace.
+
+    // Remove the health checks. Translated clients also come from the gateway's address, but only a
+    // check has a socket in the gateway's namespace.
     let may_be_check = |from: &SocketAddr| is_gateway(network, from.ip());
     if inbound.open.iter().any(|(from, _)| may_be_check(from))
         && let Some(gateway) = plane.and_then(|plane| plane.namespace(network.id).ok())
     {
         let checks = connections::all(&gateway).await?;
-        // A check that has ended since the first read may have left no socket.
+        // Read again, because a check that has ended since the first read may have left no socket.
         let later = read().await?.open;
-        inbound
-            .open
-            .retain(|it| !may_be_check(&it.0) || later.contains(it) && !checks.contains(it));
+        inbound.open.retain(|connection @ (from, _)| {
+            !may_be_check(from) || (later.contains(connection) && !checks.contains(connection))
+        });
     }
     Ok(peers(cluster, network, endpoint, &inbound, &targets))
 }
@@ -57,14 +60,19 @@ fn target_ports(cluster: &Cluster, local: &LocalEndpoint) -> BTreeSet<u16> {
     let services = cluster
         .services(endpoint.network)
         .filter(|service| service.backends().any(|backend| backend.endpoint.id == endpoint.id));
+
     let mut ports: BTreeSet<_> = local.ports.iter().map(|port| port.container_port).collect_tree();
     for service in services {
         let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
         ports.extend(forwarded.map(|port| port.target.get()));
+
         // A VIP without a list of ports forwards all of them.
-        if !service.vips.is_empty() && service.definition().is_some_and(|it| it.ports.is_empty()) {
+        if !service.vips.is_empty()
+            && service.definition().is_some_and(|definition| definition.ports.is_empty())
+        {
             ports.extend(labels::scraped_ports(&endpoint.labels).unwrap_or_default());
         }
+
         let published = service.published().chain(service.spare_ports());
         ports.extend(published.flat_map(|port| port.targets().numbers()));
     }
@@ -81,20 +89,22 @@ fn peers(
     let metrics = metrics_ports(endpoint, &inbound.listening, targets);
     let mut counts: BTreeMap<(IpAddr, u16), usize> = BTreeMap::new();
     for (from, to) in &inbound.open {
-        // A check program connects from the endpoint's own address.
-        if !metrics.contains(&to.port()) && endpoint.ips().all(|own| own != from.ip()) {
+        // Skip the endpoint's own addresses, from which check programs connect.
+        if !metrics.contains(&to.port()) && endpoint.ips().all(|ip| ip != from.ip()) {
             *counts.entry((from.ip(), to.port())).or_default() += 1;
         }
     }
+
     let names: BTreeMap<IpAddr, &Label> = cluster
         .endpoints(network.id)
-        .flat_map(|it| it.endpoint.ips().map(move |ip| (ip, &it.endpoint.name)))
+        .flat_map(|placed| placed.endpoint.ips().map(move |ip| (ip, &placed.endpoint.name)))
         .collect_tree();
     let peer = |((address, port), connections)| {
         let gateway = is_gateway(network, address).then(|| Label::standing_for("gateway"));
         let name = gateway.or_else(|| names.get(&address).copied().cloned());
         DrainPeer { address, name, port, connections }
     };
+
     let mut peers: Vec<_> = counts.into_iter().map(peer).collect();
     peers.sort_by_key(|peer| peer.name.is_none());
     peers
@@ -111,6 +121,7 @@ fn metrics_ports(
     let proxied =
         endpoint.labels.iter().filter(|(key, _)| key.ends_with(".loadbalancer.server.port"));
     let proxied: BTreeSet<u16> = proxied.filter_map(|(_, port)| port.parse().ok()).collect_tree();
+
     let has_another = listening.union(targets).any(|port| !scraped.contains(port));
     scraped.retain(|port| has_another && !targets.contains(port) && !proxied.contains(port));
     scraped

@@ -1,3 +1,5 @@
+//! Runs this host's health checks, and publishes their results.
+
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
@@ -132,6 +134,7 @@ impl<P: Prober> Checker<P> {
                 }
                 Wake::RampStep => self.publish(),
             }
+
             let next_ramp_step = self.next_ramp_step;
             // Every `select!` branch is cancel-safe, and no branch handler awaits.
             wake = tokio::select! {
@@ -153,53 +156,55 @@ impl<P: Prober> Checker<P> {
         self.paused.clone_from(paused);
         self.backends.clone_from(backends);
         self.running.retain(|subject, _| targets.contains_key(subject));
-        let changed = targets.iter().filter(|(subject, target)| {
-            self.running.get(subject).is_none_or(|running| running.target != **target)
-        });
-        let changed: Vec<_> = changed.map(|(s, t)| (s.clone(), t.clone())).collect();
-        for (subject, target) in changed {
-            let before = self.running.remove(&subject);
-            let (result, healthy_since) = match before {
-                Some(before) => (before.tally.result().cloned(), before.healthy_since),
-                None => {
-                    let found = results.get(&subject.endpoint);
-                    let found = found.and_then(|by_service| by_service.get(&subject.service));
-                    (found.cloned(), None)
-                }
-            };
-            self.start(subject.clone(), target, result, stop);
-            if let Some(running) = self.running.get_mut(&subject) {
-                running.healthy_since = healthy_since;
+
+        for (subject, target) in targets {
+            if self.running.get(subject).is_some_and(|running| running.target == *target) {
+                continue;
             }
+
+            // Carry over the result of the replaced check, or else the stored one.
+            let before = self.running.remove(subject);
+            let result = match &before {
+                Some(before) => before.tally.result(),
+                None => results
+                    .get(&subject.endpoint)
+                    .and_then(|by_service| by_service.get(&subject.service)),
+            };
+            let mut running = self.start(subject, target.clone(), result.cloned(), stop);
+            running.healthy_since = before.and_then(|before| before.healthy_since);
+            self.running.insert(subject.clone(), running);
         }
+
         self.apply_engine_health();
     }
 
     fn start(
         &mut self,
-        subject: Subject,
+        subject: &Subject,
         target: Target,
         result: Option<CheckResult>,
         stop: &CancellationToken,
-    ) {
+    ) -> Running {
         self.runs += 1;
         let run = self.runs;
         let schedule =
             ProbeSchedule::new(&target, result.is_some(), rand::random(), rand::random());
         let tally = Tally::new(&target.check, result);
+
         let task = (!is_engine_reported(&target)).then(|| {
             let stop = stop.child_token();
-            let (prober, outcomes) = (Arc::clone(&self.prober), self.outcomes.clone());
-            let (subject, target) = (subject.clone(), target.clone());
-            let probes = run_probes(prober, subject, target, run, schedule, outcomes);
-            let stopped = stop.clone();
-            self.tracker.spawn(async move {
-                stopped.run_until_cancelled(probes).await;
-            });
+            let probes = run_probes(
+                Arc::clone(&self.prober),
+                subject.clone(),
+                target.clone(),
+                run,
+                schedule,
+                self.outcomes.clone(),
+            );
+            self.tracker.spawn(stop.clone().run_until_cancelled_owned(probes));
             stop.drop_guard()
         });
-        let running = Running { target, tally, run, healthy_since: None, _task: task };
-        self.running.insert(subject, running);
+        Running { target, tally, run, healthy_since: None, _task: task }
     }
 
     /// Applies the health states that Docker reports. `rise` and `fall` are ignored, because Docker
@@ -219,6 +224,7 @@ impl<P: Prober> Checker<P> {
                 Some(EngineHealth::Unhealthy) => Err(Failure::Engine),
                 Some(EngineHealth::Unchecked) => Err(Failure::NoEngineCheck),
             };
+
             let before = running.tally.result().cloned();
             let check = Check { rise: 1, fall: 1, ..running.target.check.clone() };
             running.tally = Tally::new(&check, before);
@@ -236,6 +242,7 @@ impl<P: Prober> Checker<P> {
         if result.is_err() && self.paused.get(&subject) == Some(&Paused::Last) {
             return false;
         }
+
         let changed = running.count(result);
         if changed {
             running.log_result();
@@ -258,27 +265,30 @@ impl<P: Prober> Checker<P> {
     }
 
     fn publish(&mut self) {
-        let (mut by_endpoint, now) = (self.engine_results(), Instant::now());
+        let mut by_endpoint = self.engine_results();
+        let now = Instant::now();
         self.next_ramp_step = None;
+
         for (Subject { endpoint, service }, running) in &self.running {
             let Some(result) = running.tally.result() else { continue };
             let result = match running.ramp(now) {
                 Some((percent, next)) => {
-                    self.next_ramp_step = Some(
-                        self.next_ramp_step.map_or(next, |next_ramp_step| next_ramp_step.min(next)),
-                    );
+                    self.next_ramp_step =
+                        Some(self.next_ramp_step.map_or(next, |earliest| earliest.min(next)));
                     CheckResult::Warming(percent)
                 }
                 None => result.clone(),
             };
-            let own = by_endpoint.entry((running.target.network, *endpoint)).or_default();
-            own.insert(service.clone(), result);
+            let verdicts = by_endpoint.entry((running.target.network, *endpoint)).or_default();
+            verdicts.insert(service.clone(), result);
         }
+
         let mut results = CheckResults::new();
-        for ((network, endpoint), own) in by_endpoint {
-            let condition = Condition { endpoint, draining: false, verdicts: own };
+        for ((network, endpoint), verdicts) in by_endpoint {
+            let condition = Condition { endpoint, draining: false, verdicts };
             results.entry(network).or_default().push(condition);
         }
+
         self.results.send_if_modified(|current| {
             let changed = **current != results;
             if changed {
@@ -301,7 +311,9 @@ impl Running {
 
     fn log_result(&self) {
         let ProgramContext { endpoint, network, service, .. } = self.target.program.as_ref();
-        let (container, endpoint, service) = (&endpoint.name, endpoint.id, service.as_service());
+        let container = &endpoint.name;
+        let endpoint = endpoint.id;
+        let service = service.as_service();
         match self.tally.result() {
             Some(CheckResult::Unhealthy(reason)) => {
                 tracing::info!(%service, %network, %container, %endpoint, %reason, "backend is unhealthy");

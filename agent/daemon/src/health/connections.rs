@@ -29,8 +29,7 @@ pub(crate) async fn open(
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
 ) -> io::Result<Inbound> {
-    let read = move || Ok(read_tables(TCP).map(|tables| open_in(&tables, &ips, &ports)));
-    namespace.run_async(read).await.map_err(io::Error::other::<NamespaceError>)?
+    read_inside(namespace, move || Ok(open_in(&read_tables(TCP)?, &ips, &ports))).await
 }
 
 /// Returns the local and remote address of each TCP socket in `namespace`, including closing ones.
@@ -39,11 +38,11 @@ pub(crate) async fn open(
 ///
 /// Fails if the namespace cannot be entered or its tables cannot be read.
 pub(crate) async fn all(namespace: &Namespace) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
-    let list = |tables: String| {
-        tables.lines().filter_map(Socket::parse).map(|it| (it.local, it.remote)).collect_tree()
-    };
-    let read = move || Ok(read_tables(TCP).map(list));
-    namespace.run_async(read).await.map_err(io::Error::other::<NamespaceError>)?
+    read_inside(namespace, || {
+        let tables = read_tables(TCP)?;
+        Ok(rows(&tables).map(|socket| (socket.local, socket.remote)).collect_tree())
+    })
+    .await
 }
 
 /// Returns the client's address and the local address of each established TCP connection that a
@@ -56,8 +55,7 @@ pub(crate) async fn accepted(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
 ) -> io::Result<Vec<(IpAddr, SocketAddr)>> {
-    let list = move || Ok(read_tables(TCP).map(|tables| accepted_in(&tables, &ips)));
-    namespace.run_async(list).await.map_err(io::Error::other::<NamespaceError>)?
+    read_inside(namespace, move || Ok(accepted_in(&read_tables(TCP)?, &ips))).await
 }
 
 /// A container's sockets, as far as other containers are concerned.
@@ -73,33 +71,47 @@ pub(crate) struct Sockets {
 ///
 /// Fails if the namespace cannot be entered or its tables cannot be read.
 pub(crate) async fn sockets(namespace: &Namespace, ips: BTreeSet<IpAddr>) -> io::Result<Sockets> {
-    let read = move || {
-        let is_own =
-            |it: &SocketAddr| it.ip().is_unspecified() || ips.contains(&it.ip().to_canonical());
-        let mut ports = BTreeSet::new();
-        for protocol in [Protocol::Tcp, Protocol::Udp] {
-            ports.extend(
-                listening(protocol)?.into_iter().filter(is_own).map(|it| (protocol, it.port())),
-            );
-        }
-        let is_outbound = |it: &Socket| {
-            it.state == ESTABLISHED
-                && is_own(&it.local)
-                && !ports.contains(&(Protocol::Tcp, it.local.port()))
-        };
-        let tables = read_tables(TCP)?;
-        let outbound = tables
-            .lines()
-            .filter_map(Socket::parse)
-            .filter(is_outbound)
-            .map(|it| canonical(it.remote))
-            .collect();
-        Ok(Sockets { listening: ports, outbound })
-    };
+    read_inside(namespace, move || read_sockets(&ips)).await
+}
+
+/// Runs `read` on a thread in `namespace`.
+async fn read_inside<T: Send + 'static>(
+    namespace: &Namespace,
+    read: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
     namespace.run_async(move || Ok(read())).await.map_err(io::Error::other::<NamespaceError>)?
 }
 
-// `/proc/net` shows the namespace of the main thread.
+fn read_sockets(ips: &BTreeSet<IpAddr>) -> io::Result<Sockets> {
+    let mut ports = BTreeSet::new();
+    for protocol in [Protocol::Tcp, Protocol::Udp] {
+        for address in listening(protocol)? {
+            if is_bound_to(address, ips) {
+                ports.insert((protocol, address.port()));
+            }
+        }
+    }
+
+    let mut outbound = Vec::new();
+    for socket in rows(&read_tables(TCP)?) {
+        let is_inbound = ports.contains(&(Protocol::Tcp, socket.local.port()));
+        if socket.state == ESTABLISHED && is_bound_to(socket.local, ips) && !is_inbound {
+            outbound.push(canonical(socket.remote));
+        }
+    }
+    Ok(Sockets { listening: ports, outbound })
+}
+
+/// Returns whether a socket with this `local` address receives packets for one of `ips`.
+fn is_bound_to(local: SocketAddr, ips: &BTreeSet<IpAddr>) -> bool {
+    local.ip().is_unspecified() || ips.contains(&local.ip().to_canonical())
+}
+
+fn rows(tables: &str) -> impl Iterator<Item = Socket> {
+    tables.lines().filter_map(Socket::parse)
+}
+
+// Use the thread's own tables, because `/proc/net` shows the namespace of the main thread.
 const TCP: &str = "/proc/thread-self/net/tcp";
 const UDP: &str = "/proc/thread-self/net/udp";
 
@@ -120,21 +132,20 @@ pub(crate) fn listening(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
         Protocol::Tcp => (read_tables(TCP)?, LISTEN),
         Protocol::Udp => (read_tables(UDP)?, UNCONNECTED),
     };
-    let sockets = text.lines().filter_map(Socket::parse);
+    let sockets = rows(&text);
     Ok(sockets.filter(|socket| socket.state == state).map(|socket| socket.local).collect())
 }
 
 /// Finds the inbound connections in the text of `/proc/net/tcp` (see Linux
 /// `Documentation/networking/proc_net_tcp.rst`).
 fn open_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Inbound {
-    let open = inbound(tables, ips, ports).into_iter().filter(|it| OPEN.contains(&it.state));
-    let listening = tables.lines().filter_map(Socket::parse).filter(|it| {
-        it.state == LISTEN
-            && (it.local.ip().is_unspecified() || ips.contains(&it.local.ip().to_canonical()))
-    });
+    let open =
+        inbound(tables, ips, ports).into_iter().filter(|socket| OPEN.contains(&socket.state));
+    let listening =
+        rows(tables).filter(|socket| socket.state == LISTEN && is_bound_to(socket.local, ips));
     Inbound {
-        open: open.map(|it| (canonical(it.remote), canonical(it.local))).collect_tree(),
-        listening: listening.map(|it| it.local.port()).collect_tree(),
+        open: open.map(|socket| (canonical(socket.remote), canonical(socket.local))).collect_tree(),
+        listening: listening.map(|socket| socket.local.port()).collect_tree(),
     }
 }
 
@@ -150,7 +161,7 @@ fn canonical(address: SocketAddr) -> SocketAddr {
 
 /// Returns the sockets on `ips` whose port has a listener or is in `ports`.
 fn inbound(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Vec<Socket> {
-    let mut sockets: Vec<Socket> = tables.lines().filter_map(Socket::parse).collect();
+    let mut sockets: Vec<Socket> = rows(tables).collect();
     let mut served = ports.clone();
     let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
     served.extend(listening.map(|socket| socket.local.port()));
@@ -171,15 +182,18 @@ struct Socket {
 impl Socket {
     /// Parses a table row. Returns `None` for the header line.
     fn parse(line: &str) -> Option<Self> {
-        let mut fields = line.split_whitespace();
-        let (local, remote, state) = (fields.nth(1)?, fields.next()?, fields.next()?);
-        let parse = |text: &str| {
-            let (ip, port) = text.split_once(':')?;
-            Some(SocketAddr::new(address(ip)?, u16::from_str_radix(port, 16).ok()?))
-        };
-        let (local, remote) = (parse(local)?, parse(remote)?);
-        Some(Self { local, remote, state: u8::from_str_radix(state, 16).ok()? })
+        let mut fields = line.split_whitespace().skip(1);
+        Some(Self {
+            local: socket_address(fields.next()?)?,
+            remote: socket_address(fields.next()?)?,
+            state: u8::from_str_radix(fields.next()?, 16).ok()?,
+        })
     }
+}
+
+fn socket_address(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    Some(SocketAddr::new(address(ip)?, u16::from_str_radix(port, 16).ok()?))
 }
 
 /// Parses an IP address that the kernel printed as hexadecimal 32-bit words in host byte order.

@@ -43,12 +43,14 @@ impl Programs {
     ) -> Result<Command, Failure> {
         let (name, arguments) =
             line.split_first().map_or(("", line), |(first, rest)| (first, rest));
-        let plain = !name.is_empty() && !name.contains('/') && name != ".." && name != ".";
+        let is_file_name = !name.is_empty() && !name.contains('/') && name != ".." && name != ".";
         let program = self.directory.join(name);
-        if !plain || !program.is_file() {
-            let (name, directory) = (name.to_owned(), self.directory.clone());
+        if !is_file_name || !program.is_file() {
+            let name = name.to_owned();
+            let directory = self.directory.clone();
             return Err(Failure::NoProgram { name, directory });
         }
+
         let ProgramContext { endpoint, network, service, .. } = context;
         let mut command = plain_command(program);
         command
@@ -77,12 +79,14 @@ pub(super) fn podman_check(container: &str) -> Command {
 pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     // Suppress Podman's warnings, which would precede the failure reason in the output.
     let podman = ["podman", "--log-level", "error"];
+
     // The agent's systemd unit may not enter all of a container's namespaces. Run Podman in a
     // transient unit, as its own timers do.
     let unit: &[&str] = match std::env::var_os("INVOCATION_ID") {
         Some(_) => &["sh", "-c", IN_TRANSIENT_UNIT, "sh"],
         None => &[],
     };
+
     let mut words = unit.iter().copied().chain(podman).chain(arguments.iter().copied());
     let mut command = plain_command(words.next().expect("the command line is not empty").into());
     command.args(words);
@@ -133,6 +137,7 @@ pub(super) async fn start(
 ) -> Result<Running, Failure> {
     let program = PathBuf::from(command.as_std().get_program());
     let not_run = move |error: std::io::Error| Failure::NotRun { program, why: error.to_string() };
+
     let child = match namespace {
         Some(namespace) => {
             let runtime = Handle::current();
@@ -145,6 +150,7 @@ pub(super) async fn start(
         }
         None => command.spawn().map_err(not_run)?,
     };
+
     let group = child.id().and_then(|id| i32::try_from(id).ok()).map(Pid::from_raw);
     Ok(Running { child, group: Group(group) })
 }
@@ -167,13 +173,17 @@ impl Running {
     ///
     /// Fails if the exit status is not 0. The error includes the first line of output.
     pub(super) async fn end(mut self) -> Result<(), Failure> {
-        let (stdout, stderr) = (self.child.stdout.take(), self.child.stderr.take());
-        let (mut out, mut err) = (Vec::new(), Vec::new());
+        let stdout = self.child.stdout.take();
+        let stderr = self.child.stderr.take();
+        let mut out = Vec::new();
+        let mut err = Vec::new();
+
         let status = {
             let read = async {
                 tokio::join!(read_output(stdout, &mut out), read_output(stderr, &mut err));
             };
             tokio::pin!(read);
+
             let mut reading = true;
             let status = loop {
                 tokio::select! {
@@ -181,20 +191,23 @@ impl Running {
                     () = &mut read, if reading => reading = false,
                 }
             };
+
             if reading {
-                // A background process may keep the output pipes open long after the program has
-                // exited.
+                // Wait only briefly for the rest, because a background process may keep the pipes
+                // open.
                 let _ = time::timeout(OUTPUT_TIMEOUT, read).await;
             }
             status
         };
+
         // The child has been reaped, so its process ID may have been reused and must not be killed.
         self.group.0 = None;
         match status {
             Ok(status) if status.success() => Ok(()),
             Ok(status) => {
                 err.append(&mut out);
-                let (status, output) = (status.to_string(), excerpt(&err));
+                let status = status.to_string();
+                let output = excerpt(&err);
                 Err(Failure::Exit { status, output })
             }
             Err(error) => Err(Failure::Exit { status: error.to_string(), output: String::new() }),

@@ -1,3 +1,5 @@
+//! The failures of health probes.
+
 use std::{io, mem, net::SocketAddr, path::PathBuf};
 
 use weft_model::Chain;

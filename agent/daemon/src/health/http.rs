@@ -39,38 +39,26 @@ async fn exchange(
     probe: &HttpProbe,
 ) -> Result<(), Failure> {
     let not_http = |error: hyper::Error| Failure::NotHttp { address, why: error.to_string() };
-    let own = [
-        (HOST, address.to_string()),
-        ("user-agent", concat!("weft/", env!("CARGO_PKG_VERSION")).to_owned()),
-    ];
-    let own = own.into_iter().filter(|(name, _)| !probe.headers.contains_key(*name));
-    let mut request = Request::get(&probe.path).header("connection", "close");
-    for (name, value) in own {
-        request = request.header(name, value);
-    }
-    for (name, value) in &probe.headers {
-        request = request.header(name, value);
-    }
-    let request = request
-        .body(Empty::<Bytes>::new())
-        .map_err(|error| Failure::Request { path: probe.path.clone(), why: error.to_string() })?;
+    let request = request(address, probe)?;
     let (mut sender, connection) = http1::Builder::new()
         .max_buf_size(BODY_LIMIT)
         .handshake(TokioIo::new(stream))
         .await
         .map_err(not_http)?;
+
     let exchange = async {
-        let answer = sender.send_request(request).await.map_err(not_http)?;
-        check_status(probe, answer.status().as_u16())?;
+        let response = sender.send_request(request).await.map_err(not_http)?;
+        check_status(probe, response.status().as_u16())?;
         match &probe.body {
             Some(text) => {
-                let body = read_prefix(answer.into_body()).await.map_err(not_http)?;
+                let body = read_prefix(response.into_body()).await.map_err(not_http)?;
                 check_body(probe, &body, text)
             }
             None => Ok(()),
         }
     };
-    // A hyper connection makes progress only while it is polled.
+
+    // Poll the connection too, or hyper would make no progress.
     tokio::pin!(connection, exchange);
     let mut open = true;
     loop {
@@ -79,6 +67,26 @@ async fn exchange(
             _ = &mut connection, if open => open = false,
         }
     }
+}
+
+fn request(address: SocketAddr, probe: &HttpProbe) -> Result<Request<Empty<Bytes>>, Failure> {
+    let defaults = [
+        (HOST, address.to_string()),
+        ("user-agent", concat!("weft/", env!("CARGO_PKG_VERSION")).to_owned()),
+    ];
+    let defaults = defaults.into_iter().filter(|(name, _)| !probe.headers.contains_key(*name));
+
+    let mut request = Request::get(&probe.path).header("connection", "close");
+    for (name, value) in defaults {
+        request = request.header(name, value);
+    }
+    for (name, value) in &probe.headers {
+        request = request.header(name, value);
+    }
+
+    request
+        .body(Empty::<Bytes>::new())
+        .map_err(|error| Failure::Request { path: probe.path.clone(), why: error.to_string() })
 }
 
 fn check_status(probe: &HttpProbe, status: u16) -> Result<(), Failure> {

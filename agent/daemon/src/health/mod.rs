@@ -64,13 +64,13 @@ async fn follow(
     stop: CancellationToken,
 ) {
     while let Some(Ok(())) = stop.run_until_cancelled(snapshots.changed()).await {
-        let now = wanted(&snapshots.borrow_and_update());
+        let latest = wanted(&snapshots.borrow_and_update());
         checked.send_if_modified(|before| {
-            let changed = before.targets != now.targets
-                || before.backends != now.backends
-                || before.paused != now.paused;
+            let changed = before.targets != latest.targets
+                || before.backends != latest.backends
+                || before.paused != latest.paused;
             if changed {
-                *before = Arc::new(now);
+                *before = Arc::new(latest);
             }
             changed
         });
@@ -78,7 +78,9 @@ async fn follow(
 }
 
 fn wanted(snapshot: &Snapshot) -> DesiredChecks {
-    let (mut backends, mut paused) = (BTreeMap::new(), BTreeMap::new());
+    let mut backends = BTreeMap::new();
+    let mut paused = BTreeMap::new();
+
     let networks = snapshot.state.endpoints.networks().into_iter();
     for service in networks.flat_map(|id| snapshot.cluster.services(id)) {
         for backend in service.backends().filter(|backend| backend.node == snapshot.me) {
@@ -93,6 +95,7 @@ fn wanted(snapshot: &Snapshot) -> DesiredChecks {
             }
         }
     }
+
     let results = snapshot.state.endpoints.verdicts.clone();
     DesiredChecks { targets: targets(snapshot), results, backends, paused }
 }

@@ -1,3 +1,5 @@
+//! Probes one backend once.
+
 use std::{
     future::poll_fn, net::SocketAddr, num::NonZeroU16, path::PathBuf, pin::Pin, task::Poll,
     time::Duration,
@@ -89,6 +91,7 @@ where
                 Poll::Pending => {}
             }
         }
+
         if failures.iter().all(Option::is_some) {
             Poll::Ready(Err(failures[0].take().expect("an endpoint has at least one address")))
         } else {

@@ -1,3 +1,5 @@
+//! Applies the thresholds of a health check to its probes.
+
 use weft_model::{Check, CheckResult};
 
 use super::failure::Failure;
@@ -27,7 +29,8 @@ impl Tally {
     /// Creates a tally that keeps the `inherited` check result until probes change it. Editing a check
     /// or restarting the agent therefore does not take the service down.
     pub(super) fn new(check: &Check, inherited: Option<CheckResult>) -> Self {
-        let (rise, fall) = (check.rise.max(1), check.fall.max(1));
+        let rise = check.rise.max(1);
+        let fall = check.fall.max(1);
         let result = inherited.map(CheckResult::settled);
         Self { rise, fall, result, cause: None, against: 0, flaps: 0, steady: 0 }
     }

@@ -1,3 +1,5 @@
+//! Derives this host's health checks from a snapshot.
+
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
@@ -71,6 +73,7 @@ pub(super) fn targets(snapshot: &Snapshot) -> BTreeMap<Subject, Target> {
                 if local.state != EndpointState::Attached {
                     continue;
                 }
+
                 let gateway = |ip| network.pool_of(ip).map(|pool| (ip, pool.gateway));
                 let subject =
                     Subject { endpoint: local.endpoint.id, service: service.name.clone() };
@@ -89,6 +92,7 @@ pub(super) fn targets(snapshot: &Snapshot) -> BTreeMap<Subject, Target> {
                         service: service.name.clone(),
                     }),
                 };
+
                 targets.insert(subject, target);
             }
         }

@@ -53,7 +53,9 @@ impl FromStr for Bandwidth {
             let rate = Some(text.parse()?);
             return Ok(Self { received: rate, sent: rate });
         }
-        let (mut received, mut sent) = (None, None);
+
+        let mut received = None;
+        let mut sent = None;
         for part in text.split(',') {
             let (side, rate) = part.split_once('=').ok_or(InvalidBandwidth)?;
             let side = match side.trim().to_ascii_lowercase().as_str() {
@@ -124,8 +126,8 @@ const UNITS: [(&str, u64); 4] =
 
 fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
     let text = text.trim().to_ascii_lowercase();
-    let found = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, size)));
-    let (number, size) = found.ok_or(InvalidBandwidth)?;
+    let split = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, size)));
+    let (number, size) = split.ok_or(InvalidBandwidth)?;
     let number: u64 = number.trim_end().parse().map_err(|_| InvalidBandwidth)?;
     number.checked_mul(*size).filter(|bits| *bits > 0).ok_or(InvalidBandwidth)
 }

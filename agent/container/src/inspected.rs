@@ -9,7 +9,7 @@ use weft_model::{Label, Labels, SharedIdentity};
 
 use crate::{
     labels,
-    naming::{Names, subject},
+    naming::{Names, SERVICE, subject},
 };
 
 /// A container as its engine reports it.
@@ -56,8 +56,8 @@ impl Inventory {
     }
 
     pub fn insert(&mut self, container: Inspected) {
-        let all = if container.owner.is_some() { &mut self.members } else { &mut self.by_id };
-        all.insert(container.id.clone(), Arc::new(container));
+        let group = if container.owner.is_some() { &mut self.members } else { &mut self.by_id };
+        group.insert(container.id.clone(), Arc::new(container));
     }
 
     pub fn remove(&mut self, id: &str) {
@@ -73,26 +73,31 @@ impl Inventory {
     /// Returns the container that created the network namespace of `id`. An owner can itself have
     /// joined another container.
     pub fn root<'a>(&'a self, id: &'a str) -> &'a str {
+        // Limit the steps, so that a cycle of owners ends too.
         let owner = |id: &&'a str| self.members.get(*id)?.owner.as_deref();
         std::iter::successors(Some(id), owner).take(self.members.len() + 1).last().unwrap_or(id)
     }
 
     /// Returns the other containers in the network namespace of `owner`.
     pub fn members_of(&self, owner: &str) -> Vec<Arc<Inspected>> {
-        self.members.values().filter(|it| self.root(&it.id) == owner).cloned().collect()
+        self.members.values().filter(|member| self.root(&member.id) == owner).cloned().collect()
     }
 }
 
-/// Returns the names and labels that `members` add to an owner with the labels `own`.
-pub fn shared_identity(members: &[Arc<Inspected>], own: &Labels) -> SharedIdentity {
+/// Returns the names and labels that `members` add to those of their owner.
+pub fn shared_identity(members: &[Arc<Inspected>], owner_labels: &Labels) -> SharedIdentity {
     let mut shared = SharedIdentity::default();
     for member in members {
         let mut labels = member.labels.clone();
         labels::normalise(&mut labels);
-        let of_compose = labels.get("com.docker.compose.service").and_then(|it| it.parse().ok());
+
+        let of_compose = labels.get(SERVICE).and_then(|name| name.parse().ok());
         shared.names.extend(labels::service(&labels).into_iter().chain(of_compose));
         shared.names.insert(member.label());
-        shared.labels.extend(labels.into_iter().filter(|(key, value)| own.get(key) != Some(value)));
+
+        shared
+            .labels
+            .extend(labels.into_iter().filter(|(key, value)| owner_labels.get(key) != Some(value)));
     }
     shared
 }
@@ -101,28 +106,37 @@ pub fn shared_identity(members: &[Arc<Inspected>], own: &Labels) -> SharedIdenti
 /// endpoint, so only the owner's apply. The Docker API reads `weft.port` from any container.
 pub fn ignored_labels(
     members: &[Arc<Inspected>],
-    (owner, own): (&Label, &Labels),
+    owner: &Label,
+    owner_labels: &Labels,
     network: &Label,
 ) -> Vec<Found> {
-    let of_member = |member: &Arc<Inspected>| {
-        let labels = shared_identity(std::slice::from_ref(member), own).labels.into_iter();
-        let keys = labels.filter(|(_, value)| !value.is_empty()).map(|(key, _)| key);
-        let keys: Vec<_> = keys.filter(|it| it.starts_with("weft.") && it != "weft.port").collect();
-        (!keys.is_empty()).then(|| {
-            let name = member.label();
-            found(
-                FindingId::OptionIgnored,
-                subject(&name, network),
-                format!(
-                    "weft ignores the labels {} of container {name}, because it shares the network \
-                     namespace of {owner}",
-                    keys.join(", ")
-                ),
-                format!("move the labels to {owner}, then create both containers again"),
-            )
-        })
-    };
-    members.iter().filter_map(of_member).collect()
+    let mut findings = Vec::new();
+    for member in members {
+        let added = shared_identity(std::slice::from_ref(member), owner_labels).labels;
+        let keys: Vec<String> = added
+            .into_iter()
+            .filter(|(key, value)| {
+                key.starts_with("weft.") && key != "weft.port" && !value.is_empty()
+            })
+            .map(|(key, _)| key)
+            .collect();
+        if keys.is_empty() {
+            continue;
+        }
+
+        let name = member.label();
+        findings.push(found(
+            FindingId::OptionIgnored,
+            subject(&name, network),
+            format!(
+                "weft ignores the labels {} of container {name}, because it shares the network \
+                 namespace of {owner}",
+                keys.join(", ")
+            ),
+            format!("move the labels to {owner}, then create both containers again"),
+        ));
+    }
+    findings
 }
 
 #[cfg(test)]

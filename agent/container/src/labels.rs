@@ -84,6 +84,7 @@ pub fn normalise(labels: &mut Labels) {
             *value = canonical;
         }
     }
+
     for (_, value) in labels.iter_mut().filter(|(key, _)| key.starts_with(NAMED_PORT_PREFIX)) {
         if let Ok(canonical) = port(value) {
             *value = canonical;
@@ -91,13 +92,14 @@ pub fn normalise(labels: &mut Labels) {
     }
 }
 
-/// Builds an endpoint's labels from those of its container and from `own`, which weft sets.
+/// Builds an endpoint's labels from those of its container and those that weft has `added`.
 ///
-/// The container's settings override those in `own`. It cannot set reserved labels.
-pub fn for_record(mut container: Labels, own: Labels, selected: &Selected) -> Labels {
+/// The container's settings override the added ones. It cannot set reserved labels.
+pub fn for_record(mut container: Labels, added: Labels, selected: &Selected) -> Labels {
     container.retain(|key, _| !is_reserved(key));
     let (reserved, mut labels): (Labels, Labels) =
-        own.into_iter().partition(|(key, _)| is_reserved(key));
+        added.into_iter().partition(|(key, _)| is_reserved(key));
+
     labels.extend(container);
     normalise(&mut labels);
     labels = fit_labels(labels, selected, MAX_FIELD_BYTES.saturating_sub(label_bytes(&reserved)));
@@ -120,24 +122,30 @@ pub fn stable_selector(name: &Label, service: Option<&Label>, labels: &Labels) -
     if Pending::of(labels) == Some(Pending::All) {
         return None;
     }
-    let mut own = project_labels(labels);
-    // Compose allows service names that are not DNS labels.
-    let unnamed = labels.get_key_value("com.docker.compose.service").filter(|_| service.is_none());
-    own.extend(unnamed.map(|(key, value)| (key.clone(), value.clone())));
-    Some(Selector { name: unnamed.is_none().then(|| service.unwrap_or(name).clone()), labels: own })
+
+    let mut required = project_labels(labels);
+    // Select by Compose's label if the service's name is not a DNS label, which Compose allows.
+    if service.is_none()
+        && let Some((key, value)) = labels.get_key_value("com.docker.compose.service")
+    {
+        required.insert(key.clone(), value.clone());
+        return Some(Selector { name: None, labels: required });
+    }
+    Some(Selector { name: Some(service.unwrap_or(name).clone()), labels: required })
 }
 
 /// Shortens the selector of a Nomad group to its [`QualifiedName`]. Returns other text as it is.
 /// `weft policy` accepts that name only while the group runs, so printed commands must not use it.
 pub fn readable(selector: &str) -> String {
-    let of_nomad = || {
-        let Selector { name, labels } = selector.parse().ok()?;
-        let label = |key| labels.get(&format!("com.hashicorp.nomad.{key}"));
-        let project = format!("{}/{}", label("namespace")?, label("job_id")?);
-        let name = QualifiedName::new(&name?, &project)?;
-        (labels.len() == 2).then(|| name.to_string())
-    };
-    of_nomad().unwrap_or_else(|| selector.to_owned())
+    nomad_name(selector).unwrap_or_else(|| selector.to_owned())
+}
+
+fn nomad_name(selector: &str) -> Option<String> {
+    let Selector { name, labels } = selector.parse().ok()?;
+    let label = |key| labels.get(&format!("com.hashicorp.nomad.{key}"));
+    let project = format!("{}/{}", label("namespace")?, label("job_id")?);
+    let name = QualifiedName::new(&name?, &project)?;
+    (labels.len() == 2).then(|| name.to_string())
 }
 
 /// Returns the engine name and container ID recorded in an endpoint's labels.
@@ -163,32 +171,36 @@ pub fn is_oversized(endpoint: &Endpoint) -> bool {
 
 /// Returns the key of each invalid `weft.*` label, with the reason.
 pub fn invalid<'a>(labels: &'a Labels, network: &Network) -> Vec<(&'a str, String)> {
-    let reason = |key: &str, value: &str| {
-        let plain = parse::trim(key).to_ascii_lowercase();
-        if let Some(name) = key.strip_prefix(NAMED_PORT_PREFIX) {
-            return port_name(name).and_then(|()| port(value)).err();
-        }
-        if !plain.starts_with("weft.") || is_reserved(key) || key == weft_zone::LINKS_LABEL {
-            return None;
-        }
-        match SETTINGS.iter().find(|(known, _)| *known == plain) {
-            None if ServiceLabels::is_key(key) => None,
-            None => Some("weft has no such container label".to_owned()),
-            Some((known, _)) if *known != key => Some(format!("the key must be written {known}")),
-            Some((_, parser)) => parser(value).err(),
-        }
-    };
     let mut invalid: Vec<_> = labels
         .iter()
-        .filter_map(|(key, value)| Some((key.as_str(), reason(key, value)?)))
+        .filter_map(|(key, value)| Some((key.as_str(), why_invalid(key, value)?)))
         .collect();
     invalid.extend(ServiceLabels::parse(labels).err());
+
     let is_auxiliary = |ip| network.pools.iter().any(|pool| pool.is_auxiliary(ip));
     if let Some(ip) = floating_addresses(labels).find(|ip| !is_auxiliary(*ip)) {
         let why = format!("network {} does not reserve {ip} with --aux-address", network.name);
         invalid.push(("weft.floating", why));
     }
     invalid
+}
+
+/// Checks one label on its own. Returns `None` if it is valid or not meant for weft.
+fn why_invalid(key: &str, value: &str) -> Option<String> {
+    let canonical_key = parse::trim(key).to_ascii_lowercase();
+    if let Some(name) = key.strip_prefix(NAMED_PORT_PREFIX) {
+        return port_name(name).and_then(|()| port(value)).err();
+    }
+    if !canonical_key.starts_with("weft.") || is_reserved(key) || key == weft_zone::LINKS_LABEL {
+        return None;
+    }
+
+    match SETTINGS.iter().find(|(known, _)| *known == canonical_key) {
+        None if ServiceLabels::is_key(key) => None,
+        None => Some("weft has no such container label".to_owned()),
+        Some((known, _)) if *known != key => Some(format!("the key must be written {known}")),
+        Some((_, parser)) => parser(value).err(),
+    }
 }
 
 /// Returns whether only weft may set the label.
@@ -271,6 +283,7 @@ pub fn scraped_ports(labels: &Labels) -> Option<BTreeSet<u16>> {
         (Some("true"), Some("https")) => 443,
         _ => return None,
     };
+
     let number = |text: &str| Some(text.trim().parse::<NonZeroU16>().ok()?.get());
     match setting("port") {
         Some(list) => list.split(',').map(number).collect(),

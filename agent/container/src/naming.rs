@@ -31,14 +31,14 @@ impl Names {
     ///
     /// Fails if `name` cannot be used as a DNS name.
     pub fn of(name: Option<&str>, id: &str) -> Result<Self, InvalidName> {
-        let plain = |name| Self { name, aliases: Vec::new(), service: None };
-        match name.map(|name| (name, name.parse::<Label>())) {
-            None => Ok(plain(of_id(id))),
-            Some((_, Ok(label))) => Ok(plain(label)),
-            Some((name, Err(_))) => {
-                Ok(Self { aliases: vec![DnsName::askable(name)?], ..plain(of_id(id)) })
+        let mut names = Self { name: of_id(id), aliases: Vec::new(), service: None };
+        if let Some(name) = name {
+            match name.parse::<Label>() {
+                Ok(label) => names.name = label,
+                Err(_) => names.aliases.push(DnsName::askable(name)?),
             }
         }
+        Ok(names)
     }
 
     /// Adds aliases, skipping duplicates and the short container ID that engines add automatically.
@@ -53,8 +53,8 @@ impl Names {
     ) -> Result<Self, InvalidName> {
         for text in aliases {
             let alias = DnsName::askable(text)?;
-            let own = alias.as_str() == self.name.as_str() || self.aliases.contains(&alias);
-            if !own && Some(text.as_str()) != id.get(..SHORT) {
+            let is_known = alias.as_str() == self.name.as_str() || self.aliases.contains(&alias);
+            if !is_known && Some(text.as_str()) != id.get(..SHORT) {
                 self.aliases.push(alias);
             }
         }
@@ -73,23 +73,46 @@ impl Service {
     /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
     /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
     pub fn of(labels: &Labels) -> Self {
-        let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
-            Some(stack) => {
-                let inner = whole.strip_prefix(stack.as_str()).and_then(|s| s.strip_prefix('_'));
-                (inner.unwrap_or(whole), Some(stack), Some(whole.clone()))
-            }
-            None => (whole.as_str(), None, None),
-        });
-        let of_compose =
-            || labels.get(SERVICE).map(|name| (name.as_str(), labels.get(PROJECT), None));
-        let own = labels::service(labels);
-        let Some((name, project, whole)) = of_swarm.or_else(of_compose) else {
-            return Self { name: own, others: Vec::new() };
+        let chosen = labels::service(labels);
+        let Some(declared) =
+            DeclaredService::in_swarm(labels).or_else(|| DeclaredService::in_compose(labels))
+        else {
+            return Self { name: chosen, others: Vec::new() };
         };
-        let project = project.filter(|_| !is_one_off(labels));
-        let qualified = project.map(|project| format!("{name}.{project}"));
-        let others = qualified.into_iter().chain(whole).collect();
-        Self { name: own.or_else(|| name.parse().ok()), others }
+
+        let mut others = Vec::new();
+        if let Some(project) = declared.project
+            && !is_one_off(labels)
+        {
+            others.push(format!("{}.{project}", declared.name));
+        }
+        others.extend(declared.prefixed_name.cloned());
+
+        Self { name: chosen.or_else(|| declared.name.parse().ok()), others }
+    }
+}
+
+/// A service as its Compose file or stack file names it.
+struct DeclaredService<'a> {
+    name: &'a str,
+    project: Option<&'a String>,
+    /// Swarm's name for the service of a stack, `STACK_SERVICE`.
+    prefixed_name: Option<&'a String>,
+}
+
+impl<'a> DeclaredService<'a> {
+    fn in_swarm(labels: &'a Labels) -> Option<Self> {
+        let full_name = labels.get(SWARM_SERVICE)?;
+        let Some(stack) = labels.get(STACK) else {
+            return Some(Self { name: full_name, project: None, prefixed_name: None });
+        };
+
+        let name = full_name.strip_prefix(&format!("{stack}_")).unwrap_or(full_name);
+        Some(Self { name, project: Some(stack), prefixed_name: Some(full_name) })
+    }
+
+    fn in_compose(labels: &'a Labels) -> Option<Self> {
+        Some(Self { name: labels.get(SERVICE)?, project: labels.get(PROJECT), prefixed_name: None })
     }
 }
 
@@ -119,13 +142,9 @@ fn one_off_label(labels: &Labels) -> Option<bool> {
 /// Only its name, `PROJECT_SERVICE_tmpNUMBER`, distinguishes it from a replica.
 pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Labels) {
     let Some((project, service)) = labels.get(PROJECT).zip(labels.get(SERVICE)) else { return };
-    let is_job = |name: &str| {
-        let Some((start, number)) = name.rsplit_once("tmp") else { return false };
-        let is_own =
-            |joint| start.eq_ignore_ascii_case(&format!("{project}{joint}{service}{joint}"));
-        number.parse::<u32>().is_ok() && ['_', '-'].into_iter().any(is_own)
-    };
-    // A name that is no DNS label has become an alias.
+    let is_job = |name: &str| is_job_name(name, project, service);
+
+    // Check the aliases too, because a name that is no DNS label has become one.
     if is_job(name.as_str()) || aliases.iter().any(|alias| is_job(alias.as_str())) {
         aliases.retain(|alias| !alias.as_str().eq_ignore_ascii_case(service));
         labels.remove(CONTAINER_NUMBER);
@@ -133,25 +152,40 @@ pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Label
     }
 }
 
+fn is_job_name(name: &str, project: &str, service: &str) -> bool {
+    let Some((prefix, number)) = name.rsplit_once("tmp") else { return false };
+    let expected = [format!("{project}_{service}_"), format!("{project}-{service}-")];
+    number.parse::<u32>().is_ok()
+        && expected.iter().any(|expected| prefix.eq_ignore_ascii_case(expected))
+}
+
 /// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
-///
-/// Compose gives each replica its service's name, and labels that it never puts on an image.
-/// Without those, the Compose labels come from the image, and do not count.
 pub fn join_service(name: &Label, aliases: &mut Vec<DnsName>, labels: &Labels) -> Option<Label> {
-    let is_own = |it: &DnsName| it.as_str() == name.as_str() || aliases.contains(it);
-    let of_compose = labels.get(SERVICE).and_then(|it| DnsName::askable(it).ok());
-    let is_replica = [CONTAINER_NUMBER, ONE_OFF].iter().any(|key| labels.contains_key(*key));
-    if !of_compose.is_some_and(|it| is_replica && is_own(&it) || is_one_off(labels)) {
+    if !is_from_compose(name, aliases, labels) {
         return labels::service(labels);
     }
+
     let service = Service::of(labels);
-    for alias in service.others.iter().filter_map(|it| DnsName::askable(it).ok()) {
-        let length: usize = aliases.iter().chain([&alias]).map(|it| it.as_str().len()).sum();
+    for alias in service.others.iter().filter_map(|alias| DnsName::askable(alias).ok()) {
+        let length: usize = aliases.iter().chain([&alias]).map(|alias| alias.as_str().len()).sum();
         if !aliases.contains(&alias) && length <= MAX_FIELD_BYTES {
             aliases.push(alias);
         }
     }
     service.name
+}
+
+/// Returns whether Compose created the container, rather than only built its image.
+///
+/// Compose gives each replica its service's name, and labels that it never puts on an image.
+fn is_from_compose(name: &Label, aliases: &[DnsName], labels: &Labels) -> bool {
+    let Some(Ok(service)) = labels.get(SERVICE).map(|service| DnsName::askable(service)) else {
+        return false;
+    };
+
+    let has_service_name = service.as_str() == name.as_str() || aliases.contains(&service);
+    let has_replica_label = labels.contains_key(CONTAINER_NUMBER) || labels.contains_key(ONE_OFF);
+    (has_service_name && has_replica_label) || is_one_off(labels)
 }
 
 /// Renames a container to its ID after a name conflict on this host. Conflicts occur because each

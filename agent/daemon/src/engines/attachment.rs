@@ -49,9 +49,9 @@ impl AttachmentKey {
     ///
     /// Fails if the agent is unreachable.
     pub(crate) async fn find(&self, agent: &Client) -> Result<Vec<EndpointStatus>, ClientError> {
-        let mut found = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
-        found.retain(|endpoint| self.is_of(&endpoint.labels));
-        Ok(found)
+        let mut endpoints = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
+        endpoints.retain(|endpoint| self.is_of(&endpoint.labels));
+        Ok(endpoints)
     }
 
     /// Returns the other local endpoints that the same engine created for this container.
@@ -63,12 +63,13 @@ impl AttachmentKey {
         &self,
         agent: &Client,
     ) -> Result<Vec<EndpointStatus>, ClientError> {
-        let mut found = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
-        found.retain(|endpoint| {
-            let engine = endpoint.labels.get(ENGINE).is_some_and(|engine| engine == self.engine);
-            engine && !self.is_of(&endpoint.labels)
+        let mut endpoints = local_endpoints_with_label(agent, CONTAINER, &self.container).await?;
+        endpoints.retain(|endpoint| {
+            let is_same_engine =
+                endpoint.labels.get(ENGINE).is_some_and(|engine| engine == self.engine);
+            is_same_engine && !self.is_of(&endpoint.labels)
         });
-        Ok(found)
+        Ok(endpoints)
     }
 
     /// Detaches this attachment's endpoint. Succeeds if it does not exist.
@@ -105,25 +106,29 @@ pub(crate) async fn attach(
 }
 
 /// Returns the local endpoints that `engine` created on its network `network`, each with its
-/// container ID and interface name.
+/// key.
 ///
 /// # Errors
 ///
 /// Fails if the agent is unreachable.
 pub(crate) async fn attachments_of(
     agent: &Client,
-    engine: &str,
+    engine: &'static str,
     network: &str,
-) -> Result<Vec<(EndpointStatus, String, String)>, ClientError> {
-    let own = |labels: &Labels| labels.get(ENGINE).is_some_and(|own| own == engine);
-    let found = local_endpoints_with_label(agent, NETWORK, network).await?.into_iter().filter_map(
-        |endpoint| {
-            let container = endpoint.labels.get(CONTAINER)?.clone();
-            let ifname = endpoint.labels.get(IFNAME)?.clone();
-            own(&endpoint.labels).then_some((endpoint, container, ifname))
-        },
-    );
-    Ok(found.collect())
+) -> Result<Vec<(EndpointStatus, AttachmentKey)>, ClientError> {
+    let mut attachments = Vec::new();
+    for endpoint in local_endpoints_with_label(agent, NETWORK, network).await? {
+        if endpoint.labels.get(ENGINE).is_some_and(|creator| creator == engine)
+            && let Some(container) = endpoint.labels.get(CONTAINER).cloned()
+            && let Some(ifname) = endpoint.labels.get(IFNAME).cloned()
+        {
+            attachments.push((
+                endpoint,
+                AttachmentKey { engine, network: network.to_owned(), container, ifname },
+            ));
+        }
+    }
+    Ok(attachments)
 }
 
 /// Detaches a local endpoint. Succeeds if it no longer exists.

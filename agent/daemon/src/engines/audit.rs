@@ -66,10 +66,11 @@ pub(crate) async fn follow(mut snapshots: Snapshots, findings: Reporter, stop: C
     let work = async {
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
-            let mut all = audit.unknown_identities(&snapshot);
-            all.extend(audit.bypasses(&snapshot).await);
-            findings.set(all);
+            let mut problems = audit.unknown_identities(&snapshot);
+            problems.extend(audit.bypasses(&snapshot).await);
+            findings.set(problems);
             drop(snapshot);
+
             time::sleep(INTERVAL).await;
             let next = audit.next.take();
             let pause = next.map_or(Duration::MAX, |next| next.duration_since(Instant::now()));
@@ -91,7 +92,9 @@ struct Audit {
     next: Option<Instant>,
 }
 
+/// The interfaces of a sandbox, as last read.
 struct Reading {
+    /// The time of the first reading with these siblings.
     first: Instant,
     expires: Instant,
     /// The sandbox's endpoints at the time. A change to them changes the interfaces.
@@ -106,34 +109,38 @@ impl Audit {
 
     fn unknown_identities(&mut self, snapshot: &Snapshot) -> Vec<Found> {
         let before = std::mem::take(&mut self.undecided);
-        let mut all = Vec::new();
+        let mut findings = Vec::new();
         for local in containers(snapshot) {
             let id = local.endpoint.id;
             let Some(finding) = unknown_identity(&snapshot.cluster, local) else { continue };
             let since = before.get(&id).copied().unwrap_or_else(Instant::now);
             self.undecided.insert(id, since);
+
             if since.elapsed() < START_GRACE {
                 self.wake_at(since + START_GRACE);
             } else {
-                all.push(finding);
+                findings.push(finding);
             }
         }
-        all
+        findings
     }
 
     async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
         let mut before = std::mem::take(&mut self.sandboxes);
-        let mut all = Vec::new();
+        let mut findings = Vec::new();
         let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
         for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
             by_sandbox.entry(&endpoint.sandbox).or_default().insert(endpoint.id);
         }
+
         for local in containers(snapshot) {
             if !egress_paths::is_restricted(&snapshot.cluster, &local.endpoint) {
                 continue;
             }
+
             let siblings = &by_sandbox[&local.endpoint.sandbox];
-            let known = before.remove(&local.endpoint.id).filter(|it| it.siblings == *siblings);
+            let known =
+                before.remove(&local.endpoint.id).filter(|reading| reading.siblings == *siblings);
             let mut reading = match known {
                 Some(reading) if Instant::now() < reading.expires => reading,
                 stale => {
@@ -141,15 +148,17 @@ impl Audit {
                     read(local, first, siblings.clone()).await
                 }
             };
+
             if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
-                // No snapshot shows that the container has left a network of its engine.
+                // Read again soon, because no snapshot shows when it leaves one of its engine's
+                // networks.
                 reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
-                all.push(bypass);
+                findings.push(bypass);
             }
             self.wake_at(reading.expires);
             self.sandboxes.insert(local.endpoint.id, reading);
         }
-        all
+        findings
     }
 }
 
@@ -167,8 +176,9 @@ async fn read(local: &LocalEndpoint, first: Instant, siblings: BTreeSet<Endpoint
 }
 
 fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {
-    let all = snapshot.state.endpoints.by_id.values();
-    all.filter(|local| local.state == EndpointState::Attached && local.sandbox != Sandbox::Host)
+    let endpoints = snapshot.state.endpoints.by_id.values();
+    endpoints
+        .filter(|local| local.state == EndpointState::Attached && local.sandbox != Sandbox::Host)
 }
 
 fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
@@ -192,8 +202,10 @@ fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
         ),
         (None, _) => return None,
     };
+
     let policy = undecided_policy(cluster, endpoint, |_| true)?;
-    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    let name = &endpoint.name;
+    let network = &cluster.network(endpoint.network)?.name;
     let problem = format!(
         "cannot determine whether policy {policy} selects container {name}, because {cause}; deny \
          policies that might select it apply, and allow policies do not"
@@ -204,8 +216,9 @@ fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
 /// Reports an allow policy that selects only a container which shares the endpoint. A deny policy
 /// needs no finding, because it applies.
 fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
-    let policy = undecided_policy(cluster, endpoint, |it| it.action == PolicyAction::Allow)?;
-    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    let policy = undecided_policy(cluster, endpoint, |rule| rule.action == PolicyAction::Allow)?;
+    let name = &endpoint.name;
+    let network = &cluster.network(endpoint.network)?.name;
     Some(found(
         FindingId::IdentityUnknown,
         subject(name, network),
@@ -226,7 +239,7 @@ fn undecided_policy<'a>(
     is_counted: fn(&PolicyRule) -> bool,
 ) -> Option<&'a Label> {
     let identity = cluster.identity(endpoint);
-    let is_unknown = |own: &Selector| own.matches(identity) == Match::Unknown;
+    let is_unknown = |selector: &Selector| selector.matches(identity) == Match::Unknown;
     let mut rules = cluster.rules(endpoint.network).filter(|(_, rule)| is_counted(rule));
     rules.find(|(_, rule)| rule.selectors().any(is_unknown)).map(|(name, _)| name)
 }

@@ -1,4 +1,8 @@
 //! Finds the interfaces through which a container can bypass an egress policy.
+//!
+//! A policy applies only to its own network's interface. Another interface bypasses it unless that one
+//! has policies which are at least as strict for every destination. It is enough to compare the two at
+//! each address and port where a range starts or ends, and for each allowed name.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,37 +49,47 @@ pub(super) fn bypass(
     local: &LocalEndpoint,
     inside: &NetnsState,
 ) -> Option<Found> {
-    let (cluster, endpoint) = (&snapshot.cluster, &local.endpoint);
+    let cluster = &snapshot.cluster;
+    let endpoint = &local.endpoint;
     let network = &cluster.network(endpoint.network)?.name;
     let (policies, paths): (Vec<_>, Vec<_>) =
         wider_paths(snapshot, endpoint, inside).into_iter().unzip();
     let policy = policies.first()?;
-    let has_gateway_bridge =
-        matches!(local.sandbox, Sandbox::Engine(_)) && local.gateway_priority.is_none();
-    let other_networks = "disconnect the container from its other networks, or give those \
-                          that are weft networks the same deny and allow policies";
-    let remedy = if has_gateway_bridge {
-        let switch = if cluster.has_swarm_tasks(endpoint.network) {
-            format!(
-                "create the Swarm network again with the same subnet and `-o weft.gateway=true -o \
-                 weft.network={network}`"
-            )
-        } else {
-            format!(
-                "run `{}` to make weft the gateway, then restart the container",
-                command!("weft network update {} --docker", network)
-            )
-        };
-        format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")
-    } else {
-        other_networks.to_owned()
-    };
+
     let name = &endpoint.name;
     let problem = format!(
         "container {name} can bypass egress policy {policy} of network {network} through {}",
         paths.join(" and ")
     );
-    Some(found(FindingId::EgressBypass, subject(name, network), problem, remedy))
+    Some(found(
+        FindingId::EgressBypass,
+        subject(name, network),
+        problem,
+        remedy(cluster, local, network),
+    ))
+}
+
+fn remedy(cluster: &Cluster, local: &LocalEndpoint, network: &Label) -> String {
+    let has_gateway_bridge =
+        matches!(local.sandbox, Sandbox::Engine(_)) && local.gateway_priority.is_none();
+    let other_networks = "disconnect the container from its other networks, or give those \
+                          that are weft networks the same deny and allow policies";
+    if !has_gateway_bridge {
+        return other_networks.to_owned();
+    }
+
+    let switch = if cluster.has_swarm_tasks(local.endpoint.network) {
+        format!(
+            "create the Swarm network again with the same subnet and `-o weft.gateway=true -o \
+             weft.network={network}`"
+        )
+    } else {
+        format!(
+            "run `{}` to make weft the gateway, then restart the container",
+            command!("weft network update {} --docker", network)
+        )
+    };
+    format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")
 }
 
 /// Describes each interface of the sandbox that admits egress which `endpoint` is denied, with the
@@ -87,24 +101,42 @@ fn wider_paths<'a>(
 ) -> Vec<(&'a Label, String)> {
     let cluster = &snapshot.cluster;
     let own = rules(cluster, endpoint);
-    let describe = |(name, interface): (&String, &InterfaceState)| {
-        // Loopback and tunnel devices have no MAC address. A tunnel's packets leave through another
-        // interface.
-        interface.mac.filter(|mac| *mac != [0; 6] && *mac != endpoint.mac.octets())?;
-        let mut ips = interface.addresses.iter().map(|net| net.addr());
-        let ip = ips.find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))?;
-        let mut siblings = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
-        let sibling = siblings.find(|other| {
+
+    let mut paths = Vec::new();
+    for (name, interface) in &inside.interfaces {
+        let Some(ip) = other_path_address(interface, endpoint) else { continue };
+
+        let mut endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
+        let sibling = endpoints.find(|other| {
             other.sandbox == endpoint.sandbox && interface.mac == Some(other.mac.octets())
         });
-        let network = sibling.and_then(|sibling| cluster.network(sibling.network));
-        let Some((sibling, network)) = sibling.zip(network) else {
-            return Some((bypassed(&own, &[], |_| true)?, format!("interface {name} ({ip})")));
-        };
-        let policy = bypassed(&own, &rules(cluster, sibling), |it| has_egress(network, it))?;
-        Some((policy, format!("interface {name} (network {})", network.name)))
-    };
-    inside.interfaces.iter().filter_map(describe).collect()
+        if let Some(sibling) = sibling
+            && let Some(network) = cluster.network(sibling.network)
+        {
+            if let Some(policy) =
+                bypassed(&own, &rules(cluster, sibling), |family| has_egress(network, family))
+            {
+                paths.push((policy, format!("interface {name} (network {})", network.name)));
+            }
+        } else if let Some(policy) = bypassed(&own, &[], |_| true) {
+            paths.push((policy, format!("interface {name} ({ip})")));
+        }
+    }
+    paths
+}
+
+/// Returns an address of `interface`, if traffic can leave through it and it is not that of
+/// `endpoint`.
+fn other_path_address(interface: &InterfaceState, endpoint: &Endpoint) -> Option<IpAddr> {
+    // Skip loopback and tunnel devices, which have no MAC address. A tunnel's packets leave through
+    // another interface.
+    let mac = interface.mac?;
+    if mac == [0; 6] || mac == endpoint.mac.octets() {
+        return None;
+    }
+
+    let mut ips = interface.addresses.iter().map(|net| net.addr());
+    ips.find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
 }
 
 fn has_egress(network: &Network, family: Family) -> bool {
@@ -118,39 +150,69 @@ fn bypassed<'a>(
     other: &[Rule<'a>],
     is_routed: impl Fn(Family) -> bool,
 ) -> Option<&'a Label> {
-    // The policies that apply change only where a range starts, and after its end.
-    let mut edges: BTreeMap<(Family, u128), Vec<(usize, i32)>> = BTreeMap::new();
-    let all: Vec<Rule<'a>> = [own, other].concat();
-    for (index, (_, policy)) in all.iter().enumerate() {
-        for range in policy.ranges().iter().filter(|range| is_routed(range.family())) {
-            let (family, net) = (range.family(), range.net());
-            edges.entry((family, number(net.network()))).or_default().push((index, 1));
-            let after = number(net.broadcast()).saturating_add(1);
-            edges.entry((family, after)).or_default().push((index, -1));
+    let combined: Vec<Rule<'a>> = [own, other].concat();
+
+    // Sweep through the addresses, and count each rule's ranges that contain the current one.
+    let mut open_ranges = vec![0; combined.len()];
+    let mut applying = BTreeSet::new();
+    let mut compared = BTreeSet::new();
+    for edges in range_edges(&combined, &is_routed).into_values() {
+        for Edge { rule, change } in edges {
+            open_ranges[rule] += change;
+            if open_ranges[rule] > 0 {
+                applying.insert(rule);
+            } else {
+                applying.remove(&rule);
+            }
+        }
+        if !compared.insert(applying.clone()) {
+            continue;
+        }
+
+        let own_here = Vec::from_iter(applying.range(..own.len()).map(|rule| combined[*rule]));
+        let other_here = Vec::from_iter(applying.range(own.len()..).map(|rule| combined[*rule]));
+        if let Some(policy) = bypassed_on_a_port(&own_here, &other_here) {
+            return Some(policy);
         }
     }
-    let (mut depths, mut open, mut tried) = (vec![0; all.len()], BTreeSet::new(), BTreeSet::new());
-    let by_address = edges.into_values().find_map(|changes| {
-        for (index, change) in changes {
-            depths[index] += change;
-            if depths[index] > 0 {
-                open.insert(index)
-            } else {
-                open.remove(&index)
-            };
+
+    bypassed_by_name(own, other, is_routed)
+}
+
+/// The start or the end of an address range.
+struct Edge {
+    /// The index of the range's rule.
+    rule: usize,
+    /// 1 at the range's first address, and -1 after its last.
+    change: i32,
+}
+
+/// Returns the edges of the routed ranges in `rules`, by address.
+fn range_edges(
+    rules: &[Rule<'_>],
+    is_routed: &impl Fn(Family) -> bool,
+) -> BTreeMap<(Family, u128), Vec<Edge>> {
+    let mut edges: BTreeMap<_, Vec<Edge>> = BTreeMap::new();
+    for (rule, (_, policy)) in rules.iter().enumerate() {
+        for range in policy.ranges().iter().filter(|range| is_routed(range.family())) {
+            let first = number(range.net().network());
+            let after = number(range.net().broadcast()).saturating_add(1);
+            edges.entry((range.family(), first)).or_default().push(Edge { rule, change: 1 });
+            edges.entry((range.family(), after)).or_default().push(Edge { rule, change: -1 });
         }
-        if !tried.insert(open.clone()) {
-            return None;
-        }
-        let applying: Vec<Rule<'a>> = open.iter().map(|index| all[*index]).collect();
-        let (own, other) = applying.split_at(open.range(..own.len()).count());
-        ports(applying.iter().map(|(_, policy)| *policy)).into_iter().find_map(|port| {
-            let (is_enforced, name) = restriction(own, port)?;
-            let is_covered = restriction(other, port).is_some_and(|it| it.0 >= is_enforced);
-            (!is_covered).then_some(name)
-        })
-    });
-    by_address.or_else(|| bypassed_by_name(own, other, is_routed))
+    }
+    edges
+}
+
+/// Compares the rules for one address. Returns a policy of `own` that is stricter for some port.
+fn bypassed_on_a_port<'a>(own: &[Rule<'a>], other: &[Rule<'a>]) -> Option<&'a Label> {
+    let policies = own.iter().chain(other).map(|(_, policy)| *policy);
+    ports(policies).into_iter().find_map(|port| {
+        let required = restriction(own, port)?;
+        let is_covered = restriction(other, port)
+            .is_some_and(|given| given.is_enforced || !required.is_enforced);
+        (!is_covered).then_some(required.policy)
+    })
 }
 
 /// Returns a policy of `own` that restricts all addresses on a port for which `other` allows a
@@ -161,19 +223,46 @@ fn bypassed_by_name<'a>(
     is_routed: impl Fn(Family) -> bool,
 ) -> Option<&'a Label> {
     let is_whole = |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
-    other.iter().find_map(|(_, allow)| {
-        let domains = allow.domains().iter().map(|it| Some(it.to_string()));
-        domains.chain(allow.is_to_host().then_some(None)).find_map(|domain| {
-            let names = |it: &PolicyRule| {
-                domain.as_ref().map_or_else(|| it.is_to_host(), |name| it.covers_name(name))
-            };
-            let applies = |(_, it): &Rule<'a>| names(it) || it.ranges().iter().any(is_whole);
-            let applying: Vec<_> = own.iter().copied().filter(applies).collect();
+
+    for (_, allow) in other {
+        for destination in Named::in_rule(allow) {
+            let mut applying = own.to_vec();
+            applying.retain(|(_, policy)| {
+                destination.is_in(policy) || policy.ranges().iter().any(is_whole)
+            });
+
             let ports = ports(applying.iter().map(|(_, policy)| *policy).chain([*allow]));
             let mut opened = ports.into_iter().filter(|port| allow.ports.covers(*port));
-            opened.find_map(|port| Some(restriction(&applying, port)?.1))
-        })
-    })
+            if let Some(restriction) = opened.find_map(|port| restriction(&applying, port)) {
+                return Some(restriction.policy);
+            }
+        }
+    }
+    None
+}
+
+/// A destination that a policy gives by name.
+enum Named {
+    Domain(String),
+    Host,
+}
+
+impl Named {
+    fn in_rule(policy: &PolicyRule) -> Vec<Self> {
+        let mut named =
+            Vec::from_iter(policy.domains().iter().map(|domain| Self::Domain(domain.to_string())));
+        if policy.is_to_host() {
+            named.push(Self::Host);
+        }
+        named
+    }
+
+    fn is_in(&self, policy: &PolicyRule) -> bool {
+        match self {
+            Self::Domain(name) => policy.covers_name(name),
+            Self::Host => policy.is_to_host(),
+        }
+    }
 }
 
 /// Returns one of each run of ports that `policies` treat alike.
@@ -181,12 +270,20 @@ fn ports<'a>(policies: impl Iterator<Item = &'a PolicyRule>) -> BTreeSet<Option<
     policies.flat_map(|policy| policy.ports.edges()).map(Some).chain([None]).collect_tree()
 }
 
-/// Returns the strictest deny policy for `port` and whether it is enforced, unless one of `rules`
-/// allows the port.
-fn restriction<'a>(rules: &[Rule<'a>], port: Option<PolicyPort>) -> Option<(bool, &'a Label)> {
-    let matching = || rules.iter().filter(|(_, policy)| policy.ports.covers(port));
-    let is_allowed = matching().any(|(_, policy)| policy.action == PolicyAction::Allow);
-    matching().map(|(name, policy)| (!policy.audit, *name)).max().filter(|_| !is_allowed)
+/// A deny policy that applies. An enforced one is greater than one that only audits.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Restriction<'a> {
+    is_enforced: bool,
+    policy: &'a Label,
+}
+
+/// Returns the strictest deny policy for `port`, unless one of `rules` allows the port.
+fn restriction<'a>(rules: &[Rule<'a>], port: Option<PolicyPort>) -> Option<Restriction<'a>> {
+    let matching = rules.iter().filter(|(_, rule)| rule.ports.covers(port));
+    if matching.clone().any(|(_, rule)| rule.action == PolicyAction::Allow) {
+        return None;
+    }
+    matching.map(|(policy, rule)| Restriction { is_enforced: !rule.audit, policy }).max()
 }
 
 fn number(ip: IpAddr) -> u128 {

@@ -53,7 +53,8 @@ pub(crate) struct Account {
 impl Account {
     /// Returns the account of a container that was removed as it exited, if it has failed.
     pub(super) fn of_removed(history: &[Event]) -> Option<Self> {
-        let ending = last_ending(history).filter(|it| matches!(it, Ending::Failed(_)))?;
+        let ending = last_ending(history).filter(|ending| matches!(ending, Ending::Failed(_)))?;
+
         // `--rm` excludes a restart policy, so a container that exited before was removed on request.
         let runs = history.split(|event| *event == Event::Start);
         let exits = runs.filter(|run| !run.contains(&Event::Stop) && last_ending(run).is_some());
@@ -157,11 +158,14 @@ impl Inspection {
         if !self.signals_end_restarts {
             return Ending::Clean;
         }
+
         let mut last_run = history.iter().rev().take_while(|event| **event != Event::Start);
         if self.container.restart_count == 0 || last_run.any(|event| *event == Event::Signal) {
             return last_ending(history).unwrap_or(Ending::Unknown);
         }
-        // A request between two runs of a crash loop may leave no event.
+
+        // Assume a stop between two runs of a crash loop, which may leave no event. If the history has
+        // been cut short, it could also have lost a signal.
         let is_whole = history.contains(&Event::Start) || history.contains(&Event::Stop);
         if is_whole { Ending::Clean } else { Ending::Unknown }
     }
@@ -182,19 +186,22 @@ impl Inspection {
 
 /// Returns the ending of the last run that has an exit in `history`.
 pub(super) fn last_ending(history: &[Event]) -> Option<Ending> {
-    let mut runs = history.rsplit(|event| *event == Event::Start);
-    runs.find_map(|run| {
-        let status = run.iter().find_map(|event| match event {
-            Event::Exit(status) => Some(*status),
-            Event::Start | Event::Stop | Event::Signal | Event::OutOfMemory => None,
-        })?;
-        Some(match Failure::of_status(status) {
-            _ if run.contains(&Event::Stop) => Ending::Clean,
-            _ if status == KILLED && run.contains(&Event::OutOfMemory) => {
-                Ending::Failed(Failure::OutOfMemory)
-            }
-            failure => failure.map_or(Ending::Clean, Ending::Failed),
-        })
+    history.rsplit(|event| *event == Event::Start).find_map(ending_of)
+}
+
+/// Returns the ending of one run, if its events include an exit.
+fn ending_of(run: &[Event]) -> Option<Ending> {
+    let status = run.iter().find_map(|event| match event {
+        Event::Exit(status) => Some(*status),
+        Event::Start | Event::Stop | Event::Signal | Event::OutOfMemory => None,
+    })?;
+
+    Some(if run.contains(&Event::Stop) {
+        Ending::Clean
+    } else if status == KILLED && run.contains(&Event::OutOfMemory) {
+        Ending::Failed(Failure::OutOfMemory)
+    } else {
+        Failure::of_status(status).map_or(Ending::Clean, Ending::Failed)
     })
 }
 

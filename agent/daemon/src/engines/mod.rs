@@ -44,11 +44,15 @@ impl Role {
         let path = program.map(Path::new);
         let name = path.and_then(Path::file_name);
         let directory = path.and_then(Path::parent).and_then(Path::file_name);
-        match () {
-            () if name.is_some_and(|name| name == "weft-cni") => Self::Cni,
-            () if name.is_some_and(|name| name == "weft-netavark") => Self::Netavark,
-            () if directory.is_some_and(|name| name == "netavark") => Self::Netavark,
-            () => Self::Weft,
+
+        if name == Some(OsStr::new("weft-cni")) {
+            Self::Cni
+        } else if name == Some(OsStr::new("weft-netavark"))
+            || directory == Some(OsStr::new("netavark"))
+        {
+            Self::Netavark
+        } else {
+            Self::Weft
         }
     }
 }

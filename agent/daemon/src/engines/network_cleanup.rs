@@ -54,10 +54,12 @@ pub async fn follow(
         if unused.is_empty() {
             continue;
         }
+
         let of_docker = docker.as_ref().map(docker::Handle::bound).unwrap_or_default();
         let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
         // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
         let Ok(Ok(of_podman)) = of_podman else { continue };
+
         for (id, name) in unused {
             if of_docker.contains(&id) || of_podman.contains(&name) {
                 continue;
@@ -91,11 +93,13 @@ fn podman_networks(dir: &Path) -> io::Result<BTreeSet<Label>> {
         #[serde(default)]
         options: Value,
     }
+
     let files = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeSet::new()),
         files => files?,
     };
-    let mut found = BTreeSet::new();
+
+    let mut networks = BTreeSet::new();
     for file in files {
         let path = file?.path();
         if path.extension().is_none_or(|extension| extension != "json") {
@@ -103,14 +107,14 @@ fn podman_networks(dir: &Path) -> io::Result<BTreeSet<Label>> {
         }
         match serde_json::from_slice::<Stored>(&fs::read(&path)?) {
             Ok(Stored { name, options }) => {
-                found.insert(Label::standing_for(network_option(&options).unwrap_or(&name)));
+                networks.insert(Label::standing_for(network_option(&options).unwrap_or(&name)));
             }
             Err(error) => {
                 tracing::debug!(path = %path.display(), error = %Chain(&error), "skipping invalid Podman network file");
             }
         }
     }
-    Ok(found)
+    Ok(networks)
 }
 
 #[cfg(test)]

@@ -105,6 +105,7 @@ impl DesiredNetwork {
         let differs = |wanted: String, has: String| {
             Err(DesiredNetworkError::Differs { name: self.name.clone(), wanted, has })
         };
+
         let has: Vec<String> =
             network.pools.iter().map(|pool| format!("subnet {}", pool.subnet)).collect();
         for subnet in &self.subnets {
@@ -118,6 +119,7 @@ impl DesiredNetwork {
                 return differs(format!("gateway {gateway}"), has.collect::<Vec<_>>().join(", "));
             }
         }
+
         if self.encrypted == Some(true) && !network.encrypted && !network.driver.is_local() {
             return Err(DesiredNetworkError::Plain { name: self.name.clone() });
         }

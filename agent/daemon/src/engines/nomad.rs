@@ -36,6 +36,7 @@ pub(crate) async fn follow(
             let state = Arc::clone(&snapshots.borrow_and_update().state);
             let endpoints = &state.endpoints.by_id;
             done.retain(|id| endpoints.contains_key(id));
+
             let mut failures = Vec::new();
             for (id, local) in endpoints {
                 let Some(allocation) = allocation(local).filter(|_| !done.contains(id)) else {
@@ -47,6 +48,7 @@ pub(crate) async fn follow(
                     Err(why) => failures.push(failure(local, &container, &why)),
                 }
             }
+
             let has_failed = !failures.is_empty();
             findings.set(failures);
             if has_failed {

@@ -38,36 +38,43 @@ impl PortMapping {
     ///
     /// Fails if the address, protocol or port range is invalid.
     pub(crate) fn requests(&self) -> Result<Vec<PortRequest>, MappingError> {
-        let Self { host_ip, host_port, container_port, protocol, count } = self;
+        let Self { host_ip, host_port, container_port, count, .. } = self;
         let host_ip: Option<IpAddr> = match parse::trim(host_ip) {
             "" => None,
             text => Some(parse::address(text).map_err(|_| MappingError::Address(text.into()))?),
         };
-        let named = |text: &str| {
-            let unsupported =
-                MappingError::Protocol { port: *container_port, protocol: text.into() };
-            parse::protocol(text).map_err(|_| unsupported)
-        };
-        let mut protocols: BTreeSet<_> =
-            parse::list(protocol).map(named).collect::<Result<_, _>>()?;
-        if protocols.is_empty() {
-            protocols.insert(Protocol::Tcp);
-        }
+        let protocols = self.protocols()?;
+
         let nth = |first: u16, n: u16| {
             first.checked_add(n).ok_or(MappingError::Beyond { first, count: *count })
         };
-        let request = |(protocol, n): (Protocol, u16)| {
-            Ok(PortRequest {
-                host_ip,
-                host_port: Some(nth(*host_port, n)?),
-                host_port_last: None,
-                container_port: nth(*container_port, n)?,
-                protocol,
-            })
-        };
-        let all =
-            protocols.into_iter().flat_map(|protocol| (0..*count).map(move |n| (protocol, n)));
-        all.map(request).collect()
+        let mut requests = Vec::new();
+        for protocol in protocols {
+            for offset in 0..*count {
+                requests.push(PortRequest {
+                    host_ip,
+                    host_port: Some(nth(*host_port, offset)?),
+                    host_port_last: None,
+                    container_port: nth(*container_port, offset)?,
+                    protocol,
+                });
+            }
+        }
+        Ok(requests)
+    }
+
+    fn protocols(&self) -> Result<BTreeSet<Protocol>, MappingError> {
+        let mut protocols = BTreeSet::new();
+        for text in parse::list(&self.protocol) {
+            let unsupported =
+                MappingError::Protocol { port: self.container_port, protocol: text.into() };
+            protocols.insert(parse::protocol(text).map_err(|_| unsupported)?);
+        }
+
+        if protocols.is_empty() {
+            protocols.insert(Protocol::Tcp);
+        }
+        Ok(protocols)
     }
 }
 

@@ -7,7 +7,8 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_api::types::FindingId;
 use weft_control::{
-    Snapshot, cluster::Cluster, names::project_lists::ProjectLists, request::Sandbox,
+    Snapshot, cluster::Cluster, names::project_lists::ProjectLists, refusal::Refusal,
+    request::Sandbox,
 };
 use weft_dns::{Container, ProjectHistory, ProjectList, ProjectNames, short_names};
 use weft_host::container::labels::engine_of;
@@ -15,7 +16,12 @@ use weft_model::{CollectTree as _, NetworkId, dependencies};
 use weft_storage::StateFile;
 
 use super::docker;
-use crate::{control::Control, findings::found, host::clock, snapshots::Input};
+use crate::{
+    control::Control,
+    findings::{Found, found},
+    host::clock,
+    snapshots::Input,
+};
 
 /// The minimum time between two updates.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -26,7 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 struct Stored {
     history: ProjectHistory,
-    /// Docker's last list. At boot, its containers start before its API responds.
+    /// Docker's last list, which is needed at boot, when its containers start before its API responds.
     docker: Vec<Container>,
 }
 
@@ -51,51 +57,39 @@ pub(crate) async fn follow(
 
 async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile<Stored>) {
     let mut stored = file.load_or_relearn().unwrap_or_default();
-    let mut listed = docker.map_or_else(|| watch::channel(Some(Vec::new())).1, |it| it.projects());
-    let (mut snapshots, findings) =
-        (control.follow(Input::Everything), control.findings.reporter());
-    let (mut running, mut peers) = (Running::default(), ProjectLists::default());
+    let mut listed = match docker {
+        Some(docker) => docker.projects(),
+        None => watch::Sender::new(Some(Vec::new())).subscribe(),
+    };
+    let mut snapshots = control.follow(Input::Everything);
+    let findings = control.findings.reporter();
+    let mut running = Running::default();
+    let mut peers = ProjectLists::default();
     let mut published: Option<ProjectList> = None;
+
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let mut next = stored.clone();
-        if let Some(all) = &*listed.borrow_and_update() {
-            next.docker.clone_from(all);
+        if let Some(containers) = &*listed.borrow_and_update() {
+            next.docker.clone_from(containers);
         }
         let containers = containers(&snapshot, &next.docker);
-        let mut existing = ProjectNames::new();
-        if !containers.is_empty() {
-            running.update(&snapshot.cluster);
-            peers.update(snapshot.cluster.members().filter(|member| member.id != snapshot.me));
-            existing.extend(containers.iter().map(|it| (it.project.clone(), [].into())));
-            let all = running.names.values().chain(peers.iter().map(|it| &it.1.present));
-            for (project, names) in all.flatten() {
-                existing
-                    .get_mut(project)
-                    .into_iter()
-                    .for_each(|it| it.extend(names.iter().cloned()));
-            }
-        }
+        let existing = existing_names(&snapshot, &containers, &mut running, &mut peers);
         drop(snapshot);
+
         let now = clock::unix_seconds();
         let project_list = next.history.update(&containers, &existing, now);
         if next != stored {
             file.write_later(next.clone());
             stored = next;
         }
+
         if published.as_ref() != Some(&project_list) {
             let outcome = control.set_project_list(project_list.clone()).await;
             published = outcome.is_ok().then_some(project_list);
-            findings.set(outcome.err().map(|refusal| {
-                found(
-                    FindingId::RecordUnpublished,
-                    "projects of this host",
-                    format!("cannot store the names of this host's projects: {refusal}"),
-                    "remove unused containers; until then, a stopped service's name may lead to \
-                     another project",
-                )
-            }));
+            findings.set(outcome.as_ref().err().map(unpublished));
         }
+
         time::sleep(PAUSE).await;
         let needs_timer = published.is_none() || stored.history.has_lingering(now);
         tokio::select! {
@@ -106,19 +100,56 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
     }
 }
 
+/// Returns the names that the projects of `containers` have anywhere in the cluster.
+fn existing_names(
+    snapshot: &Snapshot,
+    containers: &[Container],
+    running: &mut Running,
+    peers: &mut ProjectLists,
+) -> ProjectNames {
+    let mut existing = ProjectNames::new();
+    if containers.is_empty() {
+        return existing;
+    }
+    existing.extend(containers.iter().map(|container| (container.project.clone(), [].into())));
+
+    running.update(&snapshot.cluster);
+    peers.update(snapshot.cluster.members().filter(|member| member.id != snapshot.me));
+
+    let on_peers = peers.iter().map(|(_, list)| &list.present);
+    for (project, names) in running.names.values().chain(on_peers).flatten() {
+        if let Some(known) = existing.get_mut(project) {
+            known.extend(names.iter().cloned());
+        }
+    }
+    existing
+}
+
+fn unpublished(refusal: &Refusal) -> Found {
+    found(
+        FindingId::RecordUnpublished,
+        "projects of this host",
+        format!("cannot store the names of this host's projects: {refusal}"),
+        "remove unused containers; until then, a stopped service's name may lead to \
+         another project",
+    )
+}
+
 /// Returns Docker's `listed` containers, and the others that have an endpoint.
 fn containers(snapshot: &Snapshot, listed: &[Container]) -> Vec<Container> {
     let local = snapshot.state.endpoints.by_id.values();
-    let others = local.filter(|it| !matches!(it.sandbox, Sandbox::Engine(_))).filter_map(|local| {
-        let (endpoint, engine) = (&local.endpoint, engine_of(&local.endpoint.labels));
-        Some(Container {
-            project: endpoint.project()?,
-            id: engine.map_or_else(|| endpoint.id.to_string(), |(_, id)| id.to_owned()),
-            names: short_names(endpoint),
-            dependencies: dependencies(&endpoint.labels).collect_tree(),
-            lingers: engine.is_some(),
-        })
-    });
+    let others =
+        local.filter(|local| !matches!(local.sandbox, Sandbox::Engine(_))).filter_map(|local| {
+            let endpoint = &local.endpoint;
+            let engine = engine_of(&local.endpoint.labels);
+            Some(Container {
+                project: endpoint.project()?,
+                id: engine.map_or_else(|| endpoint.id.to_string(), |(_, id)| id.to_owned()),
+                names: short_names(endpoint),
+                dependencies: dependencies(&endpoint.labels).collect_tree(),
+                lingers: engine.is_some(),
+            })
+        });
     listed.iter().cloned().chain(others).collect()
 }
 
@@ -126,6 +157,7 @@ impl Running {
     fn update(&mut self, cluster: &Arc<Cluster>) {
         self.names
             .retain(|id, _| cluster.network(*id).is_some() && self.cluster.shares(cluster, *id));
+
         for network in cluster.networks() {
             self.names.entry(network.id).or_insert_with(|| {
                 let mut names = ProjectNames::new();

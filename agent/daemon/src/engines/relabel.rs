@@ -1,7 +1,8 @@
 //! Keeps the labels of endpoints up to date, except Docker's, which its watcher updates.
 //!
 //! Labels change when Podman reports them late, when a new policy selects one that did not fit into
-//! the record, when a container joins or leaves a pod, or when an earlier release stored a spelling that is not canonical.
+//! the record, when a container joins or leaves a pod, or when an earlier release stored a
+//! spelling that is not canonical.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -10,6 +11,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::types::FindingId;
 use weft_container::inspected::{Inventory, shared_identity};
 use weft_control::{
+    Snapshot,
     request::{Description, Sandbox},
     state::{EndpointState, LocalEndpoint},
 };
@@ -53,51 +55,13 @@ pub(crate) async fn follow(
     mut members: Members,
     stop: CancellationToken,
 ) {
-    let mut outcomes: BTreeMap<EndpointId, Outcome> = BTreeMap::new();
+    let mut updater = Updater { control, plane, outcomes: BTreeMap::new(), is_first_pass: true };
     let work = async {
-        // Earlier releases wrote to the state only before this agent started.
-        let mut is_first = true;
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             let inventory = members.borrow_and_update().clone();
-            let endpoints = &snapshot.state.endpoints.by_id;
-            outcomes.retain(|id, _| endpoints.contains_key(id));
-            for (id, local) in endpoints.iter().filter(|(_, local)| is_managed(local)) {
-                let selected = || labels::selected(&snapshot.cluster, local.endpoint.network);
-                let regrouped = inventory.as_deref().and_then(|it| regrouped(local, it, selected));
-                let engine = engine_of(&local.endpoint.labels);
-                let outdated = engine.filter(|_| regrouped.is_some() || is_incomplete(local));
-                let result = if let Some((_, container)) = outdated {
-                    let selected = selected();
-                    match outcomes.get(id) {
-                        Some(Outcome::Done(before))
-                            if *before == selected && regrouped.is_none() =>
-                        {
-                            continue;
-                        }
-                        Some(Outcome::Failed { at, .. }) if at.elapsed() < RETRY_DELAY => continue,
-                        _ => {}
-                    }
-                    let own = regrouped.unwrap_or_else(|| local.endpoint.labels.clone());
-                    let result =
-                        read_again(&control, &plane, local, (container, own), &selected).await;
-                    let failed = |why: &String| failure(&control.findings, local, container, why);
-                    let outcome = result.as_ref().map_or_else(failed, |()| Outcome::Done(selected));
-                    outcomes.insert(*id, outcome);
-                    result
-                } else if is_first {
-                    let mut labels = local.endpoint.labels.clone();
-                    labels::normalise(&mut labels);
-                    update(&control, local, labels).await
-                } else {
-                    Ok(())
-                };
-                if let Err(why) = result {
-                    let name = &local.endpoint.name;
-                    tracing::warn!(%name, %why, "failed to update container labels");
-                }
-            }
-            is_first = false;
+            updater.update_all(&snapshot, inventory.as_deref()).await;
+
             tokio::select! {
                 changed = snapshots.changed() => if changed.is_err() { return },
                 Ok(()) = members.changed() => {}
@@ -106,6 +70,81 @@ pub(crate) async fn follow(
         }
     };
     stop.run_until_cancelled(work).await;
+}
+
+struct Updater {
+    control: Control,
+    plane: DataPlane,
+    outcomes: BTreeMap<EndpointId, Outcome>,
+    is_first_pass: bool,
+}
+
+impl Updater {
+    async fn update_all(&mut self, snapshot: &Snapshot, inventory: Option<&Inventory>) {
+        let endpoints = &snapshot.state.endpoints.by_id;
+        self.outcomes.retain(|id, _| endpoints.contains_key(id));
+
+        for local in endpoints.values().filter(|local| is_managed(local)) {
+            if let Err(why) = self.update_one(snapshot, inventory, local).await {
+                let name = &local.endpoint.name;
+                tracing::warn!(%name, %why, "failed to update container labels");
+            }
+        }
+        self.is_first_pass = false;
+    }
+
+    async fn update_one(
+        &mut self,
+        snapshot: &Snapshot,
+        inventory: Option<&Inventory>,
+        local: &LocalEndpoint,
+    ) -> Result<(), String> {
+        let selected = || labels::selected(&snapshot.cluster, local.endpoint.network);
+        let regrouped = inventory.and_then(|inventory| regrouped(local, inventory, selected));
+        if let Some((_, container)) = engine_of(&local.endpoint.labels)
+            && (regrouped.is_some() || is_incomplete(local))
+        {
+            return self.refit(local, container, regrouped, selected()).await;
+        }
+
+        // Correct old spellings only once, because only an earlier release can have stored them.
+        if self.is_first_pass {
+            let mut labels = local.endpoint.labels.clone();
+            labels::normalise(&mut labels);
+            update(&self.control, local, labels).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads a container's labels again, unless nothing has changed or the last attempt has just
+    /// failed.
+    async fn refit(
+        &mut self,
+        local: &LocalEndpoint,
+        container: &str,
+        regrouped: Option<Labels>,
+        selected: Selected,
+    ) -> Result<(), String> {
+        let is_due = match self.outcomes.get(&local.endpoint.id) {
+            None => true,
+            Some(Outcome::Done(before)) => *before != selected || regrouped.is_some(),
+            Some(Outcome::Failed { at, .. }) => at.elapsed() >= RETRY_DELAY,
+        };
+        if !is_due {
+            return Ok(());
+        }
+
+        let base = regrouped.unwrap_or_else(|| local.endpoint.labels.clone());
+        let result =
+            read_again(&self.control, &self.plane, local, container, base, &selected).await;
+
+        let outcome = match &result {
+            Ok(()) => Outcome::Done(selected),
+            Err(why) => failure(&self.control.findings, local, container, why),
+        };
+        self.outcomes.insert(local.endpoint.id, outcome);
+        result
+    }
 }
 
 fn failure(findings: &Findings, local: &LocalEndpoint, container: &str, why: &str) -> Outcome {
@@ -138,29 +177,34 @@ fn regrouped(
     selected: impl Fn() -> Selected,
 ) -> Option<Labels> {
     let before = &local.endpoint.labels;
-    let members = inventory.members_of(engine_of(before)?.1);
+    let (_, owner) = engine_of(before)?;
+    let members = inventory.members_of(owner);
     if members.is_empty() && !SharedIdentity::is_marked(before) {
         return None;
     }
-    // The owner's labels in the record depend on the size of the marks, so they must not count.
+
+    // Ignore the owner's labels. Which of them fit depends on the marks, so the two might never
+    // settle.
     let mut after = before.clone();
     shared_identity(&members, &Labels::new()).mark(&selected(), &mut after);
     (after != *before).then_some(after)
 }
 
-/// Reads a container's labels from Podman and applies them to its endpoint, on top of `own`.
+/// Reads a container's labels from Podman and applies them to its endpoint, on top of `base`.
 async fn read_again(
     control: &Control,
     plane: &DataPlane,
     local: &LocalEndpoint,
-    (container, mut own): (&str, Labels),
+    container: &str,
+    mut base: Labels,
     selected: &Selected,
 ) -> Result<(), String> {
     let endpoint = &local.endpoint;
-    own.retain(|key, _| key != PENDING_LABEL && key != OMITTED_LABEL);
-    let labels = labels::for_record(podman::labels::inspect(container).await?, own, selected);
+    base.retain(|key, _| key != PENDING_LABEL && key != OMITTED_LABEL);
+    let labels = labels::for_record(podman::labels::inspect(container).await?, base, selected);
     let bandwidth = Bandwidth::of(&labels).ok().flatten();
     update(control, local, labels).await?;
+
     let Some(bandwidth) = bandwidth else { return Ok(()) };
     let sandbox = Namespace::open(local.sandbox.path());
     let sandbox = sandbox.map_err(|error| Chain(&error).to_string())?;
@@ -174,11 +218,13 @@ async fn update(
     mut labels: Labels,
 ) -> Result<(), String> {
     let endpoint = &local.endpoint;
-    let (name, mut aliases) = (endpoint.name.clone(), endpoint.aliases.clone());
+    let name = endpoint.name.clone();
+    let mut aliases = endpoint.aliases.clone();
     mark_one_off(&name, &mut aliases, &mut labels);
     if labels == endpoint.labels {
         return Ok(());
     }
+
     let service = endpoint.service.clone().or_else(|| join_service(&name, &mut aliases, &labels));
     let description = Description { name, aliases, service, labels };
     control.describe(endpoint.id, description).await.map_err(|refusal| refusal.message)

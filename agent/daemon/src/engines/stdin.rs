@@ -38,7 +38,9 @@ fn read_within(
     limit: Duration,
 ) -> Result<Vec<u8>, InputError> {
     let start = Instant::now();
-    let (mut input, mut chunk) = (Vec::new(), [0; 8192]);
+    let mut input = Vec::new();
+    let mut chunk = [0; 8192];
+
     loop {
         let left = limit.saturating_sub(start.elapsed());
         let timeout = PollTimeout::try_from(left).unwrap_or(PollTimeout::ZERO);
@@ -46,6 +48,7 @@ fn read_within(
         if poll(&mut ready, timeout).map_err(io::Error::from)? == 0 {
             return Err(InputError::TimedOut);
         }
+
         match source.read(&mut chunk)? {
             0 => return Ok(input),
             length => input.extend_from_slice(&chunk[..length]),

@@ -35,9 +35,8 @@ pub(super) async fn respond(cx: &Context, call: &Call) -> Result<Option<Value>, 
 }
 
 async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
-    let (scope, method, body) = (call.scope, call.method.as_str(), &call.body[..]);
-    match method {
-        "Plugin.Activate" if scope == Scope::Swarm => {
+    match call.method.as_str() {
+        "Plugin.Activate" if call.scope == Scope::Swarm => {
             json_response(json!({"Implements": ["NetworkDriver"]}))
         }
         "Plugin.Activate" => {
@@ -46,61 +45,78 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]}))
         }
 
+        method if method.starts_with("IpamDriver.") => dispatch_ipam(cx, call).await,
+        _ => dispatch_network(cx, call).await,
+    }
+}
+
+async fn dispatch_network(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
+    let scope = call.scope;
+    match call.method.as_str() {
         "NetworkDriver.GetCapabilities" => {
             let reach = if scope == Scope::Local { "local" } else { "global" };
             json_response(json!({"Scope": reach, "ConnectivityScope": "global"}))
         }
+
         "NetworkDriver.CreateNetwork" if scope == Scope::Swarm => {
-            done(networks::create_swarm_network(cx, read(method, body)?).await)
+            done(networks::create_swarm_network(cx, read(call)?).await)
         }
         "NetworkDriver.AllocateNetwork" if scope == Scope::Swarm => {
-            let options = networks::allocate_network(cx, read(method, body)?).await?;
+            let options = networks::allocate_network(cx, read(call)?).await?;
             json_response(json!({"Options": options}))
         }
         "NetworkDriver.FreeNetwork" if scope == Scope::Swarm => {
-            done(networks::free_network(cx, read(method, body)?).await)
+            done(networks::free_network(cx, read(call)?).await)
         }
-        "NetworkDriver.CreateNetwork" => {
-            done(networks::create_network(cx, read(method, body)?).await)
-        }
+
+        "NetworkDriver.CreateNetwork" => done(networks::create_network(cx, read(call)?).await),
         "NetworkDriver.DeleteNetwork" => {
-            let req = read::<DeleteNetwork>(method, body)?;
-            done(network_sync::delete_network(cx, &req.network_id).await)
+            let request = read::<DeleteNetwork>(call)?;
+            done(network_sync::delete_network(cx, &request.network_id).await)
         }
         "NetworkDriver.AllocateNetwork" | "NetworkDriver.FreeNetwork" => Err(Refusal::new(
             RefusalKind::Invalid,
             "the weft driver does not support --scope swarm; omit the option, because weft \
              networks span all hosts anyway",
         )),
+
         "NetworkDriver.CreateEndpoint" => {
-            json_response(endpoints::create_endpoint(cx, read(method, body)?, call.caller).await?)
+            json_response(endpoints::create_endpoint(cx, read(call)?, call.caller).await?)
         }
-        "NetworkDriver.DeleteEndpoint" => done(
-            endpoints::delete_endpoint(cx, &read::<EndpointRef>(method, body)?.endpoint_id).await,
-        ),
+        "NetworkDriver.DeleteEndpoint" => {
+            done(endpoints::delete_endpoint(cx, &read::<EndpointRef>(call)?.endpoint_id).await)
+        }
         "NetworkDriver.EndpointOperInfo" => {
-            read::<EndpointRef>(method, body)?;
+            read::<EndpointRef>(call)?;
             json_response(json!({"Value": {}}))
         }
-        "NetworkDriver.Join" => json_response(endpoints::join(cx, read(method, body)?).await?),
+
+        "NetworkDriver.Join" => json_response(endpoints::join(cx, read(call)?).await?),
         "NetworkDriver.Leave" => {
-            let id = read::<EndpointRef>(method, body)?.endpoint_id;
+            let id = read::<EndpointRef>(call)?.endpoint_id;
             done(exits::during_teardown(cx, &id, endpoints::leave(cx, &id)).await)
         }
         "NetworkDriver.ProgramExternalConnectivity" => {
-            done(endpoints::program_connectivity(cx, read(method, body)?).await)
+            done(endpoints::program_connectivity(cx, read(call)?).await)
         }
         "NetworkDriver.RevokeExternalConnectivity" => {
-            let req = read::<EndpointRef>(method, body)?;
-            let id = req.endpoint_id.clone();
-            done(exits::during_teardown(cx, &id, connectivity::revoke_ports(cx, req)).await)
+            let request = read::<EndpointRef>(call)?;
+            let id = request.endpoint_id.clone();
+            done(exits::during_teardown(cx, &id, connectivity::revoke_ports(cx, request)).await)
         }
+
         // Ignore Swarm's node discovery, because weft tracks its own members.
         "NetworkDriver.DiscoverNew" | "NetworkDriver.DiscoverDelete" => json_response(json!({})),
         "NetworkDriver.GwAllocCheck" => {
             json_response(json!({"SkipIPv4": false, "SkipIPv6": false}))
         }
 
+        _ => Ok(None),
+    }
+}
+
+async fn dispatch_ipam(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
+    match call.method.as_str() {
         "IpamDriver.GetCapabilities" => {
             json_response(json!({"RequiresMACAddress": false, "RequiresRequestReplay": false}))
         }
@@ -108,21 +124,20 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             "LocalDefaultAddressSpace": ADDRESS_SPACE,
             "GlobalDefaultAddressSpace": ADDRESS_SPACE,
         })),
-        "IpamDriver.RequestPool" => {
-            json_response(addresses::request_pool(cx, read(method, body)?).await?)
-        }
-        "IpamDriver.ReleasePool" => done(addresses::release_pool(cx, read(method, body)?).await),
+
+        "IpamDriver.RequestPool" => json_response(addresses::request_pool(cx, read(call)?).await?),
+        "IpamDriver.ReleasePool" => done(addresses::release_pool(cx, read(call)?).await),
         "IpamDriver.RequestAddress" => {
-            json_response(addresses::request_address(cx, read(method, body)?).await?)
+            json_response(addresses::request_address(cx, read(call)?).await?)
         }
         "IpamDriver.ReleaseAddress" => {
-            done(addresses::release_address(cx, read(method, body)?, call.caller).await)
+            done(addresses::release_address(cx, read(call)?, call.caller).await)
         }
         _ => Ok(None),
     }
 }
 
-fn read<T: DeserializeOwned>(method: &str, body: &[u8]) -> Result<T, Refusal> {
+fn read<T: DeserializeOwned>(Call { method, body, .. }: &Call) -> Result<T, Refusal> {
     let mut json = serde_json::Deserializer::from_slice(body);
     serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let place = match error.path().to_string().as_str() {
@@ -133,8 +148,8 @@ fn read<T: DeserializeOwned>(method: &str, body: &[u8]) -> Result<T, Refusal> {
     })
 }
 
-fn json_response(dispatch: impl Serialize) -> Result<Option<Value>, Refusal> {
-    Ok(Some(serde_json::to_value(dispatch).expect("the response is serialisable")))
+fn json_response(response: impl Serialize) -> Result<Option<Value>, Refusal> {
+    Ok(Some(serde_json::to_value(response).expect("the response is serialisable")))
 }
 
 fn done(outcome: Result<(), Refusal>) -> Result<Option<Value>, Refusal> {

@@ -234,7 +234,8 @@ fn attached(cx: &Context, id: &EngineId) -> Result<JoinedEndpoint, Refusal> {
     })
 }
 
-/// Returns the endpoint that has a default route of `container`, if the agent's state does not show that.
+/// Returns the endpoint that has a default route of `container`, if the agent's state does not show
+/// that.
 async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Option<Gateway> {
     let settings = &container.network_settings;
     let ids = settings.networks.values().filter_map(|on| on.endpoint_id.clone().try_into().ok());

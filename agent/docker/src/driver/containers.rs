@@ -48,6 +48,7 @@ const STALLED_UPDATE: Duration = Duration::from_secs(1);
 /// needs an inspection too.
 pub(super) async fn describe(cx: &Context, container: &str) -> Result<Option<String>, Refusal> {
     let root = || cx.read(|state| state.containers.inventory.root(container).to_owned());
+    // Look up the owner first, because the inspection forgets a container that has been removed.
     let mut owner = root();
     match inspect(cx, container).await? {
         Some((details, inspected)) if details.owner.is_none() => {
@@ -59,8 +60,9 @@ pub(super) async fn describe(cx: &Context, container: &str) -> Result<Option<Str
         }
         None => {}
     }
-    Ok((owner != container && cx.read(|state| state.containers.ours.contains(&owner)))
-        .then_some(owner))
+
+    let is_ours = cx.read(|state| state.containers.ours.contains(&owner));
+    Ok((owner != container && is_ours).then_some(owner))
 }
 
 /// Records a container that shares a network namespace, without updating its owner.
@@ -77,16 +79,18 @@ async fn describe_owner(
 ) -> Result<(), Refusal> {
     cx.edit(|state| {
         let is_new = state.containers.connections.note_options(&inspected, &state.store.latest);
-        // The remedy for a name conflict quotes the options.
+        // List the projects again, because the remedy for a name conflict quotes the options.
         state.watch.needs_project_list |= is_new && !state.networks.listed.taken.is_empty();
     });
-    // A container that has never started has nothing to apply, but a failed start may have left an entry.
+
+    // For a container that has never run, only remove the entry that a failed start may have left.
     if inspected.state.status == "created" {
         note_container(cx, &inspected.id, &BTreeSet::new(), EngineHealth::Unchecked);
         return Ok(());
     }
 
-    // Note the lookup order first, because the description releases the container's waiting DNS queries.
+    // Note the lookup order first, because the description releases the container's waiting DNS
+    // queries.
     note_lookup_order(cx, &inspected);
 
     let mut update = pin!(async {
@@ -174,7 +178,7 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
 
         let network = local.endpoint.network;
         let members = cx.read(|state| state.containers.inventory.members_of(&inspected.id));
-        let description = description(cx, (inspected, settings), network, &members, added.clone());
+        let description = description(cx, inspected, settings, network, &members, added.clone());
 
         let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
         if let Some(network) = snapshot.cluster.network(network).map(|network| &network.name) {
@@ -183,8 +187,12 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
                 Some(finding) if local.gateway_priority.is_some() => port_finding = Some(finding),
                 Some(_) => {}
             }
-            let owner = (&description.name, &description.labels);
-            findings.extend(ignored_labels(&members, owner, network));
+            findings.extend(ignored_labels(
+                &members,
+                &description.name,
+                &description.labels,
+                network,
+            ));
             findings.extend(names::ignored_options(inspected, settings, &description, network));
         }
 
@@ -201,23 +209,32 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
     limited.and(connectivity::repair_ports(cx, inspected).await)
 }
 
-/// Describes one endpoint of a container. `own` has the labels that the agent adds.
+/// Describes one endpoint of a container. `added` has the labels that the agent adds.
 pub(super) fn description(
     cx: &Context,
-    (inspected, settings): (&ContainerInspect, &EndpointSettings),
+    inspected: &ContainerInspect,
+    settings: &EndpointSettings,
     network: NetworkId,
     members: &[Arc<Inspected>],
-    mut own: Labels,
+    mut added: Labels,
 ) -> Description {
+    let docker_network = EngineId::try_from(settings.network_id.clone()).ok();
+    if let Some(limit) =
+        docker_network.and_then(|id| cx.registry().networks.get(&id)?.wanted.bandwidth)
+    {
+        added.insert(BANDWIDTH_LABEL.to_owned(), limit.to_string());
+    }
+    if let Some(short_id) = inspected.id.get(..12) {
+        added.insert(labels::CONTAINER.to_owned(), short_id.to_owned());
+    }
+
+    // Compare the members with the inspection's labels. The inventory also has those that the owner
+    // only inherits from its image.
+    let owner_labels = inspected.config.labels.clone().unwrap_or_default();
     let selected = labels::selected(&cx.snapshot().cluster, network);
-    let docker = EngineId::try_from(settings.network_id.clone()).ok();
-    let bandwidth = docker.and_then(|id| cx.registry().networks.get(&id)?.wanted.bandwidth);
-    own.extend(bandwidth.map(|limit| (BANDWIDTH_LABEL.to_owned(), limit.to_string())));
-    own.extend(inspected.id.get(..12).map(|id| (labels::CONTAINER.to_owned(), id.to_owned())));
-    // Unlike the inventory, this lacks the labels that the owner only inherits from its image.
-    let kept = inspected.config.labels.clone().unwrap_or_default();
-    shared_identity(members, &kept).mark(&selected, &mut own);
-    names::description(inspected, settings, own, &selected)
+    shared_identity(members, &owner_labels).mark(&selected, &mut added);
+
+    names::description(inspected, settings, added, &selected)
 }
 
 /// Returns the label with the servers to which Docker forwards a container's queries, unless they
@@ -253,8 +270,9 @@ async fn inspect(cx: &Context, id: &str) -> Result<Option<(Inspected, ContainerI
         }
         Ok::<_, ClientError>((details(&inspected), without_inherited(cx, inspected).await?))
     };
+
     match outcome.await {
-        Ok(found) => Ok(Some(found)),
+        Ok(inspection) => Ok(Some(inspection)),
         Err(error) if error.is_missing() => {
             forget_container(cx, id);
             Ok(None)
@@ -271,15 +289,17 @@ async fn without_inherited(
     if names::lacks_service_alias(&inspected)
         && let Some(labels) = &mut inspected.config.labels
     {
-        let image = match cx.get::<Image>(ApiRequest::Image(inspected.image.clone())).await {
+        let image_labels = match cx.get::<Image>(ApiRequest::Image(inspected.image.clone())).await {
             Err(error) if error.is_missing() => None,
-            image => image?.config.and_then(|config| config.labels),
+            image_labels => image_labels?.config.and_then(|config| config.labels),
         };
-        let (id, inherits) =
-            (&inspected.id, names::are_inherited(labels, &image.unwrap_or_default()));
+
+        let id = &inspected.id;
+        let inherits = names::are_inherited(labels, &image_labels.unwrap_or_default());
         if inherits {
             names::remove_compose_labels(labels);
         }
+
         if cx.read(|state| state.containers.ours.contains(id))
             && !cx.registry().inherits_labels.contains_key(id)
         {
@@ -294,17 +314,18 @@ async fn without_inherited(
 async fn update_endpoint(
     cx: &Context,
     endpoint: EndpointId,
-    now: &Endpoint,
+    current: &Endpoint,
     mut description: Description,
     id: &str,
 ) -> Result<(), Refusal> {
-    if description.is_of(now) {
+    if description.is_of(current) {
         return Ok(());
     }
+
     match cx.control(Request::Describe(endpoint, description.clone())).await {
         Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
             use_id(&mut description.name, &mut description.aliases, id);
-            if description.is_of(now) {
+            if description.is_of(current) {
                 Ok(())
             } else {
                 cx.control(Request::Describe(endpoint, description)).await
@@ -330,22 +351,23 @@ async fn limit(
 /// Records a container's endpoints and health status.
 fn note_container(cx: &Context, id: &str, endpoints: &BTreeSet<EndpointId>, health: EngineHealth) {
     let known = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
-    let mut now = known.as_ref().clone();
-    now.retain(|endpoint, container| container.id != id || endpoints.contains(endpoint));
+    let mut updated = known.as_ref().clone();
+    updated.retain(|endpoint, container| container.id != id || endpoints.contains(endpoint));
     for endpoint in endpoints {
-        now.insert(*endpoint, EngineContainer { id: id.to_owned(), health });
+        updated.insert(*endpoint, EngineContainer { id: id.to_owned(), health });
     }
-    if now != *known {
-        let now = Arc::new(now);
-        cx.edit(|state| state.containers.by_endpoint = Arc::clone(&now));
-        cx.show(Output::Containers(now));
+
+    if updated != *known {
+        let updated = Arc::new(updated);
+        cx.edit(|state| state.containers.by_endpoint = Arc::clone(&updated));
+        cx.show(Output::Containers(updated));
     }
 }
 
 /// Adds an endpoint to a container that is starting.
 pub(super) fn note_starting(cx: &Context, container: &ContainerInspect, endpoint: EndpointId) {
     let known = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
-    let others = known.iter().filter(|(_, it)| it.id == container.id).map(|(id, _)| *id);
+    let others = known.iter().filter(|(_, known)| known.id == container.id).map(|(id, _)| *id);
     let health = health_of(container);
     note_container(cx, &container.id, &others.chain([endpoint]).collect_tree(), health);
     cx.edit(|state| state.containers.ours.insert(container.id.clone()));
@@ -361,6 +383,7 @@ pub(super) fn forget_container(cx: &Context, id: &str) {
     if cx.registry().inherits_labels.contains_key(id) {
         store::change_later(cx, |known| known.inherits_labels.remove(id));
     }
+
     cx.report(Topic::Options(id.into()), None);
     note_container(cx, id, &BTreeSet::new(), EngineHealth::Unchecked);
     note_details(cx, id, None);
@@ -368,17 +391,23 @@ pub(super) fn forget_container(cx: &Context, id: &str) {
 
 /// Returns the mount point of the first writable volume whose data only this host has.
 async fn own_volume(cx: &Context, inspected: &ContainerInspect) -> Option<String> {
-    let is_candidate = |Mount { kind, driver, destination, is_writable, .. }: &&Mount| {
-        let is_on_host = kind == "bind" || kind == "volume" && driver == "local";
-        *is_writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
-    };
-    let mounts = inspected.mounts.iter().filter(is_candidate);
+    let mounts = inspected.mounts.iter().filter(|mount| may_hold_local_data(mount));
     let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect_tree();
     if paths.is_empty() {
         return None;
     }
-    Some(cx.find_volume(inspected.state.pid, paths).await?.chars().take(MAX_PATH_CHARS).collect())
+
+    let path = cx.find_volume(inspected.state.pid, paths).await?;
+    Some(path.chars().take(MAX_PATH_CHARS).collect())
 }
 
-/// Leaves room in an endpoint's record for the container's labels.
+fn may_hold_local_data(mount: &Mount) -> bool {
+    let is_bind = mount.kind == "bind";
+    let is_local_volume = mount.kind == "volume" && mount.driver == "local";
+    mount.is_writable
+        && (is_bind || is_local_volume)
+        && may_hold_data(Path::new(&mount.destination), is_bind)
+}
+
+/// The length at which a mount point is cut, to leave room in the record for the container's labels.
 const MAX_PATH_CHARS: usize = 100;

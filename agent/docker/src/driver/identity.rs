@@ -137,5 +137,5 @@ async fn describe_stored(
 
     let members = cx.read(|state| state.containers.inventory.members_of(&stored.id));
     let added = Labels::from_iter(containers::servers_label(cx, stored).await);
-    Some(containers::description(cx, (stored, &settings), network, &members, added))
+    Some(containers::description(cx, stored, &settings, network, &members, added))
 }

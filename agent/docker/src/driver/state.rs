@@ -22,7 +22,7 @@ use crate::{
     stored::{DaemonProcess, StoredContainer},
 };
 
-/// All times are uptimes.
+/// The driver's state. Each time in it is measured from the agent's start.
 pub(super) struct State {
     pub(super) snapshot: Arc<Snapshot>,
     pub(super) random: StdRng,
@@ -39,10 +39,17 @@ pub(super) struct State {
 
 impl State {
     pub(super) fn new(registry: Arc<RegistryState>, snapshot: Arc<Snapshot>, seed: u64) -> Self {
-        let (daemon, watch, networks, containers, reserved, creators) = Default::default();
-        let store = Store { latest: registry, ..Store::default() };
-        let random = StdRng::seed_from_u64(seed);
-        Self { snapshot, random, store, daemon, watch, networks, containers, reserved, creators }
+        Self {
+            snapshot,
+            random: StdRng::seed_from_u64(seed),
+            store: Store { latest: registry, ..Store::default() },
+            daemon: Daemon::default(),
+            watch: Watch::default(),
+            networks: Networks::default(),
+            containers: Containers::default(),
+            reserved: BTreeMap::new(),
+            creators: BTreeMap::new(),
+        }
     }
 }
 
@@ -50,6 +57,7 @@ impl State {
 pub(super) struct Store {
     /// The registry, including the changes that are still being written.
     pub(super) latest: Arc<RegistryState>,
+    /// The number of changes so far.
     pub(super) changes: u64,
     /// The number of changes that have been written or undone.
     pub(super) settled: u64,
@@ -165,7 +173,8 @@ pub(super) struct Reserved {
     pub(super) endpoint: Option<EngineId>,
 }
 
-/// The names of the containers that seemed to be starting. It is empty if Docker named the container.
+/// The names of the containers that may have requested an address. It is empty if Docker named the
+/// container.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Guess(pub(super) Vec<String>);
 
@@ -175,7 +184,7 @@ impl Guess {
     }
 }
 
-/// Something that jobs change in turn, because a change takes several requests to the controller.
+/// A resource that a job locks, because a change takes several requests to the controller.
 #[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Resource {
     /// The set of weft networks, in which each new one needs a free subnet.

@@ -33,12 +33,13 @@ impl World {
     pub(super) fn check_calls(&self) -> Checked {
         for call in self.calls.values() {
             // A request for a fixed address waits for its holder.
-            let is_dynamic = call.subject.is_some_and(|it| self.fixed_step(it).is_none());
+            let is_dynamic = call.subject.is_some_and(|subject| self.fixed_step(subject).is_none());
             let limit =
                 if call.phase == Phase::Starting && is_dynamic { START_LIMIT } else { CALL_LIMIT };
             let waits =
                 matches!(call.subject, Some(Subject::Container(at)) if self.is_name_held(at));
             let limit = if waits { limit + SANDBOX_WAIT } else { limit };
+
             check!(
                 self.now <= call.since + limit,
                 "a call for {:?} took over {limit:?}",
@@ -66,6 +67,7 @@ impl World {
         refusal: &Refusal,
     ) -> Checked {
         self.note(&format!("{subject:?} is refused: {refusal}"));
+
         let is_wrong_guess =
             self.daemon.release != Release::V29 && refusal.message.contains("reserved for another");
         let is_taken = match self.fixed_step(subject) {
@@ -74,11 +76,13 @@ impl World {
             }
             _ => false,
         };
+
         // Only the API, or the files of a daemon that is starting, prove that an endpoint is lost.
         let has_proof = self.last_outage < since
             || self.daemon.phase == Phase::Starting && self.daemon.is_readable;
         let is_port_held =
             refusal.field == Some("ports") && !has_proof && self.has_lost_endpoint(subject);
+
         check!(is_wrong_guess || is_taken || is_port_held, "{subject:?} is refused: {refusal:?}");
         Ok(())
     }
@@ -95,10 +99,14 @@ impl World {
     fn is_contested(&self, own: &str, since: Duration) -> bool {
         let is_settled = since > self.last_outage + Duration::from_millis(SETTLE_MILLIS);
         let is_in_use = |id: &str| {
-            let active =
-                self.daemon.containers.iter().filter(|it| it.is_running || !it.steps.is_empty());
-            active.flat_map(|it| &it.endpoints).any(|it| it.id == id)
+            let active = self
+                .daemon
+                .containers
+                .iter()
+                .filter(|container| container.is_running || !container.steps.is_empty());
+            active.flat_map(|container| &container.endpoints).any(|endpoint| endpoint.id == id)
         };
+
         self.claims.iter().filter(|(id, _)| *id != own).any(|(id, released)| match released {
             Some(released) => *released >= since,
             None => is_in_use(id) || !is_settled,
@@ -110,20 +118,24 @@ impl World {
         for LocalEndpoint { endpoint, ports, .. } in self.host.state.endpoints.by_id.values() {
             let at = self.daemon.sandboxes[&endpoint.sandbox];
             let container = &self.daemon.containers[at];
+
             let mut aliases =
-                endpoint.aliases.iter().filter_map(|it| it.as_str().strip_prefix("alias-"));
+                endpoint.aliases.iter().filter_map(|alias| alias.as_str().strip_prefix("alias-"));
             let is_own = match endpoint.labels.get("role") {
-                Some(role) => role == container.role && aliases.all(|it| it == at.to_string()),
+                Some(role) => {
+                    role == container.role && aliases.all(|number| number == at.to_string())
+                }
                 None => Pending::of(&endpoint.labels) == Some(Pending::All),
             };
             check!(is_own, "{at} has another identity: {endpoint:?}");
             if endpoint.labels.contains_key("role") {
                 self.described.extend(endpoint.ips().map(|ip| (ip, at)));
             }
+
             let allowed = [container.binding, self.daemon.default_binding];
             let is_current = container.sandbox == endpoint.sandbox && !container.is_restored;
             check!(
-                !is_current || ports.iter().all(|it| allowed.contains(&it.host_ip)),
+                !is_current || ports.iter().all(|port| allowed.contains(&port.host_ip)),
                 "{at} has the ports {ports:?}"
             );
         }
@@ -140,11 +152,13 @@ impl World {
                 continue;
             }
             self.check_description(at, &endpoint)?;
+
             // The agent keeps the health and the expected names only in memory.
             if let Some(agent) = &self.agent
                 && self.interrupted_pid != Some(self.daemon.pid)
             {
-                let health = agent.containers.get(&local.endpoint.id).map(|it| it.health);
+                let health =
+                    agent.containers.get(&local.endpoint.id).map(|container| container.health);
                 let has_check = self.daemon.containers[at].has_check;
                 check!((health == Some(EngineHealth::Starting)) == has_check, "{at} is {health:?}");
                 self.check_expected()?;
@@ -160,9 +174,10 @@ impl World {
             let previous = &self.daemon.containers[other];
             check!(
                 !previous.is_running
-                    || previous.endpoints.iter().all(|it| it.address != endpoint.address),
+                    || previous.endpoints.iter().all(|held| held.address != endpoint.address),
                 "{at} and {other} both have {address}"
             );
+
             let has_policy = !self.daemon.networks[endpoint.network].is_internal();
             let is_impostor = has_policy
                 && previous.name == container.name
@@ -176,7 +191,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that lookups wait for the containers that have no endpoint yet, and not for running ones.
+    /// Checks that lookups wait for the containers that have no endpoint yet, and not for running
+    /// ones.
     fn check_expected(&self) -> Checked {
         let expected = &self.agent.as_ref().unwrap().expected;
         for (at, container) in self.daemon.existing() {
@@ -195,30 +211,40 @@ impl World {
 
     /// Checks a world that has had time to settle.
     pub(super) fn check_settled(&self) -> Checked {
-        let (agent, state) = (self.agent.as_ref().unwrap(), &self.host.state);
+        let agent = self.agent.as_ref().unwrap();
+        let state = &self.host.state;
         let mut addresses = BTreeSet::new();
-        for (at, container) in self.daemon.existing().filter(|(_, it)| it.is_running) {
+        for (at, container) in self.daemon.existing().filter(|(_, container)| container.is_running)
+        {
             for endpoint in &container.endpoints {
                 let local = self.endpoint(at, endpoint)?;
                 self.check_description(at, endpoint)?;
+
                 let is_paused = state.endpoints.is_paused(local.endpoint.id);
                 check!(is_paused == container.is_paused, "{at} counts as paused: {is_paused}");
+
                 let names = weft_zone::Entry::endpoint(&local.endpoint).names;
                 let hostname = &agent.containers[&local.endpoint.id].id[..12];
-                check!(names.iter().any(|it| it.as_str() == hostname), "{at} lacks its hostname");
+                check!(
+                    names.iter().any(|name| name.as_str() == hostname),
+                    "{at} lacks its hostname"
+                );
                 addresses.insert(endpoint.address.unwrap().addr().to_string());
             }
         }
-        let spaces = Vec::from_iter(state.spaces.values().map(|it| json!(it)));
-        let leases = spaces.iter().filter_map(|it| it["leases"].as_object());
-        let leased = BTreeSet::from_iter(leases.flat_map(|it| it.keys().cloned()));
+
+        let spaces = Vec::from_iter(state.spaces.values().map(|space| json!(space)));
+        let leases = spaces.iter().filter_map(|space| space["leases"].as_object());
+        let leased = BTreeSet::from_iter(leases.flat_map(|leases| leases.keys().cloned()));
         check!(leased == addresses, "leaked addresses: {leased:?} instead of {addresses:?}");
+
         let counts = [
             state.endpoints.by_id.len(),
             self.host.registry.endpoints.len(),
             agent.containers.len(),
         ];
         check!(counts == [addresses.len(); 3], "leaked endpoints: {counts:?} for {addresses:?}");
+
         check!(agent.expected.is_empty(), "lookups still wait for {:?}", agent.expected);
         self.check_networks()?;
         self.check_findings()
@@ -227,69 +253,89 @@ impl World {
     /// Checks that the registry has exactly Docker's networks, each with its own pool.
     fn check_networks(&self) -> Checked {
         let registry = &self.host.registry;
-        let listed = Vec::from_iter(self.daemon.networks.iter().filter(|it| it.is_listed()));
+        let listed =
+            Vec::from_iter(self.daemon.networks.iter().filter(|network| network.is_listed()));
         let known = Vec::from_iter(registry.networks.keys().map(|id| id.as_str()));
-        check!(listed.iter().map(|it| &it.id).eq(&known), "leaked or lost networks: {known:?}");
+        check!(
+            listed.iter().map(|network| &network.id).eq(&known),
+            "leaked or lost networks: {known:?}"
+        );
+
         // A pool without a network expires only at a later request.
         let used = registry
             .pools
             .iter()
-            .filter_map(|(id, it)| Some((it.network.as_ref()?.as_str(), id.as_str())));
-        let own = listed.iter().map(|it| (it.id.as_str(), it.pool.as_str().unwrap()));
-        let (used, own) = (BTreeSet::from_iter(used), BTreeSet::from_iter(own));
-        check!(used == own, "the networks have the pools {used:?} instead of {own:?}");
+            .filter_map(|(id, pool)| Some((pool.network.as_ref()?.as_str(), id.as_str())));
+        let expected =
+            listed.iter().map(|network| (network.id.as_str(), network.pool.as_str().unwrap()));
+        let used = BTreeSet::from_iter(used);
+        let expected = BTreeSet::from_iter(expected);
+        check!(used == expected, "the networks have the pools {used:?} instead of {expected:?}");
         Ok(())
     }
 
     /// Checks that the only findings are about the containers whose network was replaced.
     fn check_findings(&self) -> Checked {
-        let (networks, mut expected) = (&self.daemon.networks, BTreeSet::new());
+        let networks = &self.daemon.networks;
+        let mut expected = BTreeSet::new();
         for (_, container) in self.daemon.existing() {
-            for old in container.endpoints.iter().map(|it| &networks[it.network]) {
+            for old in container.endpoints.iter().map(|endpoint| &networks[endpoint.network]) {
                 if networks
                     .iter()
-                    .any(|it| it.is_listed() && it.name == old.name && it.id != old.id)
+                    .any(|new| new.is_listed() && new.name == old.name && new.id != old.id)
                 {
                     let subject = format!("container {} on network {}", container.name, old.name);
                     expected.insert((FindingId::ContainerStranded, subject));
                 }
             }
         }
-        let all = Vec::from_iter(self.agent.as_ref().unwrap().findings.values().flatten());
-        let found = BTreeSet::from_iter(all.iter().map(|it| (it.id, it.subject.clone())));
-        check!(found == expected, "the findings are {all:?} instead of {expected:?}");
+
+        let findings = Vec::from_iter(self.agent.as_ref().unwrap().findings.values().flatten());
+        let reported = BTreeSet::from_iter(
+            findings.iter().map(|finding| (finding.id, finding.subject.clone())),
+        );
+        check!(reported == expected, "the findings are {findings:?} instead of {expected:?}");
         Ok(())
     }
 
-    fn check_description(&self, at: usize, own: &Endpoint) -> Checked {
-        let local = self.endpoint(at, own)?;
-        let (container, endpoint) = (&self.daemon.containers[at], &local.endpoint);
+    fn check_description(&self, at: usize, modelled: &Endpoint) -> Checked {
+        let local = self.endpoint(at, modelled)?;
+        let container = &self.daemon.containers[at];
+        let endpoint = &local.endpoint;
+
         let has = |name: &str| {
-            endpoint.name.as_str() == name || endpoint.aliases.iter().any(|it| it.as_str() == name)
+            endpoint.name.as_str() == name
+                || endpoint.aliases.iter().any(|alias| alias.as_str() == name)
         };
         let is_whole = has(&container.name)
             && has(&format!("alias-{at}"))
-            && endpoint.service.as_ref().is_some_and(|it| it.as_str() == container.service)
+            && endpoint
+                .service
+                .as_ref()
+                .is_some_and(|service| service.as_str() == container.service)
             && Pending::of(&endpoint.labels).is_none();
         check!(is_whole, "{at} lacks a part of its identity: {endpoint:?}");
-        let ports = usize::from(!self.daemon.networks[own.network].is_internal());
+
+        let ports = usize::from(!self.daemon.networks[modelled.network].is_internal());
         check!(local.ports.len() == ports, "{at} has the ports {:?}", local.ports);
         Ok(())
     }
 
-    fn endpoint(&self, at: usize, own: &Endpoint) -> Checked<&LocalEndpoint> {
-        let mut all = self.host.state.endpoints.by_id.values();
-        let found = all.find(|LocalEndpoint { endpoint, .. }| {
+    fn endpoint(&self, at: usize, modelled: &Endpoint) -> Checked<&LocalEndpoint> {
+        let mut endpoints = self.host.state.endpoints.by_id.values();
+        let local = endpoints.find(|LocalEndpoint { endpoint, .. }| {
             endpoint.sandbox == self.daemon.containers[at].sandbox
-                && Some(endpoint.network) == self.binding(own.network)
-                && endpoint.ips().eq(own.address.map(|it| it.addr()))
+                && Some(endpoint.network) == self.binding(modelled.network)
+                && endpoint.ips().eq(modelled.address.map(|address| address.addr()))
         });
-        found.ok_or_else(|| format!("{at} runs, but has no endpoint for {own:?}"))
+        local.ok_or_else(|| format!("{at} runs, but has no endpoint for {modelled:?}"))
     }
 
     /// Returns the weft network of a Docker network.
     fn binding(&self, network: usize) -> Option<NetworkId> {
-        let mut all = self.host.registry.networks.iter();
-        all.find(|(id, _)| id.as_str() == self.daemon.networks[network].id)?.1.network
+        let mut networks = self.host.registry.networks.iter();
+        let (_, docker) =
+            networks.find(|(id, _)| id.as_str() == self.daemon.networks[network].id)?;
+        docker.network
     }
 }

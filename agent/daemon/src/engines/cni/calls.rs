@@ -65,6 +65,7 @@ impl Plugin {
         let before = before.unwrap_or_default();
         let netns_state = NetnsState::read(&netns)?;
         let request = self.request(&container, &netns, &args).await?;
+
         let ifname = self.ifname(&container);
         let attached = match self.reusable_endpoint(&container, &netns_state, &request).await? {
             Some(attached) => attached,
@@ -79,6 +80,7 @@ impl Plugin {
             }
             None => self.attach(request, &container.id).await?,
         };
+
         let families = default_families(&attached, &NetnsState::read(&netns)?);
         if self.conf.default_gateway == Some(true) && families.is_empty() {
             let failure = Failure::new(
@@ -93,14 +95,14 @@ impl Plugin {
             detach(&self.agent, &attached.endpoint).await?;
             return Err(failure);
         }
+
         let mut dns = self.conf.dns.clone();
-        // Tasks on Nomad's bridge inherit the host's search list, but any list in a result replaces
-        // it. Other runtimes merge the two.
+        // Add the host's search list for Nomad, which would replace it with the list in the result.
+        // Other runtimes merge the two.
         if args.nomad.alloc.is_some() && dns.search.is_empty() {
             dns.search = host_search_domains();
         }
-        let result =
-            before.add(&attached, (&netns, ifname), &families).resolve_with(&attached, &dns);
+        let result = before.add(&attached, &netns, ifname, &families).resolve_with(&attached, &dns);
         Ok(result.render(self.conf.version))
     }
 
@@ -126,17 +128,20 @@ impl Plugin {
         };
         let prev = CniResult::parse(prev)?;
         let netns_state = NetnsState::read(&netns)?;
-        let found = self.key(&container).find(&self.agent).await?;
-        let endpoint = found.first().filter(|endpoint| endpoint.reachable).ok_or_else(|| {
-            changed(format!(
-                "interface {} of container {} is not attached",
-                container.ifname, container.id
-            ))
-        })?;
+
+        let endpoints = self.key(&container).find(&self.agent).await?;
+        let endpoint =
+            endpoints.first().filter(|endpoint| endpoint.reachable).ok_or_else(|| {
+                changed(format!(
+                    "interface {} of container {} is not attached",
+                    container.ifname, container.id
+                ))
+            })?;
         let attached = self.attached(endpoint.id).await?.ok_or_else(|| {
             changed(format!("interface {} was detached during the check", container.ifname))
         })?;
         compare(&prev, &attached, &netns_state, self.ifname(&container)).map_err(changed)?;
+
         let wanted = self.ports(&container).await?;
         match not_yet_published(wanted, slice::from_ref(endpoint)).first() {
             None => Ok(()),
@@ -159,9 +164,10 @@ impl Plugin {
             .iter()
             .map(|(container, ifname)| (container.as_str(), ifname.as_str()))
             .collect_tree();
+
         let attachments = attachments_of(&self.agent, ENGINE, &self.conf.name).await?;
         let mut outcome = Ok(());
-        for (endpoint, container, ifname) in &attachments {
+        for (endpoint, AttachmentKey { container, ifname, .. }) in &attachments {
             if !valid.contains(&(container.as_str(), ifname.as_str()))
                 && let Err(error) = detach(&self.agent, endpoint).await
             {
@@ -179,6 +185,7 @@ impl Plugin {
             .get("/v1/status")
             .await
             .map_err(|error| Failure { code: Code::NotAvailable, ..error.into() })?;
+
         let name = &self.conf.network.name;
         let network = match self.conf.network.find(&self.agent).await {
             Ok(Some(network)) => network,
@@ -189,6 +196,7 @@ impl Plugin {
             }
             Err(error) => return Err(unavailable(Failure::from(error).message)),
         };
+
         match connectivity_problem(&network, &status) {
             None => Ok(()),
             Some(limit) => Err(Failure::new(Code::LimitedConnectivity, limit)),
@@ -220,6 +228,7 @@ impl Plugin {
         })?;
         let addresses: Vec<IpAddr> =
             if self.conf.ips.is_empty() { args.ips.clone() } else { self.conf.ips.clone() };
+
         let mut labels = identity::labels(&self.conf, args);
         labels.extend(self.key(container).labels());
         if !self.conf.dns.nameservers.is_empty() {
@@ -228,6 +237,7 @@ impl Plugin {
         if let Some(bandwidth) = self.conf.bandwidth {
             labels.insert(BANDWIDTH_LABEL.to_owned(), bandwidth.to_string());
         }
+
         // If Podman's process is not found, its container is attached with a pending identity.
         let podman = Caller::find();
         if podman.is_some() || args.is_from_podman {
@@ -235,6 +245,7 @@ impl Plugin {
         }
         mark_one_off(&names.name, &mut names.aliases, &mut labels);
         let service = join_service(&names.name, &mut names.aliases, &labels).or(names.service);
+
         Ok(Attach {
             network: self.conf.network.name.clone(),
             name: names.name,
@@ -333,8 +344,9 @@ fn satisfies(attached: &Attached, request: &Attach, netns_state: &NetnsState) ->
 /// Returns the address families whose default route uses this endpoint.
 fn default_families(attached: &Attached, netns_state: &NetnsState) -> BTreeSet<Family> {
     let ifname = attached.endpoint.ifname.as_deref();
-    let own = netns_state.default_routes.iter().filter(|(_, name)| Some(name.as_str()) == ifname);
-    own.map(|(family, _)| *family).collect_tree()
+    let routes =
+        netns_state.default_routes.iter().filter(|(_, name)| Some(name.as_str()) == ifname);
+    routes.map(|(family, _)| *family).collect_tree()
 }
 
 /// Describes the first difference between the result of ADD and the current state.
@@ -351,6 +363,7 @@ fn compare(
     if attached.sandbox != netns_state.sandbox {
         return Err(format!("interface {ifname} is attached to a namespace other than CNI_NETNS"));
     }
+
     let addresses: BTreeSet<_> = endpoint.addresses.iter().copied().collect_tree();
     if ips != addresses {
         return Err(format!(
@@ -366,6 +379,7 @@ fn compare(
             reported.mac
         ));
     }
+
     let Some(inside) = netns_state.interfaces.get(ifname) else {
         return Err(format!("the container has no interface {ifname}"));
     };
@@ -377,6 +391,7 @@ fn compare(
     if let Some(lost) = addresses.iter().find(|net| !inside.addresses.contains(net)) {
         return Err(format!("interface {ifname} in the container has lost its address {lost}"));
     }
+
     for route in prev.routes.iter().filter(|route| route.dst.prefix_len() == 0) {
         let family = Family::of(route.dst.addr());
         if !netns_state.default_routes.iter().any(|(other, _)| *other == family) {
@@ -399,6 +414,7 @@ fn connectivity_problem(network: &NetworkStatus, status: &Status) -> Option<Stri
              remove one of them with `weft network rm ID`"
         ));
     }
+
     let encryption = &status.encryption;
     if network.network.encrypted && !encryption.available {
         let reason = encryption.reason.as_deref().unwrap_or("the agent reported no reason");
@@ -406,6 +422,7 @@ fn connectivity_problem(network: &NetworkStatus, status: &Status) -> Option<Stri
             "network {name} is encrypted, but encryption is unavailable on this host: {reason}"
         ));
     }
+
     let mut tables = status
         .tables
         .iter()

@@ -207,6 +207,7 @@ impl Conf {
             text("cniVersion").parse().map_err(|error: super::version::UnknownVersion| {
                 Failure::new(Code::Version, error.to_string())
             })?;
+
         let name = text("name").to_owned();
         if !is_name(&name) {
             return Err(invalid(format!(
@@ -215,6 +216,7 @@ impl Conf {
             )));
         }
         reject_unsupported(&json)?;
+
         let valid = json.get(VALID).map(valid_attachments).transpose()?;
         let prev_result = json.get("prevResult").cloned();
         let raw: RawConf = serde_path_to_error::deserialize(Value::Object(json))
@@ -234,31 +236,15 @@ impl RawConf {
         let RuntimeConfig { aliases, ips, mac, port_mappings, bandwidth, dns } =
             self.runtime_config;
         let dns = with_runtime(self.dns, dns)?;
-        let mut ports = Vec::new();
-        for mapped in port_mappings {
-            for request in mapped.requests()? {
-                if !ports.contains(&request) {
-                    ports.push(request);
-                }
-            }
-        }
-        let ifname = self.ifname.map(|name| interface_name("ifname", name)).transpose();
-        let ifname = ifname.map_err(|Failure { message, .. }| invalid(message))?;
-        let requested = [("runtimeConfig.ips", ips), ("args.cni.ips", self.args.cni.ips)];
-        let mut addresses: Vec<IpAddr> = Vec::new();
-        for (key, texts) in requested {
-            for text in texts {
-                let ip = address(key, &text).map_err(|Failure { message, .. }| invalid(message))?;
-                if !addresses.contains(&ip) {
-                    addresses.push(ip);
-                }
-            }
-        }
-        let macs = [("runtimeConfig.mac", mac), ("args.cni.mac", self.args.cni.mac)];
-        let mac = macs.iter().find(|(_, text)| !text.is_empty());
-        let mac = mac.map(|(key, text)| mac_address(key, text)).transpose();
-        let mac = mac.map_err(|Failure { message, .. }| invalid(message))?;
+        let ports = port_requests(port_mappings)?;
+        let ifname = self
+            .ifname
+            .map(|name| interface_name("ifname", name).map_err(in_configuration))
+            .transpose()?;
+        let addresses = requested_addresses(&ips, &self.args.cni.ips).map_err(in_configuration)?;
+        let mac = requested_mac(&mac, &self.args.cni.mac).map_err(in_configuration)?;
         let labels = self.args.cni.labels.into_iter();
+
         Ok(Conf {
             version,
             socket: self.agent_socket.unwrap_or_else(|| config::DEFAULT_SOCKET.into()),
@@ -297,6 +283,48 @@ impl RawConf {
     }
 }
 
+/// Expands the port mappings, without duplicates.
+fn port_requests(port_mappings: Vec<PortMapped>) -> Result<Vec<PortRequest>, Failure> {
+    let mut ports = Vec::new();
+    for mapped in port_mappings {
+        for request in mapped.requests()? {
+            if !ports.contains(&request) {
+                ports.push(request);
+            }
+        }
+    }
+    Ok(ports)
+}
+
+/// Combines the addresses from both places in the configuration, without duplicates.
+fn requested_addresses(of_runtime: &[String], of_args: &[String]) -> Result<Vec<IpAddr>, Failure> {
+    let mut addresses = Vec::new();
+    for (key, texts) in [("runtimeConfig.ips", of_runtime), ("args.cni.ips", of_args)] {
+        for text in texts {
+            let ip = address(key, text)?;
+            if !addresses.contains(&ip) {
+                addresses.push(ip);
+            }
+        }
+    }
+    Ok(addresses)
+}
+
+fn requested_mac(of_runtime: &str, of_args: &str) -> Result<Option<MacAddr>, Failure> {
+    if !of_runtime.is_empty() {
+        mac_address("runtimeConfig.mac", of_runtime).map(Some)
+    } else if !of_args.is_empty() {
+        mac_address("args.cni.mac", of_args).map(Some)
+    } else {
+        Ok(None)
+    }
+}
+
+/// Gives an error from one of the environment's parsers the code for an invalid configuration.
+fn in_configuration(failure: Failure) -> Failure {
+    invalid(failure.message)
+}
+
 /// Merges the runtime's per-container DNS settings into the network's.
 ///
 /// # Errors
@@ -319,11 +347,13 @@ fn bandwidth<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bandwi
     }
     let Limits { ingress_rate, ingress_burst, egress_rate, egress_burst } =
         serde_json::from_value(given).map_err(serde::de::Error::custom)?;
+
     let rate = |bits_per_second: u64, burst: u64| {
         let burst = (burst > 0).then_some(burst);
         (bits_per_second > 0).then_some(Rate { bits_per_second, burst })
     };
-    let (received, sent) = (rate(ingress_rate, ingress_burst), rate(egress_rate, egress_burst));
+    let received = rate(ingress_rate, ingress_burst);
+    let sent = rate(egress_rate, egress_burst);
     Ok((received.is_some() || sent.is_some()).then_some(Bandwidth { received, sent }))
 }
 

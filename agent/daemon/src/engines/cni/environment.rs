@@ -59,39 +59,22 @@ impl Call {
     ///
     /// Fails if a variable is missing or invalid. The message names the variable.
     pub(super) fn read(lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Failure> {
-        let value = |name: &str| lookup(name).filter(|value| !value.is_empty());
-        let require = |names: &[&str]| {
-            let missing: Vec<&str> =
-                names.iter().copied().filter(|name| value(name).is_none()).collect();
-            if missing.is_empty() {
-                Ok(())
-            } else {
-                invalid(format!("{} must be set", missing.join(", ")))
-            }
-        };
-        let container = || {
-            Ok::<_, Failure>(Container {
-                id: container_id(value("CNI_CONTAINERID").unwrap_or_default())?,
-                ifname: interface_name("CNI_IFNAME", value("CNI_IFNAME").unwrap_or_default())?,
-            })
-        };
-        let netns = || value("CNI_NETNS").map(PathBuf::from);
-        let all = ["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"];
-        let command = value("CNI_COMMAND").unwrap_or_default();
-        match command.as_str() {
+        let variables = Variables(lookup);
+        match variables.text("CNI_COMMAND").as_str() {
             "ADD" => {
-                require(&all)?;
-                let args = Args::parse(&value("CNI_ARGS").unwrap_or_default())?;
-                Ok(Self::Add(container()?, absolute(netns())?, args))
+                variables.require(&["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"])?;
+                let args = Args::parse(&variables.text("CNI_ARGS"))?;
+                Ok(Self::Add(variables.container()?, absolute(variables.netns())?, args))
             }
             "CHECK" => {
-                require(&all)?;
-                Ok(Self::Check(container()?, absolute(netns())?))
+                variables.require(&["CNI_CONTAINERID", "CNI_NETNS", "CNI_IFNAME"])?;
+                Ok(Self::Check(variables.container()?, absolute(variables.netns())?))
             }
             "DEL" => {
-                require(&["CNI_CONTAINERID", "CNI_IFNAME"])?;
-                Ok(Self::Del(container()?, netns()))
+                variables.require(&["CNI_CONTAINERID", "CNI_IFNAME"])?;
+                Ok(Self::Del(variables.container()?, variables.netns()))
             }
+
             "GC" => Ok(Self::Gc),
             "STATUS" => Ok(Self::Status),
             "VERSION" => Ok(Self::Version),
@@ -105,24 +88,61 @@ impl Call {
     }
 }
 
+/// The environment, in which an empty variable counts as unset.
+struct Variables<F>(F);
+
+impl<F: Fn(&str) -> Option<String>> Variables<F> {
+    fn text(&self, name: &str) -> String {
+        (self.0)(name).unwrap_or_default()
+    }
+
+    fn require(&self, names: &[&str]) -> Result<(), Failure> {
+        let mut missing = names.to_vec();
+        missing.retain(|name| self.text(name).is_empty());
+        if missing.is_empty() {
+            Ok(())
+        } else {
+            invalid(format!("{} must be set", missing.join(", ")))
+        }
+    }
+
+    fn container(&self) -> Result<Container, Failure> {
+        Ok(Container {
+            id: container_id(self.text("CNI_CONTAINERID"))?,
+            ifname: interface_name("CNI_IFNAME", self.text("CNI_IFNAME"))?,
+        })
+    }
+
+    fn netns(&self) -> Option<PathBuf> {
+        let path = self.text("CNI_NETNS");
+        (!path.is_empty()).then(|| path.into())
+    }
+}
+
 impl Args {
     /// Parses `KEY=VALUE;KEY=VALUE`.
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {
         let mut args = Self::default();
-        let (mut unknown, mut ignore, mut pod) = (Vec::new(), false, None);
-        let (mut pod_namespace, mut pod_uid) = (None, None);
+        let mut unknown = Vec::new();
+        let mut ignores_unknown = false;
+        let mut pod = None;
+        let mut pod_namespace = None;
+        let mut pod_uid = None;
+
         for pair in text.split(';').map(parse::trim).filter(|pair| !pair.is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
                 return invalid(format!("CNI_ARGS: invalid argument {pair:?}: expected KEY=VALUE"));
             };
-            let (key, value) = (parse::trim(key), parse::trim(value));
-            let some = || Some(value.to_owned()).filter(|value| !value.is_empty());
+            let key = parse::trim(key);
+            let value = parse::trim(value);
+            let non_empty = || Some(value.to_owned()).filter(|value| !value.is_empty());
+
             match key {
-                "IgnoreUnknown" => ignore = parse::boolean(value) == Ok(true),
-                "WEFT_NAME" => args.name = some(),
+                "IgnoreUnknown" => ignores_unknown = parse::boolean(value) == Ok(true),
+                "WEFT_NAME" => args.name = non_empty(),
                 "WEFT_ALIASES" => args.aliases = parse::list(value).map(str::to_owned).collect(),
                 "WEFT_LABELS" => args.labels = parse::list(value).map(label).collect_tree(),
-                "K8S_POD_NAME" => pod = some(),
+                "K8S_POD_NAME" => pod = non_empty(),
                 "IP" => {
                     let ips = parse::list(value).map(|ip| address("CNI_ARGS: IP", ip));
                     args.ips = ips.collect::<Result<_, _>>()?;
@@ -131,20 +151,22 @@ impl Args {
                     args.mac = Some(mac_address("CNI_ARGS: MAC", value)?);
                 }
                 "MAC" => {}
-                "NOMAD_ALLOC_ID" => args.nomad.alloc = some(),
-                "NOMAD_GROUP_NAME" => args.nomad.group = some(),
-                "NOMAD_JOB_ID" => args.nomad.job = some(),
-                "NOMAD_NAMESPACE" => args.nomad.namespace = some(),
-                "K8S_POD_NAMESPACE" => pod_namespace = some(),
-                "K8S_POD_UID" => pod_uid = some(),
+                "NOMAD_ALLOC_ID" => args.nomad.alloc = non_empty(),
+                "NOMAD_GROUP_NAME" => args.nomad.group = non_empty(),
+                "NOMAD_JOB_ID" => args.nomad.job = non_empty(),
+                "NOMAD_NAMESPACE" => args.nomad.namespace = non_empty(),
+                "K8S_POD_NAMESPACE" => pod_namespace = non_empty(),
+                "K8S_POD_UID" => pod_uid = non_empty(),
                 "K8S_POD_INFRA_CONTAINER_ID" | "NOMAD_REGION" => {}
                 other => unknown.push(other),
             }
         }
+
         args.is_from_podman =
             pod.is_some() && pod_uid.is_none() && (pod_namespace.is_none() || pod_namespace == pod);
         args.name = args.name.or(pod);
-        if unknown.is_empty() || ignore {
+
+        if unknown.is_empty() || ignores_unknown {
             Ok(args)
         } else {
             invalid(format!(

@@ -14,6 +14,7 @@ pub(super) fn names(conf: &Conf, id: &str, args: &Args) -> Result<Names, Invalid
     let short = nomad.alloc.as_deref().and_then(|alloc| alloc.get(..8));
     let service = nomad.group.as_deref().and_then(|group| group.parse().ok());
     let allocation = service.as_ref().zip(short).map(|(group, short)| format!("{group}-{short}"));
+
     let names = Names::of(args.name.as_deref().or(allocation.as_deref()), id)?;
     let qualified = qualified_names(nomad);
     let names =
@@ -25,10 +26,16 @@ pub(super) fn names(conf: &Conf, id: &str, args: &Args) -> Result<Names, Invalid
 pub(super) fn labels(conf: &Conf, args: &Args) -> Labels {
     let mut labels = conf.labels.clone();
     labels.extend(args.labels.clone());
+
     // These come last, so that a job cannot claim another namespace.
     let Nomad { namespace, job, .. } = &args.nomad;
-    let own = [("com.hashicorp.nomad.namespace", namespace), ("com.hashicorp.nomad.job_id", job)];
-    labels.extend(own.into_iter().filter_map(|(key, value)| Some((key.into(), value.clone()?))));
+    for (key, value) in
+        [("com.hashicorp.nomad.namespace", namespace), ("com.hashicorp.nomad.job_id", job)]
+    {
+        if let Some(value) = value {
+            labels.insert(key.into(), value.clone());
+        }
+    }
     labels
 }
 
@@ -36,8 +43,8 @@ pub(super) fn labels(conf: &Conf, args: &Args) -> Labels {
 fn qualified_names(nomad: &Nomad) -> Vec<String> {
     let (Some(group), Some(job)) = (&nomad.group, &nomad.job) else { return Vec::new() };
     let full = nomad.namespace.iter().map(|namespace| format!("{group}.{job}.{namespace}"));
-    let all = [format!("{group}.{job}")].into_iter().chain(full);
-    all.filter(|name| name.parse::<DnsName>().is_ok()).collect()
+    let names = [format!("{group}.{job}")].into_iter().chain(full);
+    names.filter(|name| name.parse::<DnsName>().is_ok()).collect()
 }
 
 #[cfg(test)]

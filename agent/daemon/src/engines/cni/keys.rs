@@ -70,6 +70,7 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     };
     let mut json: Value =
         serde_json::from_slice(input).map_err(|error| no_json(format!(": {error}")))?;
+
     if let Some(former) = json.as_object_mut().and_then(|fields| fields.remove(FORMER_VALID))
         && json.get(VALID).is_none()
     {
@@ -81,6 +82,7 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
             normalise_case(value, known);
         }
     }
+
     match json {
         Value::Object(fields) => Ok(fields),
         _ => Err(no_json(String::new())),
@@ -129,6 +131,7 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
             json[key.as_str()]
         )));
     }
+
     let runtime = json.get("runtimeConfig").and_then(Value::as_object).into_iter().flatten();
     for (key, value) in runtime {
         if is_unknown(key, &RUNTIME_KEYS) && !is_empty(value) {
@@ -137,6 +140,7 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
             )));
         }
     }
+
     let is_set = |key: &str| json.get(key).is_some_and(|value| *value == true);
     if json.contains_key("ipMasq") && is_set("ipMasq") == is_set("internal") {
         return Err(unsupported(format!(
@@ -145,6 +149,7 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
             json["ipMasq"]
         )));
     }
+
     match json.get("ipam").filter(|ipam| !is_empty(ipam)) {
         None => Ok(()),
         Some(ipam) => Err(unsupported(format!(

@@ -38,7 +38,7 @@ pub(super) const ENGINE: &str = weft_host::container::labels::CNI;
 /// output.
 pub fn run() -> ExitCode {
     let lookup = |name: &str| std::env::var(name).ok();
-    let (version, respond) = match stdin::read(&mut std::io::stdin()) {
+    let (version, response) = match stdin::read(&mut std::io::stdin()) {
         Ok(input) => {
             let version = conf::version_in(&input);
             (version, respond(lookup, &input))
@@ -47,8 +47,9 @@ pub fn run() -> ExitCode {
         // is for.
         Err(error) => (None, Call::read(lookup).and_then(|_| Err(unreadable(&error)))),
     };
+
     let version = version.unwrap_or_else(|| SpecVersion::NEWEST.as_str().to_owned());
-    let (text, code) = match respond {
+    let (text, code) = match response {
         Ok(None) => return ExitCode::SUCCESS,
         Ok(Some(json)) => (json, ExitCode::SUCCESS),
         Err(failure) => (failure.to_json(&version), ExitCode::FAILURE),
@@ -67,11 +68,13 @@ fn respond(
     if call == Call::Version {
         return Ok(Some(versions(input)));
     }
+
     let conf = match call {
         Call::Del(..) | Call::Gc => Conf::parse_for_removal(input)?,
         Call::Add(..) | Call::Check(..) | Call::Status | Call::Version => Conf::parse(input)?,
     };
     call.check(conf.version)?;
+
     let deadline = call.deadline();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure::new(Code::Io, error.to_string()))?;

@@ -98,7 +98,8 @@ impl CniResult {
     pub(super) fn add(
         mut self,
         attached: &Attached,
-        (netns, ifname): (&Path, &str),
+        netns: &Path,
+        ifname: &str,
         families: &BTreeSet<Family>,
     ) -> Self {
         let index = self.interfaces.len();
@@ -109,6 +110,7 @@ impl CniResult {
             sandbox: Some(netns.display().to_string()),
             more: Map::new(),
         });
+
         for net in &attached.endpoint.addresses {
             let family = Family::of(net.addr());
             let gateway = attached.gateways.iter().find(|ip| Family::of(**ip) == family).copied();
@@ -153,6 +155,7 @@ impl CniResult {
                 interface.mtu = None;
             }
         }
+
         let mut json = serde_json::to_value(&self).expect("the result is serialisable");
         json["cniVersion"] = version.as_str().into();
         json
@@ -206,7 +209,7 @@ mod tests {
     fn rendered(version: SpecVersion) -> Value {
         let both = BTreeSet::from([Family::V4, Family::V6]);
         CniResult::default()
-            .add(&attached(), (Path::new("/run/netns/x"), "eth0"), &both)
+            .add(&attached(), Path::new("/run/netns/x"), "eth0", &both)
             .resolve_with(&attached(), &Dns { search: vec!["corp".into()], ..Dns::default() })
             .render(version)
     }
@@ -257,7 +260,7 @@ mod tests {
         });
         let result = CniResult::parse(&prev)
             .unwrap()
-            .add(&attached(), (Path::new("/run/netns/x"), "eth0"), &BTreeSet::new())
+            .add(&attached(), Path::new("/run/netns/x"), "eth0", &BTreeSet::new())
             .resolve_with(&attached(), &Dns::default())
             .render(SpecVersion::V1_1_0);
         assert_eq!(result["interfaces"][0], prev["interfaces"][0]);

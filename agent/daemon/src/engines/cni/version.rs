@@ -1,3 +1,5 @@
+//! The versions of the CNI specification.
+
 use std::{fmt, str::FromStr};
 
 /// The supported CNI specification versions, oldest first.
@@ -32,8 +34,8 @@ impl FromStr for SpecVersion {
     type Err = UnknownVersion;
 
     fn from_str(text: &str) -> Result<Self, UnknownVersion> {
-        let found = Self::ALL.into_iter().find(|version| version.as_str() == text);
-        found.ok_or_else(|| UnknownVersion(text.to_owned()))
+        let known = Self::ALL.into_iter().find(|version| version.as_str() == text);
+        known.ok_or_else(|| UnknownVersion(text.to_owned()))
     }
 }
 

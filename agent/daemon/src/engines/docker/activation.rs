@@ -14,7 +14,6 @@ use std::{
 };
 
 use tokio::task::spawn_blocking;
-use weft_model::CollectTree as _;
 
 /// The `Flags` column of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
 const LISTENING: &str = "00010000";
@@ -46,9 +45,12 @@ impl Activation {
         Self { manager, known: Mutex::default() }
     }
 
-    /// Returns `false` if `/proc` does not show the socket's listener.
+    /// Returns whether a connection to `socket` would start the daemon. Assumes that it would not if
+    /// `/proc` does not show the socket's listener.
     pub(super) async fn would_start(&self, socket: &Path) -> bool {
-        let Ok(file) = fs::metadata(socket).map(|it| file_id(&it)) else { return false };
+        let Ok(file) = fs::metadata(socket).map(|metadata| file_id(&metadata)) else {
+            return false;
+        };
         let is_current = match &*self.known() {
             Some(Listener::Direct(known)) => *known == file,
             Some(Listener::Inherited { descriptor, target }) => {
@@ -59,10 +61,12 @@ impl Activation {
         if is_current {
             return false;
         }
-        let (socket, manager) = (socket.to_owned(), self.manager);
-        let found = spawn_blocking(move || search(&socket, file, manager)).await.ok().flatten();
-        let is_idle = matches!(found, Some(Listener::Idle));
-        *self.known() = found;
+
+        let socket = socket.to_owned();
+        let manager = self.manager;
+        let listener = spawn_blocking(move || search(&socket, file, manager)).await.ok().flatten();
+        let is_idle = matches!(listener, Some(Listener::Idle));
+        *self.known() = listener;
         is_idle
     }
 
@@ -72,38 +76,49 @@ impl Activation {
 }
 
 fn search(socket: &Path, file: FileId, manager: u32) -> Option<Listener> {
-    let listeners = listeners(socket, file).filter(|all| !all.is_empty())?;
-    let held_by = |process: &Path| {
-        fs::read_dir(process.join("fd")).ok()?.flatten().find_map(|entry| {
-            let target = fs::read_link(entry.path()).ok().filter(|it| listeners.contains(it))?;
-            Some(Listener::Inherited { descriptor: entry.path(), target })
-        })
-    };
-    if held_by(Path::new(&format!("/proc/{manager}"))).is_none() {
+    let listeners = listeners(socket, file).filter(|listeners| !listeners.is_empty())?;
+    if held_by(Path::new(&format!("/proc/{manager}")), &listeners).is_none() {
         return Some(Listener::Direct(file));
     }
+
     let processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
-    let mut daemons = processes
-        .filter(|it| fs::read(it.join("comm")).is_ok_and(|name| name.starts_with(b"dockerd")));
-    Some(daemons.find_map(|daemon| held_by(&daemon)).unwrap_or(Listener::Idle))
+    let mut daemons = processes.filter(|process| {
+        fs::read(process.join("comm")).is_ok_and(|name| name.starts_with(b"dockerd"))
+    });
+    Some(daemons.find_map(|daemon| held_by(&daemon, &listeners)).unwrap_or(Listener::Idle))
+}
+
+/// Finds the descriptor through which `process`, a directory in `/proc`, holds one of `listeners`.
+fn held_by(process: &Path, listeners: &BTreeSet<PathBuf>) -> Option<Listener> {
+    fs::read_dir(process.join("fd")).ok()?.flatten().find_map(|entry| {
+        let target =
+            fs::read_link(entry.path()).ok().filter(|target| listeners.contains(target))?;
+        Some(Listener::Inherited { descriptor: entry.path(), target })
+    })
 }
 
 /// Returns the link targets, such as `socket:[123]`, of the listeners that were bound to `socket`.
 /// There are two if the daemon has replaced systemd's socket with its own.
 fn listeners(socket: &Path, file: FileId) -> Option<BTreeSet<PathBuf>> {
-    let (socket, table) = (fs::canonicalize(socket).ok()?, fs::read("/proc/net/unix").ok()?);
-    // An agent in a container may lack the directory that the listener named.
+    let socket = fs::canonicalize(socket).ok()?;
+    let table = fs::read("/proc/net/unix").ok()?;
+
+    // Accept a path that does not exist, because an agent in a container may lack its directory.
     let is_same = |path: &Path| {
         path.file_name() == socket.file_name()
-            && fs::metadata(path).ok().is_none_or(|it| file_id(&it) == file)
+            && fs::metadata(path).ok().is_none_or(|metadata| file_id(&metadata) == file)
     };
-    let target = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
-        [_, _, _, LISTENING, _, _, inode, path] if is_same(Path::new(path)) => {
-            Some(PathBuf::from(format!("socket:[{inode}]")))
+
+    let mut targets = BTreeSet::new();
+    for line in String::from_utf8_lossy(&table).lines() {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        if let [_, _, _, LISTENING, _, _, inode, path] = columns[..]
+            && is_same(Path::new(path))
+        {
+            targets.insert(PathBuf::from(format!("socket:[{inode}]")));
         }
-        _ => None,
-    };
-    Some(String::from_utf8_lossy(&table).lines().filter_map(target).collect_tree())
+    }
+    Some(targets)
 }
 
 fn file_id(file: &Metadata) -> FileId {

@@ -98,6 +98,7 @@ impl Client {
             &serde_json::json!({"type": ["container"], "container": id.as_slice()}).to_string(),
         );
         let path = format!("/events?since=1&until={until}&filters={filters}");
+
         let lines = self.body(Method::GET, &path, None).await?;
         Ok(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok).collect())
     }
@@ -160,6 +161,7 @@ impl Client {
         if self.activation.would_start(&self.socket).await {
             return Err(unreachable(io::Error::other("the daemon is stopped")));
         }
+
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::broken)?;
@@ -168,6 +170,7 @@ impl Client {
                 tracing::debug!(%error, "connection to Docker closed");
             }
         });
+
         let mut connection = Connection { sender, version: None };
         let pong = connection.exchange(Method::HEAD, "/_ping", None).await?;
         if pong.headers().contains_key("libpod-api-version") {

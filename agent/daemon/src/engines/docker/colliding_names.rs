@@ -14,16 +14,17 @@ pub(super) struct DockerNames<'a>(BTreeMap<(NetworkId, &'a str), BTreeSet<Option
 
 impl<'a> DockerNames<'a> {
     pub(super) fn of(state: &'a LocalState) -> Self {
-        let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        let mut projects: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
         let local = state.endpoints.by_id.values();
         let local = local.filter(|local| matches!(local.sandbox, Sandbox::Engine(_)));
+
         for endpoint in local.map(|local| &local.endpoint) {
-            let own = endpoint.service.iter().chain([&endpoint.name]).map(|name| name.as_str());
-            for name in own.chain(endpoint.aliases.iter().map(DnsName::as_str)) {
-                all.entry((endpoint.network, name)).or_default().insert(endpoint.project());
+            let labels = endpoint.service.iter().chain([&endpoint.name]).map(|name| name.as_str());
+            for name in labels.chain(endpoint.aliases.iter().map(DnsName::as_str)) {
+                projects.entry((endpoint.network, name)).or_default().insert(endpoint.project());
             }
         }
-        Self(all)
+        Self(projects)
     }
 
     /// Returns the names of the client's project that another project has on one of its networks.
@@ -32,21 +33,25 @@ impl<'a> DockerNames<'a> {
         directory: &Directory,
         (network, address): (NetworkId, IpAddr),
     ) -> BTreeSet<DnsName> {
-        let mut all = BTreeSet::new();
-        let Some(client) = directory.client(network, address) else { return all };
-        let Some(project) = &client.project else { return all };
+        let mut colliding = BTreeSet::new();
+        let Some(client) = directory.client(network, address) else { return colliding };
+        let Some(project) = &client.project else { return colliding };
+
         for name in directory.owned.of(project) {
             for network in client.attachments.iter().map(|attachment| attachment.network) {
                 let mut holders = self.0.get(&(network, name.as_str())).into_iter().flatten();
-                if holders.any(|holder| *holder != client.project) {
-                    let network = directory.networks.get(&network).map(|it| it.name());
-                    all.extend(
-                        network.and_then(|it| format!("{name}.{it}").parse::<DnsName>().ok()),
-                    );
-                    all.insert(name.clone().into());
+                if holders.all(|holder| *holder == client.project) {
+                    continue;
                 }
+
+                if let Some(zone) = directory.networks.get(&network)
+                    && let Ok(qualified) = format!("{name}.{}", zone.name()).parse::<DnsName>()
+                {
+                    colliding.insert(qualified);
+                }
+                colliding.insert(name.clone().into());
             }
         }
-        all
+        colliding
     }
 }

@@ -41,6 +41,7 @@ impl Executor {
                 Ok(events) => return (Outcome::Api(Ok(Bytes::new())), Some(events)),
                 Err(error) => Outcome::Api(Err(error)),
             },
+
             Operation::Control(request) => Outcome::Answer(self.control.send(request).await),
             Operation::Attach(attach, reserved) => Outcome::Answer(
                 self.control.attach_reserved(attach, reserved).await.map(Answer::Endpoint),
@@ -53,6 +54,7 @@ impl Executor {
                 off_worker(move || done(file.write(&registry).map_err(|error| unwritable(&error))))
                     .await
             }
+
             Operation::ReadDaemon(pid) => {
                 off_worker(move || Outcome::Daemon(files::daemon(pid))).await
             }
@@ -60,13 +62,14 @@ impl Executor {
                 off_worker(move || Outcome::Stored(files::containers(&root, selection))).await
             }
             Operation::ReadServers => {
-                off_worker(|| Outcome::Servers(DockerConfig::read().map(|it| it.dns))).await
+                off_worker(|| Outcome::Servers(DockerConfig::read().map(|config| config.dns))).await
             }
+
             Operation::ReadRoutes(sandbox) => {
                 off_worker(move || Outcome::Routes(default_routes(&sandbox))).await
             }
-            Operation::FindSandbox(all) => {
-                Outcome::Exists(all.iter().any(|path| Namespace::open(path).is_ok()))
+            Operation::FindSandbox(paths) => {
+                Outcome::Exists(paths.iter().any(|path| Namespace::open(path).is_ok()))
             }
             Operation::FindVolume(pid, paths) => {
                 let process = format!("/proc/{pid}");
@@ -93,7 +96,7 @@ impl Executor {
 fn default_routes(sandbox: &Path) -> Option<DefaultRoutes> {
     let inside = NetnsState::read(sandbox).ok()?;
     let routed = |family| {
-        let mut routes = inside.default_routes.iter().filter(|(its, _)| *its == family);
+        let mut routes = inside.default_routes.iter().filter(|(routed, _)| *routed == family);
         routes.find_map(|(_, name)| inside.interfaces.get(name)?.mac)
     };
     Some(DefaultRoutes { v4: routed(Family::V4), v6: routed(Family::V6) })

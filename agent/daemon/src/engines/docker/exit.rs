@@ -22,34 +22,45 @@ pub(super) async fn account(
     let Some(id) = container_id(client, endpoint).await? else {
         return removed(client, endpoint).await;
     };
+
     // The inspection waits until Docker has handled the exit, so the history comes second.
     let container = match client.inspect(&id, Inspection::NEEDS).await {
         Err(error) if error.is_missing() => return removed(client, endpoint).await,
         container => container?,
     };
     let inspection = Inspection { container, signals_end_restarts: true };
+
     let history = Vec::from_iter(client.history(Some(&id)).await?.iter().filter_map(event));
     Ok(Some(inspection.account(&history)))
 }
 
 /// Returns the account of a container that was removed as it crashed, as `--rm` does.
 async fn removed(client: &Client, endpoint: &Endpoint) -> Result<Option<Account>, ClientError> {
-    // Compose removes its containers only on request. A command in one of its images has the
-    // service's labels until it is inspected.
+    // Compose removes its containers only on request. Test its version label, because a container
+    // that merely runs one of its images has the service label too until it is inspected.
     if endpoint.labels.contains_key("com.docker.compose.version") {
         return Ok(None);
     }
-    let (all, names) = (client.history(None).await?, names(endpoint));
-    let is_named = |event: &api::Event| {
-        let name = event.actor.attributes.get("name").and_then(|it| DnsName::askable(it).ok());
-        name.is_some_and(|name| names.contains(&name))
-    };
-    let Some(exit) = all.iter().rfind(|it| it.action == "die" && is_named(it)) else {
+
+    let mut events = client.history(None).await?;
+    let names = names(endpoint);
+    let Some(exit) =
+        events.iter().rfind(|event| event.action == "die" && is_about(event, &names)).cloned()
+    else {
         return Ok(None);
     };
-    let own = || all.iter().filter(|it| it.actor.id == exit.actor.id);
-    let is_later = own().any(|it| it.time > exit.time + REMOVAL_SECONDS);
-    Ok(Account::of_removed(&Vec::from_iter(own().filter_map(event))).filter(|_| !is_later))
+
+    events.retain(|event| event.actor.id == exit.actor.id);
+    let was_removed_later = events.iter().any(|event| event.time > exit.time + REMOVAL_SECONDS);
+    if was_removed_later {
+        return Ok(None);
+    }
+    Ok(Account::of_removed(&Vec::from_iter(events.iter().filter_map(event))))
+}
+
+fn is_about(event: &api::Event, names: &[DnsName]) -> bool {
+    let Some(name) = event.actor.attributes.get("name") else { return false };
+    DnsName::askable(name).is_ok_and(|name| names.contains(&name))
 }
 
 /// Finds a container by name, because one that crashes at once has never been inspected.
@@ -62,16 +73,24 @@ async fn container_id(client: &Client, endpoint: &Endpoint) -> Result<Option<Str
     Ok(None)
 }
 
-/// An endpoint that is named by an ID has the container's name as its first alias.
+/// Returns the names that the container may have in Docker. An endpoint that is named by an ID has
+/// the container's name as its first alias.
 fn names(endpoint: &Endpoint) -> Vec<DnsName> {
     let name = DnsName::from(endpoint.name.clone());
-    let is_id = name.as_str().len() == 12 && name.as_str().bytes().all(|it| it.is_ascii_hexdigit());
-    [name].into_iter().chain(endpoint.aliases.first().filter(|_| is_id).cloned()).collect()
+    let is_id =
+        name.as_str().len() == 12 && name.as_str().bytes().all(|byte| byte.is_ascii_hexdigit());
+
+    let mut names = vec![name];
+    if is_id {
+        names.extend(endpoint.aliases.first().cloned());
+    }
+    names
 }
 
 fn event(event: &api::Event) -> Option<Event> {
     let number = |key| event.actor.attributes.get(key)?.parse::<i32>().ok();
-    let is_control = || CONTROL_SIGNALS.iter().any(|it| Some(*it as i32) == number("signal"));
+    let is_control =
+        || CONTROL_SIGNALS.iter().any(|signal| Some(*signal as i32) == number("signal"));
     match event.action.as_str() {
         "start" => Some(Event::Start),
         "stop" => Some(Event::Stop),

@@ -1,6 +1,7 @@
 //! Reads a running daemon's process and data directory. Every function blocks.
 
 use std::{
+    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
     time::SystemTime,
@@ -20,28 +21,31 @@ const MAX_READS: usize = 5;
 pub(super) fn daemon(pid: u32) -> Option<DaemonProcess> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let open = Vec::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
-    let data = open.iter().find(|it| it.ends_with("volumes/metadata.db"))?.parent()?.parent()?;
+    let data =
+        open.iter().find(|path| path.ends_with("volumes/metadata.db"))?.parent()?.parent()?;
     let builder = data.join("buildkit");
+
     let root = PathBuf::from(format!("/proc/{pid}/root"));
     let inside = data.strip_prefix(fs::read_link(&root).ok()?).ok()?;
     Some(DaemonProcess {
         root: root.join(inside),
         is_starting: !open.iter().any(|path| path.starts_with(&builder)),
-        default_binding: DockerConfig::as_started(pid).and_then(|it| it.default_binding()),
+        default_binding: DockerConfig::as_started(pid).and_then(|config| config.default_binding()),
     })
 }
 
 /// Returns the selected containers, or none if Docker may have loaded one that the agent cannot read.
 /// `root` is that of a [`DaemonProcess`], so it starts with `/proc/PID`.
 pub(super) fn containers(root: &Path, selection: Selection) -> Vec<StoredContainer> {
-    let all = root.join("containers");
+    let parent = root.join("containers");
     let directories = match selection {
         Selection::All => {
-            fs::read_dir(all).into_iter().flatten().flatten().map(|it| it.path()).collect()
+            fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
         }
-        Selection::Id(id) => vec![all.join(id)],
-        Selection::Sandbox(path) => Vec::from_iter(owner(root, &path).map(|id| all.join(id))),
+        Selection::Id(id) => vec![parent.join(id)],
+        Selection::Sandbox(path) => Vec::from_iter(owner(root, &path).map(|id| parent.join(id))),
     };
+
     let started = start_time(&PathBuf::from_iter(root.iter().take(3)));
     loaded(&directories, started).unwrap_or_else(|error| {
         tracing::debug!(root = %root.display(), %error, "failed to read a stored container");
@@ -57,23 +61,37 @@ fn loaded(
     directories: &[PathBuf],
     started: Option<SystemTime>,
 ) -> io::Result<Vec<StoredContainer>> {
-    let (mut all, mut drivers) = (Vec::new(), Vec::new());
+    let mut candidates = Vec::new();
+    let mut drivers_in_use = BTreeSet::new();
     for directory in directories {
         let path = directory.join("config.v2.json");
         let id = directory.file_name().and_then(|name| name.to_str());
-        let Some(config) = read_json(&path)?.filter(|it| it["ID"].as_str() == id) else { continue };
+        let Some(config) = read_json(&path)?.filter(|config| config["ID"].as_str() == id) else {
+            continue;
+        };
         let Some(host_config) = read_json(&directory.join("hostconfig.json"))? else { continue };
+
         let driver = config["Driver"].as_str().unwrap_or_default().to_owned();
-        let times = started.zip(fs::metadata(path).and_then(|it| it.modified()).ok());
-        let is_new = times.is_some_and(|(start, at)| (start..=SystemTime::now()).contains(&at));
-        if is_new && !driver.is_empty() && !drivers.contains(&driver) {
-            drivers.push(driver.clone());
+        if !driver.is_empty() && started.is_some_and(|started| is_written_since(&path, started)) {
+            drivers_in_use.insert(driver.clone());
         }
-        let [config, host_config] = [config, host_config].map(|it| it.to_string().into_bytes());
-        all.push((driver, StoredContainer::parse(&config, &host_config)));
+
+        let parsed = StoredContainer::parse(
+            config.to_string().as_bytes(),
+            host_config.to_string().as_bytes(),
+        );
+        candidates.push((driver, parsed));
     }
-    all.retain(|(driver, _)| driver.is_empty() || drivers.is_empty() || drivers.contains(driver));
-    all.into_iter().map(|(_, container)| Ok(container?)).collect()
+
+    if !drivers_in_use.is_empty() {
+        candidates.retain(|(driver, _)| driver.is_empty() || drivers_in_use.contains(driver));
+    }
+    candidates.into_iter().map(|(_, parsed)| Ok(parsed?)).collect()
+}
+
+fn is_written_since(path: &Path, since: SystemTime) -> bool {
+    let modified = fs::metadata(path).and_then(|metadata| metadata.modified());
+    modified.is_ok_and(|modified| (since..=SystemTime::now()).contains(&modified))
 }
 
 /// Returns `None` for invalid JSON. Like Docker, it tolerates invalid UTF-8 and trailing data, and
@@ -87,7 +105,8 @@ fn read_json(path: &Path) -> io::Result<Option<Value>> {
     Ok(Deserializer::from_slice(text.as_bytes()).into_iter().next().and_then(Result::ok))
 }
 
-/// The daemon rewrites the database's pages in place, so two readings must agree.
+/// Returns the ID of a sandbox's container. The daemon rewrites the database's pages in place, so
+/// two readings must agree.
 fn owner(root: &Path, sandbox: &Path) -> Option<String> {
     let path = root.join("network/files/local-kv.db");
     let mut readings =

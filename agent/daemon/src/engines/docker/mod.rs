@@ -4,6 +4,7 @@
 //! `plugin` receives, and has `executor` perform its operations. `registry` persists the state that
 //! Docker sends only once. `resolver` serves DNS inside each container.
 
+mod compat;
 mod exit;
 mod plugin;
 mod project;
@@ -38,7 +39,7 @@ use weft_docker::{
 };
 pub use weft_host::container::labels::DOCKER_LABEL;
 use weft_host::{
-    config::{AgentConfig, Config},
+    config::AgentConfig,
     socket::{self, SocketError},
 };
 use weft_model::{Chain, Endpoint, EndpointId, Label, Network, NetworkId};
@@ -75,10 +76,6 @@ pub struct Places {
 }
 
 impl Places {
-    pub fn of(config: &Config) -> Self {
-        Self::configured(&config.into())
-    }
-
     pub(crate) fn configured(config: &AgentConfig) -> Self {
         Self {
             state_dir: config.state_dir.clone(),
@@ -140,7 +137,8 @@ impl Handle {
     /// Returns the containers of `network` that do not run, or `None` if Docker does not list them.
     pub(crate) async fn stopped(&self, network: &Network) -> Option<Vec<ContainerSummary>> {
         let registry = Arc::clone(&self.driver.outputs.registry.borrow());
-        let bound = registry.networks.iter().filter(|(_, it)| it.network == Some(network.id));
+        let bound =
+            registry.networks.iter().filter(|(_, docker)| docker.network == Some(network.id));
         let ids = Vec::from_iter(bound.map(|(id, _)| id.as_str()));
         if ids.is_empty() {
             return Some(Vec::new());
@@ -266,9 +264,11 @@ impl Docker {
         let plane = listeners.plane().clone();
         let executor = Executor { client: client.clone(), control: control.clone(), plane, file };
         let (task, driver) = Task::new(registry, executor, snapshots, listeners.expected().await);
+
         let local = places.plugin_dir.join(format!("{PLUGIN}.sock"));
         let handle = Handle { driver: driver.clone(), client };
-        let (stop_calls, calls) = (stop.child_token(), TaskTracker::new());
+        let stop_calls = stop.child_token();
+        let calls = TaskTracker::new();
         for (socket, scope) in [(&local, Scope::Local), (&places.swarm_socket, Scope::Swarm)] {
             let listener = socket::bind(socket, None)
                 .await
@@ -283,6 +283,7 @@ impl Docker {
                 }
             });
         }
+
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
         let opening = listeners.opening();

@@ -21,7 +21,7 @@ pub(super) struct Caller(Option<u32>);
 
 impl Connected<IncomingStream<'_, UnixListener>> for Caller {
     fn connect_info(stream: IncomingStream<'_, UnixListener>) -> Self {
-        Self(stream.io().peer_cred().ok().and_then(|it| it.pid()?.try_into().ok()))
+        Self(stream.io().peer_cred().ok().and_then(|peer| peer.pid()?.try_into().ok()))
     }
 }
 
@@ -40,13 +40,15 @@ async fn call(
     body: Bytes,
 ) -> Response {
     tracing::debug!(%method, body = %String::from_utf8_lossy(&body).trim(), "Docker plugin call");
-    // Swarm's calls come through the managed plugin.
+
+    // Ignore the caller for Swarm, where it is the managed plugin and not the daemon.
     let caller = caller.filter(|_| scope == Scope::Local);
     let refusal = match driver.call(Call { scope, caller, method: method.clone(), body }).await {
         Ok(Some(value)) => return Json(value).into_response(),
         Ok(None) => return unimplemented(&method),
         Err(refusal) => refusal,
     };
+
     tracing::warn!(%method, %refusal, "Docker plugin call failed");
     // With status 200, Docker shows the message verbatim. Network drivers report it in `Err` and
     // IPAM drivers in `Error`.

@@ -17,7 +17,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
-use weft_dns::Fallback;
+use weft_dns::{Directory, Fallback};
 use weft_model::{Chain, DnsName, NetworkId, Protocol};
 use weft_storage::off_worker;
 use weft_vxlan::{
@@ -63,38 +63,39 @@ pub(super) async fn serve(
     opening: TaskTrackerToken,
     stop: CancellationToken,
 ) {
-    let (mut changed, mut opening) = (driver.outputs.registry.subscribe(), Some(opening));
-    let (served, pending) = Default::default();
-    let snapshots = control.follow(Input::Everything);
-    let mut resolvers = Resolvers { driver: &driver, snapshots, listeners, served, pending };
+    let mut registry = driver.outputs.registry.subscribe();
+    let mut resolvers = Resolvers {
+        driver: &driver,
+        snapshots: control.follow(Input::Everything),
+        listeners,
+        served: BTreeMap::new(),
+        pending: BTreeMap::new(),
+    };
     let mut resync = clock::every(RESYNC);
     let mut directory = resolvers.listeners.directory().await;
     let mut endpoints = control.follow(Input::Endpoints);
-    let mut owned = Arc::clone(&directory.borrow().owned);
+    let mut opening = Some(opening);
+
     loop {
-        let (names, snapshot) =
-            (Arc::clone(&directory.borrow()), Arc::clone(&resolvers.snapshots.borrow()));
-        {
-            let known = DockerNames::of(&snapshot.state);
-            let colliding = |client| known.colliding(&names, client);
-            resolvers.serve_all(dns_clients(&driver), colliding).await;
-            resolvers.withhold(colliding).await;
-        }
+        let names = Arc::clone(&directory.borrow());
+        let owned = Arc::clone(&names.owned);
+        resolvers.update(names).await;
         opening.take();
-        owned.clone_from(&names.owned);
-        drop((names, snapshot));
-        let new_names =
-            async { directory.wait_for(|it| !Arc::ptr_eq(&it.owned, &owned)).await.is_ok() };
+
+        let new_names = async {
+            directory.wait_for(|latest| !Arc::ptr_eq(&latest.owned, &owned)).await.is_ok()
+        };
         let needs_fast_poll = resolvers.needs_fast_poll();
         tokio::select! {
             () = stop.cancelled() => break,
-            Ok(()) = changed.changed() => {}
+            Ok(()) = registry.changed() => {}
             Ok(()) = endpoints.changed() => {}
             true = new_names => {}
             () = time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
             _ = resync.tick() => resolvers.drop_closed().await,
         }
     }
+
     resolvers.served.into_values().for_each(|served| served.redirect.leave());
 }
 
@@ -111,7 +112,8 @@ pub fn hold_queries_for_upgrade(state_dir: &Path) -> Result<(), RegistryError> {
         // A container that has exited needs no rules.
         let Ok(sandbox) = Namespace::open(path) else { continue };
         if let Err(error) = hold_dns_for_upgrade(&sandbox, RESOLVER) {
-            let (sandbox, error) = (path.display(), Chain(&error));
+            let sandbox = path.display();
+            let error = Chain(&error);
             tracing::warn!(%sandbox, %error, "failed to hold DNS queries during the upgrade");
         }
     }
@@ -172,16 +174,19 @@ impl Served {
             let socket = SocketAddrV4::new(RESOLVER, 0);
             Ok((UdpSocket::bind(socket)?, TcpListener::bind(socket)?))
         };
-        let sockets = namespace.run_async(bind).await?;
-        let socket = sockets.0.local_addr()?;
-        let ports = (socket.port(), sockets.1.local_addr()?.port());
+        let (udp, tcp) = namespace.run_async(bind).await?;
+        let socket = udp.local_addr()?;
+        let ports = (socket.port(), tcp.local_addr()?.port());
         let (network, ip) = client;
+
         // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
         let mark = rand::random_range(1..=u32::MAX);
         let docker = docker_resolver(&namespace, ports, mark);
         let networks = driver.lookup_order(path).await;
-        listeners.listen_in_engine(client, docker, networks, sockets).await?;
-        let (inside, names) = (namespace.clone(), withheld.clone());
+        listeners.listen_in_engine(client, docker, networks, (udp, tcp)).await?;
+
+        let inside = namespace.clone();
+        let names = withheld.clone();
         let redirect = move || redirect_all_dns(&inside, RESOLVER, ports, mark, names);
         match namespace.run_async(redirect).await {
             Ok(redirect) => {
@@ -197,6 +202,16 @@ impl Served {
 }
 
 impl Resolvers<'_> {
+    /// Serves each joined sandbox, and updates the names that it withholds from Docker's server.
+    async fn update(&mut self, directory: Arc<Directory>) {
+        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let docker_names = DockerNames::of(&snapshot.state);
+        let colliding = |client| docker_names.colliding(&directory, client);
+
+        self.serve_all(dns_clients(self.driver), colliding).await;
+        self.withhold(colliding).await;
+    }
+
     /// Serves the `wanted` sandboxes. `colliding` returns the names to withhold from Docker's server.
     async fn serve_all(
         &mut self,
@@ -209,6 +224,7 @@ impl Resolvers<'_> {
             self.stop_serving(&path).await;
         }
         self.pending.retain(|path, _| wanted.contains_key(path));
+
         let mut starting = JoinSet::new();
         for (path, dns_clients) in wanted {
             if self.served.get(&path).is_some_and(|served| dns_clients.contains(&served.client)) {
@@ -216,8 +232,11 @@ impl Resolvers<'_> {
             }
             self.stop_serving(&path).await;
             self.finish_starts(&mut starting, CONCURRENCY - 1).await;
-            let (driver, listeners) = (self.driver.clone(), self.listeners.clone());
-            let (client, withheld) = (dns_clients[0], colliding(dns_clients[0]));
+
+            let driver = self.driver.clone();
+            let listeners = self.listeners.clone();
+            let client = dns_clients[0];
+            let withheld = colliding(client);
             starting.spawn(async move {
                 let served = Served::start(&driver, &listeners, &path, client, withheld).await;
                 (path, client, served)
@@ -251,7 +270,10 @@ impl Resolvers<'_> {
                 paths.push(path.clone());
             }
         }
-        let outdated = Vec::from_iter(paths.iter().filter_map(|it| self.served.remove_entry(it)));
+
+        // Lend the changed entries to a blocking thread, which updates their rules in the kernel.
+        let outdated =
+            Vec::from_iter(paths.iter().filter_map(|path| self.served.remove_entry(path)));
         if !outdated.is_empty() {
             let update = move || {
                 for (_, served) in &outdated {
@@ -268,7 +290,8 @@ impl Resolvers<'_> {
     async fn drop_closed(&mut self) {
         let mut closed = Vec::new();
         for (path, served) in &self.served {
-            if !self.listeners.is_answering(served.client.0, served.socket).await {
+            let (network, _) = served.client;
+            if !self.listeners.is_answering(network, served.socket).await {
                 closed.push(path.clone());
             }
         }
@@ -286,15 +309,19 @@ impl Resolvers<'_> {
         self.listeners.unlisten_in_sandbox(network, ip).await;
     }
 
-    fn note_failure(&mut self, path: PathBuf, client: DnsClient, error: &ServeError) {
+    fn note_failure(&mut self, path: PathBuf, (network, address): DnsClient, error: &ServeError) {
         let sandbox = path.display().to_string();
         let new = || PendingSandbox { since: Instant::now(), reported: None };
         let pending = self.pending.entry(path).or_insert_with(new);
-        // Failures are expected while Docker is still setting up the sandbox.
+
+        // Report nothing at first, because attempts fail while Docker is still setting up the sandbox.
         if pending.since.elapsed() > FAST_POLL_WINDOW && pending.reported.is_none() {
             let snapshot = Arc::clone(&self.snapshots.borrow());
-            let mut own = snapshot.state.endpoints.of(client.0).map(|local| &local.endpoint);
-            let Some(endpoint) = own.find(|it| it.ips().any(|ip| ip == client.1)) else { return };
+            let mut endpoints = snapshot.state.endpoints.of(network).map(|local| &local.endpoint);
+            let Some(endpoint) = endpoints.find(|endpoint| endpoint.ips().any(|ip| ip == address))
+            else {
+                return;
+            };
             pending.reported =
                 Some(report_container(&self.listeners.findings, &endpoint.name, error));
             let error = Chain(error);
@@ -313,11 +340,11 @@ impl Resolvers<'_> {
 /// with live restore.
 fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fallback {
     upstream_at(sandbox, mark, move |protocol| {
-        let (table, state, own) = match protocol {
+        let (table, state, weft_port) = match protocol {
             Protocol::Udp => ("/proc/thread-self/net/udp", UNCONNECTED, udp),
             Protocol::Tcp => ("/proc/thread-self/net/tcp", LISTEN, tcp),
         };
-        let port = port_of(BufReader::new(File::open(table)?), state, own);
+        let port = port_of(BufReader::new(File::open(table)?), state, weft_port);
         let port = port.ok_or_else(|| io::Error::other("Docker's DNS server is not listening"))?;
         Ok((RESOLVER, port).into())
     })
@@ -327,15 +354,17 @@ fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fa
 const UNCONNECTED: &str = "07";
 const LISTEN: &str = "0A";
 
-/// Returns the local port of a socket bound to 127.0.0.11 in a `/proc/net` table, other than `own`.
-fn port_of(table: impl BufRead, state: &str, own: u16) -> Option<u16> {
+/// Returns the local port of a socket bound to 127.0.0.11 in a `/proc/net` table, other than weft's.
+fn port_of(table: impl BufRead, state: &str, weft_port: u16) -> Option<u16> {
     // The kernel prints the address as a native-endian integer.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
     table.lines().map_while(Result::ok).skip(1).find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);
-        let (local, _remote, found) = (fields.next()?, fields.next()?, fields.next()?);
-        let port = local.strip_prefix(&resolver).filter(|_| found == state)?;
-        u16::from_str_radix(port, 16).ok().filter(|port| *port != own)
+        let local = fields.next()?;
+        let _remote = fields.next()?;
+        let socket_state = fields.next()?;
+        let port = local.strip_prefix(&resolver).filter(|_| socket_state == state)?;
+        u16::from_str_radix(port, 16).ok().filter(|port| *port != weft_port)
     })
 }
 

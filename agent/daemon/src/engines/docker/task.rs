@@ -106,7 +106,7 @@ pub(super) struct Task {
     messages: mpsc::Receiver<Message>,
     snapshots: Snapshots,
     events: Option<Events>,
-    /// First polls the operations in the order of their start, which spawned tasks would not.
+    /// The operations in progress. They are not spawned, because tasks could begin out of order.
     running: FuturesUnordered<Abortable<BoxFuture<'static, Finished>>>,
     aborts: BTreeMap<OperationId, AbortHandle>,
     replies: BTreeMap<CommandId, Reply>,
@@ -124,12 +124,15 @@ impl Task {
         mut snapshots: Snapshots,
         expected: Expected,
     ) -> (Self, Requests) {
-        let (registry, outputs) = (Arc::new(registry), Arc::new(Outputs::default()));
+        let registry = Arc::new(registry);
+        let outputs = Arc::new(Outputs::default());
         outputs.registry.send_replace(Arc::clone(&registry));
         let driver =
             Driver::new(registry, Arc::clone(&snapshots.borrow_and_update()), rand::random());
+
         let (sender, messages) = mpsc::channel(CAPACITY);
         let requests = Requests { messages: sender, outputs: Arc::clone(&outputs) };
+
         let task = Self {
             driver,
             started: Instant::now(),
@@ -154,6 +157,8 @@ impl Task {
         self.step(Input::Tick);
         loop {
             let Some(input) = self.next_input().await else { continue };
+
+            // Deliver a new snapshot first, because the input may be a response that depends on it.
             if self.snapshots.has_changed().unwrap_or(false) && !matches!(input, Input::Snapshot(_))
             {
                 let snapshot = self.latest_snapshot();
@@ -167,6 +172,7 @@ impl Task {
         let deadline = self.driver.deadline().map(|uptime| self.started + uptime);
         let timer = time::sleep_until(deadline.unwrap_or(self.started));
         let events = &mut self.events;
+
         // Every branch is cancel-safe. A response that has arrived takes precedence over its timeout.
         tokio::select! {
             biased;
@@ -215,7 +221,9 @@ impl Task {
     fn execute(&mut self, effect: Effect) {
         match effect {
             Effect::Respond(id, response) => {
-                drop(self.replies.remove(&id).map(|reply| reply.send(response)))
+                if let Some(reply) = self.replies.remove(&id) {
+                    let _ = reply.send(response);
+                }
             }
             Effect::Start(id, operation) => {
                 let executor = Arc::clone(&self.executor);
@@ -225,7 +233,11 @@ impl Task {
                 self.running.push(work);
                 self.aborts.insert(id, abort);
             }
-            Effect::Cancel(id) => self.aborts.remove(&id).iter().for_each(AbortHandle::abort),
+            Effect::Cancel(id) => {
+                if let Some(operation) = self.aborts.remove(&id) {
+                    operation.abort();
+                }
+            }
             Effect::Report(topic, findings) if findings.is_empty() => {
                 drop(self.reporters.remove(&topic))
             }
@@ -243,14 +255,14 @@ impl Task {
                 self.executor.plane.set_egress_sources(registry.egress_sources());
                 self.outputs.registry.send_replace(registry);
             }
-            Output::Containers(all) => drop(self.outputs.containers.send_replace(all)),
-            Output::Inventory(all) => drop(self.outputs.inventory.send_replace(all)),
-            Output::Projects(all) => {
-                self.outputs.projects.send_if_modified(|known| known.replace(all) != *known);
+            Output::Containers(latest) => drop(self.outputs.containers.send_replace(latest)),
+            Output::Inventory(latest) => drop(self.outputs.inventory.send_replace(latest)),
+            Output::Projects(latest) => {
+                self.outputs.projects.send_if_modified(|known| known.replace(latest) != *known);
             }
-            Output::LookupOrder(all) => {
+            Output::LookupOrder(latest) => {
                 self.lookup_orders.retain(|_, sender| !sender.is_closed());
-                for (sandbox, networks) in all {
+                for (sandbox, networks) in latest {
                     self.lookup_orders.entry(sandbox).or_default().send_replace(networks);
                 }
             }

@@ -10,6 +10,7 @@ use super::{
 };
 use crate::engines::exit::{Account, Event, Inspection, KILLED};
 
+/// The signals that only a fault in the program causes.
 const FAULTS: [Signal; 5] =
     [Signal::SIGILL, Signal::SIGABRT, Signal::SIGBUS, Signal::SIGFPE, Signal::SIGSEGV];
 
@@ -25,20 +26,29 @@ pub(crate) async fn account(
         Err(why) if is_foreign(&why) => return Ok(None),
         container => Some(Inspection { container: container?, signals_end_restarts: false }),
     };
-    let (since, filter) = (format!("--since={since}"), format!("--filter=container={id}"));
-    // This fails if Podman is configured to record no events.
+
+    let since = format!("--since={since}");
+    let filter = format!("--filter=container={id}");
+    // Ignore a failure, because Podman may be configured to record no events.
     let lines = run(&["events", "--stream=false", "--format=json", &since, &filter]).await;
     let history = Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event));
-    // Podman 4 can omit the event of a `podman stop`, so SIGKILL does not prove a crash.
+
+    // Ignore a history with SIGKILL. It proves no crash, because Podman 4 can omit the event of a
+    // stop.
     let certain = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
-    let kept = inspection.map(|it| it.account(certain)).filter(|it| !it.is_removed);
-    Ok(match (kept, unit::of(labels)) {
-        (Some(account), _) => Some(account),
-        (None, Some(unit)) => Some(Unit::read(unit).await?.account(&history)),
-        // Without that event, any other status could be the response to a stop.
-        (None, None) => Account::of_removed(certain)
-            .filter(|_| FAULTS.iter().any(|it| certain.contains(&Event::Exit(128 + *it as i32)))),
-    })
+    if let Some(account) = inspection.map(|inspection| inspection.account(certain))
+        && !account.is_removed
+    {
+        return Ok(Some(account));
+    }
+    if let Some(unit) = unit::of(labels) {
+        return Ok(Some(Unit::read(unit).await?.account(&history)));
+    }
+
+    // Count only a fault as a crash. Any other status could be the response to an unrecorded stop.
+    let has_faulted =
+        FAULTS.iter().any(|signal| certain.contains(&Event::Exit(128 + *signal as i32)));
+    Ok(if has_faulted { Account::of_removed(certain) } else { None })
 }
 
 fn event(line: &str) -> Option<Event> {

@@ -36,6 +36,7 @@ impl Caller {
         let parent = |pid: &String| status_field(pid, "PPid:");
         let ancestors = successors(Some(std::os::unix::process::parent_id().to_string()), parent);
         let pid = ancestors.take(MAX_ANCESTORS).find(|pid| is_podman(pid))?;
+
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let options = global_options(String::from_utf8_lossy(&line).split('\0').skip(1));
         Some(Self { program: format!("/proc/{pid}/exe").into(), options })
@@ -99,20 +100,25 @@ fn is_podman(pid: &str) -> bool {
     names.any(|name| name.trim_start_matches('.').starts_with("podman"))
 }
 
-/// Returns the labels of a new endpoint: the plugin's `own`, and those of the container.
-pub(crate) async fn at_attach(caller: Option<Caller>, container: &str, mut own: Labels) -> Labels {
+/// Returns the labels of a new endpoint: those of the plugin and those of the container.
+pub(crate) async fn at_attach(
+    caller: Option<Caller>,
+    container: &str,
+    mut of_plugin: Labels,
+) -> Labels {
     // The containers of `podman build` have other IDs, and no labels.
     if !is_container_id(container) {
-        return own;
+        return of_plugin;
     }
-    let found = match caller {
+
+    let of_container = match caller {
         Some(caller) => caller.labels(container).await.ok(),
         None => None,
     };
-    if found.is_none() {
-        Pending::All.mark(&mut own);
+    if of_container.is_none() {
+        Pending::All.mark(&mut of_plugin);
     }
-    labels::for_record(found.unwrap_or_default(), own, &labels::Selected::new())
+    labels::for_record(of_container.unwrap_or_default(), of_plugin, &labels::Selected::new())
 }
 
 /// Returns the labels of a container in Podman's default storage. Waits while it is starting.
@@ -207,6 +213,7 @@ pub(super) async fn text_output(
     let output =
         output.await.map_err(|_| format!("{program} did not respond within {timeout:?}"))?;
     let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
+
     if !output.status.success() {
         return Err(format!(
             "{program} failed: {}",

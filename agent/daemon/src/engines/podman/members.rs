@@ -49,8 +49,10 @@ pub(crate) async fn follow(
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let endpoints = snapshot.state.endpoints.by_id.values();
-        let owners: BTreeSet<&str> =
-            endpoints.filter_map(|it| Some(engine_of(&it.endpoint.labels)?.1)).collect_tree();
+        let owners: BTreeSet<&str> = endpoints
+            .filter_map(|local| engine_of(&local.endpoint.labels))
+            .map(|(_, id)| id)
+            .collect_tree();
         if owners.is_empty() {
             findings.set(None);
             if snapshots.changed().await.is_err() {
@@ -58,16 +60,21 @@ pub(crate) async fn follow(
             }
             continue;
         }
+
         scan.update(&owners).await;
-        // An incomplete first result would remove what the previous agent has recorded.
         members.send_if_modified(|known| {
-            let is_news = known.as_deref().map_or(scan.failed.is_empty(), |it| *it != scan.found);
-            if is_news {
-                *known = Some(Arc::new(scan.found.clone()));
+            let is_due = match known.as_deref() {
+                Some(known) => *known != scan.members,
+                // Hold back an incomplete first result, or it would remove the stored members.
+                None => scan.failed.is_empty(),
+            };
+            if is_due {
+                *known = Some(Arc::new(scan.members.clone()));
             }
-            is_news
+            is_due
         });
         findings.set(scan.findings(&snapshot));
+
         drop(snapshot);
         time::sleep(POLL_INTERVAL).await;
     }
@@ -78,9 +85,14 @@ struct Scan {
     /// Every process, with the container that it monitors, if any.
     processes: BTreeMap<u32, Option<String>>,
     inspected: BTreeSet<String>,
-    /// The time and the error of each container's last inspection, if that failed.
-    failed: BTreeMap<String, (Instant, String)>,
-    found: Inventory,
+    /// The containers whose last inspection failed.
+    failed: BTreeMap<String, FailedInspection>,
+    members: Inventory,
+}
+
+struct FailedInspection {
+    at: Instant,
+    why: String,
 }
 
 impl Scan {
@@ -89,22 +101,27 @@ impl Scan {
         let before = std::mem::take(&mut self.processes);
         self.processes = spawn_blocking(|| processes(before)).await.unwrap_or_default();
         let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
+
         self.failed.retain(|id, _| running.contains(id));
         for id in Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned())
         {
             self.inspected.remove(&id);
-            self.found.remove(&id);
+            self.members.remove(&id);
         }
+
         for id in running.into_iter().filter(|id| !owners.contains(id.as_str())) {
-            let has_failed = self.failed.get(id).is_some_and(|it| it.0.elapsed() < RETRY_DELAY);
+            let has_failed =
+                self.failed.get(id).is_some_and(|failed| failed.at.elapsed() < RETRY_DELAY);
             if has_failed || self.inspected.contains(id) {
                 continue;
             }
+
             match inspect(id).await {
-                Ok(member) => member.into_iter().for_each(|member| self.found.insert(member)),
+                Ok(Some(member)) => self.members.insert(member),
+                Ok(None) => {}
                 Err(why) if is_foreign(&why) => {}
                 Err(why) => {
-                    self.failed.insert(id.clone(), (Instant::now(), why));
+                    self.failed.insert(id.clone(), FailedInspection { at: Instant::now(), why });
                     continue;
                 }
             }
@@ -114,24 +131,30 @@ impl Scan {
     }
 
     fn findings(&self, snapshot: &Snapshot) -> Vec<Found> {
-        let mut all = Vec::new();
-        for (id, (_, why)) in &self.failed {
+        let mut findings = Vec::new();
+        for (id, FailedInspection { why, .. }) in &self.failed {
             let id = id.get(..12).unwrap_or(id);
-            all.push(found(
+            findings.push(found(
                 FindingId::ContainerEngine,
                 format!("container {id}"),
                 format!("cannot check whether Podman container {id} belongs to a pod: {why}"),
                 format!("check that `{}` responds as root", command!("podman inspect {}", id)),
             ));
         }
+
         for endpoint in snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint) {
             let network = snapshot.cluster.network(endpoint.network);
             if let Some(((_, id), network)) = engine_of(&endpoint.labels).zip(network) {
-                let owner = (&endpoint.name, &endpoint.labels);
-                all.extend(ignored_labels(&self.found.members_of(id), owner, &network.name));
+                let members = self.members.members_of(id);
+                findings.extend(ignored_labels(
+                    &members,
+                    &endpoint.name,
+                    &endpoint.labels,
+                    &network.name,
+                ));
             }
         }
-        all
+        findings
     }
 }
 

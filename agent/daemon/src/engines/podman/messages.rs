@@ -228,6 +228,7 @@ impl Network {
             keep: false,
             bandwidth: None,
         };
+
         for (key, value) in self.options.iter().flatten() {
             match key.as_str() {
                 NETWORK => options.network = Some(parse::trim(value).to_owned()),
@@ -242,19 +243,7 @@ impl Network {
                 }
                 "encrypted" => options.encrypted = Some(switch(key, value)?),
                 "no_default_route" => options.default_route = !switch(key, value)?,
-                "metric" => {
-                    let metric: i32 = parse::trim(value)
-                        .parse()
-                        .ok()
-                        .filter(|metric| *metric >= 0)
-                        .ok_or_else(|| {
-                            Failure(format!(
-                                "invalid option metric={value}: expected a non-negative number, \
-                             such as 100"
-                            ))
-                        })?;
-                    options.gateway_priority = METRIC - metric;
-                }
+                "metric" => options.gateway_priority = METRIC - metric(value)?,
                 "ports" => {
                     let choices = [("here", Ports::Here), ("elsewhere", Ports::Elsewhere)];
                     let ports = parse::keyword("option", value, &choices);
@@ -341,9 +330,9 @@ impl NetworkSetup {
         if !servers.is_empty() {
             labels.insert(DNS_LABEL.to_owned(), servers.join(","));
         }
-        let bandwidth =
-            options.bandwidth.map(|limit| (BANDWIDTH_LABEL.to_owned(), limit.to_string()));
-        labels.extend(bandwidth);
+        if let Some(limit) = options.bandwidth {
+            labels.insert(BANDWIDTH_LABEL.to_owned(), limit.to_string());
+        }
         labels
     }
 
@@ -376,6 +365,7 @@ impl NetworkSetup {
                 Some(Ports::Elsewhere) => return Ok(Vec::new()),
                 None => return Err(self.unpublished(mapped)),
             }
+
             let PortMapped { host_ip, host_port, container_port, protocol, range } = mapped.clone();
             let count = range.max(1);
             let mapping = PortMapping { host_ip, host_port, container_port, protocol, count };
@@ -404,8 +394,9 @@ impl NetworkSetup {
             ipnet: *net,
             gateway: gateway(Family::of(net.addr())).copied(),
         });
-        let made =
+        let interface =
             StatusInterface { mac_address: attached.endpoint.mac, subnets: subnets.collect() };
+
         let (domains, servers) = if self.network.uses_weft_dns() {
             (vec![attached.domain.to_string()], attached.name_servers().collect())
         } else {
@@ -414,8 +405,17 @@ impl NetworkSetup {
         StatusBlock {
             dns_search_domains: domains,
             dns_server_ips: servers,
-            interfaces: BTreeMap::from([(self.network_options.interface_name.clone(), made)]),
+            interfaces: BTreeMap::from([(self.network_options.interface_name.clone(), interface)]),
         }
+    }
+}
+
+fn metric(value: &str) -> Result<i32, Failure> {
+    match parse::trim(value).parse() {
+        Ok(metric) if metric >= 0 => Ok(metric),
+        _ => Err(Failure(format!(
+            "invalid option metric={value}: expected a non-negative number, such as 100"
+        ))),
     }
 }
 

@@ -91,7 +91,8 @@ fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
 /// Handles `create` by finding or creating the weft network.
 async fn create(network: &Network) -> Result<(), Failure> {
     let options = network.options()?;
-    let (agent, wanted) = (Client::new(&options.socket), network.wanted(&options));
+    let agent = Client::new(&options.socket);
+    let wanted = network.wanted(&options);
     with_retry(|| wanted.ensure(&agent, "")).await?;
     Ok(())
 }
@@ -102,10 +103,12 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let options = setup.network.options()?;
     setup.check()?;
     let agent = Client::new(&options.socket);
+
     let mut request = request(setup, &options, netns)?;
     request.labels = labels::at_attach(Caller::find(), &setup.container_id, request.labels).await;
     mark_one_off(&request.name, &mut request.aliases, &mut request.labels);
     request.service = join_service(&request.name, &mut request.aliases, &request.labels);
+
     let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
         // The weft network was deleted as unused while Podman still had it, so recreate it.
@@ -116,6 +119,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
         outcome => outcome,
     };
     let attached = connected.map_err(|error| explain(error, setup, &request))?;
+
     for route in setup.network.routes.iter().flatten() {
         if let Err(failure) = add(route, netns, &setup.network_options.interface_name) {
             setup.key().detach(&agent).await?;
@@ -130,7 +134,8 @@ async fn connect(
     setup: &NetworkSetup,
     request: &Attach,
 ) -> Result<Attached, ClientError> {
-    let (key, mut request) = (setup.key(), request.clone());
+    let key = setup.key();
+    let mut request = request.clone();
     if !request.ports.is_empty() {
         let siblings = key.siblings(agent).await?;
         request.ports = not_yet_published(request.ports, &siblings);
@@ -168,7 +173,8 @@ fn add(route: &Route, netns: &Path, ifname: &str) -> Result<(), Failure> {
 }
 
 async fn tear_down(teardown: &NetworkTeardown) -> Result<(), Failure> {
-    let (agent, key) = (Client::new(&teardown.socket()), teardown.key());
+    let agent = Client::new(&teardown.socket());
+    let key = teardown.key();
     Ok(with_retry(|| key.detach(&agent)).await?)
 }
 
@@ -180,6 +186,7 @@ fn request(setup: &NetworkSetup, options: &Options, netns: &Path) -> Result<Atta
     let name = setup.container_name.as_deref().filter(|name| !name.is_empty());
     let names = Names::of(name, id).map_err(invalid)?;
     let names = names.with_aliases(given.aliases.iter().flatten(), id).map_err(invalid)?;
+
     Ok(Attach {
         network: setup.network.wanted(options).name,
         name: names.name,
@@ -201,6 +208,7 @@ fn explain(error: ClientError, setup: &NetworkSetup, request: &Attach) -> Failur
     let field = error.refusal().and_then(|(_, problem)| problem.field.clone());
     let message = Chain(&error).to_string();
     let name = &setup.network.name;
+
     Failure(match field.as_deref() {
         Some("addresses") if !request.addresses.is_empty() => format!(
             "{message}; Podman allocates addresses per host, so recreate {name} without \

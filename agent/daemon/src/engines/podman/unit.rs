@@ -12,7 +12,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the unit that runs the container with these labels.
 pub(crate) fn of(labels: &Labels) -> Option<&str> {
-    // podman-compose names a unit for the whole project, which may not exist.
+    // Skip podman-compose's unit, which stands for the whole project and may not exist.
     let is_own = |unit: &&str| unit.ends_with(".service") && !unit.starts_with("podman-compose@");
     labels.get("PODMAN_SYSTEMD_UNIT").map(String::as_str).filter(is_own)
 }
@@ -34,27 +34,33 @@ impl Unit {
             "activating" | "deactivating" => Phase::Restarting,
             _ => Phase::Stopped,
         };
-        let (left, exited) = (
-            self.number("ActiveExitTimestampMonotonic"),
-            self.number("ExecMainExitTimestampMonotonic"),
-        );
-        // A stop deactivates the unit before its process exits, and a crash does so afterwards.
-        let is_stopped = (self.number("ExecMainStartTimestampMonotonic")..exited).contains(&left);
-        let failure = self.text("ExecMainStatus").parse().ok().and_then(Failure::of_status);
-        let ending = match failure {
-            _ if is_stopped
-                || self.text("ActiveState") == "inactive"
-                || history.contains(&Event::Stop) =>
-            {
-                Ending::Clean
-            }
+        let ending = self.ending(history);
+        Account { phase, ending, is_server: self.text("Type") != "oneshot", is_removed: false }
+    }
+
+    fn ending(&self, history: &[Event]) -> Ending {
+        if self.was_stopped()
+            || self.text("ActiveState") == "inactive"
+            || history.contains(&Event::Stop)
+        {
+            return Ending::Clean;
+        }
+
+        match self.text("ExecMainStatus").parse().ok().and_then(Failure::of_status) {
             Some(_) if self.text("Result") == "oom-kill" => Ending::Failed(Failure::OutOfMemory),
             Some(failure) => Ending::Failed(failure),
-            // A restart on request resets the counter.
+            // Any restart was requested, because that resets the counter and a crash raises it.
             None if self.number("NRestarts") == 0 => Ending::Clean,
             None => last_ending(history).unwrap_or(Ending::Unknown),
-        };
-        Account { phase, ending, is_server: self.text("Type") != "oneshot", is_removed: false }
+        }
+    }
+
+    /// Returns whether the unit was deactivated before its process exited. A crash has the other
+    /// order.
+    fn was_stopped(&self) -> bool {
+        let started = self.number("ExecMainStartTimestampMonotonic");
+        let exited = self.number("ExecMainExitTimestampMonotonic");
+        (started..exited).contains(&self.number("ActiveExitTimestampMonotonic"))
     }
 
     fn text(&self, key: &str) -> &str {

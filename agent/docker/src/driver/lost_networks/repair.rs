@@ -40,7 +40,8 @@ impl<'a> Repair<'a> {
         losses: &'a Losses,
         connections: &'a Connections,
     ) -> Self {
-        // Reverse Docker's list to get the order of creation, in which Compose puts dependencies first.
+        // Reverse Docker's list to get the order of creation, in which Compose puts dependencies
+        // first.
         let oldest_first = listing.containers.iter().rev();
         let lost = oldest_first.filter_map(|container| {
             let connection = losses.get(name)?.get(&container.id)?;

@@ -4,7 +4,7 @@
 use std::mem;
 
 use weft_control::limits::MAX_FIELD_BYTES;
-use weft_model::{DnsName, InvalidName, Label, Labels, parse};
+use weft_model::{DnsName, InvalidName, Label, Labels, one_off_label, parse};
 
 use super::labels;
 
@@ -125,16 +125,6 @@ pub fn is_one_off(labels: &Labels) -> bool {
 /// do not prove that, because a built image passes them on to any container.
 pub fn is_compose_replica(labels: &Labels) -> bool {
     one_off_label(labels) == Some(false)
-}
-
-/// Reads Compose's one-off label. It is true after `docker compose run`, false after
-/// `docker compose up`, and absent from other containers.
-fn one_off_label(labels: &Labels) -> Option<bool> {
-    match labels.get(ONE_OFF)? {
-        value if value.eq_ignore_ascii_case("true") => Some(true),
-        value if value.eq_ignore_ascii_case("false") => Some(false),
-        _ => None,
-    }
 }
 
 /// Gives a container of `podman-compose run` the labels and aliases that Docker Compose would.

@@ -79,7 +79,7 @@ pub use policy::{
 };
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
-pub use project::{QualifiedName, dependencies, project_labels, project_of};
+pub use project::{QualifiedName, dependencies, one_off_label, project_labels, project_of};
 pub use protocol::{Protocol, UnknownProtocol};
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};

@@ -33,7 +33,18 @@ impl Endpoint {
     /// Returns whether `docker compose run` started the container. Policies treat it as part of its
     /// service, but it is not a backend.
     pub fn is_one_off(&self) -> bool {
-        self.labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+        one_off_label(&self.labels) == Some(true)
+    }
+}
+
+/// Reads Compose's one-off label. It is true after `docker compose run`, false after
+/// `docker compose up`, and absent from other containers.
+#[doc(hidden)]
+pub fn one_off_label(labels: &Labels) -> Option<bool> {
+    match labels.get(COMPOSE_ONE_OFF)? {
+        value if value.eq_ignore_ascii_case("true") => Some(true),
+        value if value.eq_ignore_ascii_case("false") => Some(false),
+        _ => None,
     }
 }
 

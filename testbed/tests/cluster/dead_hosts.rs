@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::ensure;
+use weft_test_support::server::Server;
 use weft_testbed::{Container, Lab, Stop, eventually, holds_for, pace};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
@@ -37,7 +38,7 @@ fn only_a_long_outage_refuses_connections() -> anyhow::Result<()> {
         client.reaches(&to.ip().to_string(), TIMEOUT)?;
         open.push((client.inside(|| Ok(TcpStream::connect(to)?))?, listener.accept()?.0));
     }
-    thread::spawn(move || listener.incoming().for_each(drop));
+    Server::tcp_close(listener).detach();
     let succeed = || clients.get(Ok(()), || Ok(()));
     let are_refused = || clients.get(Err(ErrorKind::HostUnreachable), || Ok(()));
 

@@ -25,6 +25,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use weft_test_support::server::Server;
 use weft_testbed::{
     Container, Host, Lab, PingStream, Stop, eventually, in_network_namespace, pace, release_binary,
 };
@@ -195,7 +196,9 @@ impl Network {
             let is_backend = position != index % 3;
             let service = if is_backend { format!("--service {name}-web") } else { String::new() };
             container.attach(&name, &service)?;
-            serve_echo(container.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?))?);
+            let listener =
+                container.inside(|| Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))?))?;
+            Server::tcp_echo(listener).detach();
             containers.push(container);
         }
         Ok(Self { name, encrypted, published_port, containers })
@@ -296,15 +299,6 @@ impl Connection {
 fn round_trip(stream: &mut TcpStream) -> io::Result<()> {
     stream.write_all(b"x")?;
     stream.read_exact(&mut [0])
-}
-
-/// Serves until the test process exits.
-fn serve_echo(listener: TcpListener) {
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-        }
-    });
 }
 
 fn wait_until_reachable(targets: &[Target]) -> anyhow::Result<()> {

@@ -9,11 +9,11 @@ use std::{
     fs,
     io::{BufRead as _, BufReader, Write as _},
     net::{TcpListener, UdpSocket},
-    thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
+use weft_test_support::server::Server;
 use weft_testbed::{Docker, Engine as _, Host, Lab, Stop, eventually, in_network_namespace};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -214,22 +214,15 @@ fn serve_api(lab: &Lab) -> anyhow::Result<()> {
     let (dns, web) = in_network_namespace(&lab.underlay_namespace(), || {
         Ok((UdpSocket::bind((router, 53))?, TcpListener::bind("0.0.0.0:80")?))
     })?;
-    thread::spawn(move || {
-        let mut query = [0; 512];
-        for last in (1..255).cycle() {
-            let Ok((length, client)) = dns.recv_from(&mut query) else { return };
-            if let Some(reply) = answer(&query[..length], last) {
-                let _ = dns.send_to(&reply, client);
-            }
-        }
-    });
-    thread::spawn(move || {
-        for mut stream in web.incoming().flatten() {
-            // Closing a socket with unread data would reset the connection.
-            let _ = BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
-            let _ = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\napi\n");
-        }
-    });
+
+    let mut last_bytes = (1..255).cycle();
+    Server::udp(dns, move |query, _| answer(query, last_bytes.next()?)).detach();
+    Server::tcp(web, |mut stream, _| {
+        // Closing a socket with unread data would reset the connection.
+        let _ = BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+        stream.write_all(b"HTTP/1.0 200 OK\r\n\r\napi\n")
+    })
+    .detach();
     Ok(())
 }
 

@@ -2,17 +2,19 @@
 
 use std::{
     io::{BufRead as _, BufReader, Write as _},
-    net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream},
+    net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
+        mpsc::{self, Receiver},
     },
-    thread::{self, JoinHandle},
+    thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
+use weft_test_support::server::{Server, greet_and_echo};
 use weft_testbed::{
     Container, Host, Lab, Stop, WebServer, api_call, eventually, holds_for, in_network_namespace,
     pace,
@@ -483,55 +485,31 @@ fn web(host: &Arc<Host>, name: &str) -> anyhow::Result<(Container, WebServer)> {
 
 /// A TCP server that sends its container's name, then echoes lines until the client disconnects.
 struct Lines {
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _server: Server,
+    clients: Receiver<TcpStream>,
 }
 
 impl Lines {
     fn start(container: &Container) -> anyhow::Result<Self> {
         let at = SocketAddr::from((Ipv6Addr::UNSPECIFIED, PORT));
         let listener = container.inside(|| Ok(TcpListener::bind(at)?))?;
-        listener.set_nonblocking(true)?;
-        let (stop, name) = (Arc::new(AtomicBool::new(false)), container.name().to_owned());
-        let stopped = Arc::clone(&stop);
-        let thread = thread::spawn(move || {
-            let mut clients = Vec::new();
-            while !stopped.load(Ordering::Relaxed) {
-                let Ok((client, _)) = listener.accept() else {
-                    pace(Duration::from_millis(2));
-                    continue;
-                };
-                if let Ok(copy) = client.try_clone() {
-                    clients.push(copy);
-                }
-                let name = name.clone();
-                thread::spawn(move || repeat(client, &name));
-            }
-            for client in clients {
-                let _ = client.shutdown(std::net::Shutdown::Both);
-            }
-        });
-        Ok(Self { stop, thread: Some(thread) })
-    }
-}
+        let name = container.name().to_owned();
 
-fn repeat(mut client: TcpStream, name: &str) -> std::io::Result<()> {
-    client.set_nonblocking(false)?;
-    writeln!(client, "{name}")?;
-    let mut lines = BufReader::new(client.try_clone()?);
-    let mut line = String::new();
-    while lines.read_line(&mut line)? > 0 {
-        client.write_all(line.as_bytes())?;
-        line.clear();
+        let (accepted, clients) = mpsc::channel();
+        let server = Server::tcp(listener, move |client, _| {
+            if accepted.send(client.try_clone()?).is_ok() {
+                greet_and_echo(&client, &name)?;
+            }
+            client.shutdown(Shutdown::Both)
+        });
+        Ok(Self { _server: server, clients })
     }
-    client.shutdown(std::net::Shutdown::Both)
 }
 
 impl Drop for Lines {
     fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
+        for client in self.clients.try_iter() {
+            let _ = client.shutdown(Shutdown::Both);
         }
     }
 }

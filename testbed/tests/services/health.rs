@@ -6,17 +6,14 @@ use std::{
     io::{Read as _, Write as _},
     net::{IpAddr, SocketAddr, TcpListener},
     os::unix::fs::PermissionsExt as _,
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread::{self, JoinHandle},
+    sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use weft_testbed::{By, Container, Echo, Host, Lab, Stop, api_call, eventually, holds_for, pace};
+use weft_test_support::server::Server;
+use weft_testbed::{By, Container, Echo, Host, Lab, Stop, api_call, eventually, holds_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const PORT: u16 = 7000;
@@ -357,37 +354,29 @@ fn only(from: &Container, targets: &[SocketAddr], name: &str, times: usize) -> a
 struct Web {
     response: Arc<Mutex<String>>,
     last_request: Arc<Mutex<String>>,
-    stop: Arc<AtomicBool>,
-    thread: Option<JoinHandle<()>>,
+    _server: Server,
 }
 
 impl Web {
     fn start(container: &Container) -> anyhow::Result<Self> {
         let at = SocketAddr::from(([0, 0, 0, 0], PORT));
         let listener = container.inside(|| Ok(TcpListener::bind(at)?))?;
-        listener.set_nonblocking(true)?;
-        let (response, last_request): (Arc<Mutex<String>>, Arc<Mutex<String>>) = Default::default();
-        let stop = Arc::new(AtomicBool::new(false));
-        let (shared_response, shared_request, stopped) =
-            (Arc::clone(&response), Arc::clone(&last_request), Arc::clone(&stop));
-        let thread = thread::spawn(move || {
-            while !stopped.load(Ordering::Relaxed) {
-                let Ok((mut client, _)) = listener.accept() else {
-                    pace(Duration::from_millis(5));
-                    continue;
-                };
-                let _ = client.set_nonblocking(false);
-                let _ = client.set_read_timeout(Some(TIMEOUT));
+        let response = Arc::new(Mutex::new(String::new()));
+        let last_request = Arc::new(Mutex::new(String::new()));
+
+        let server = Server::tcp(listener, {
+            let response = Arc::clone(&response);
+            let last_request = Arc::clone(&last_request);
+            move |mut client, _| {
+                client.set_read_timeout(Some(TIMEOUT))?;
                 let mut request = [0; 1024];
                 let length = client.read(&mut request).unwrap_or(0);
-                *shared_request.lock().unwrap_or_else(PoisonError::into_inner) =
+                *last_request.lock().unwrap_or_else(PoisonError::into_inner) =
                     String::from_utf8_lossy(&request[..length]).into_owned();
-                let _ = client.write_all(
-                    shared_response.lock().unwrap_or_else(PoisonError::into_inner).as_bytes(),
-                );
+                client.write_all(response.lock().unwrap_or_else(PoisonError::into_inner).as_bytes())
             }
         });
-        Ok(Self { response, last_request, stop, thread: Some(thread) })
+        Ok(Self { response, last_request, _server: server })
     }
 
     fn answer(&self, status: &str, body: &str) {
@@ -397,14 +386,5 @@ impl Web {
 
     fn last_request(&self) -> String {
         self.last_request.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
-
-impl Drop for Web {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        if let Some(thread) = self.thread.take() {
-            let _ = thread.join();
-        }
     }
 }

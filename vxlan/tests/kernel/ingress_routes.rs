@@ -4,14 +4,11 @@
 use std::{
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    thread::{self, JoinHandle},
+    sync::Arc,
     time::Duration,
 };
 
+use weft_test_support::server::{Server, greet_and_echo};
 use weft_vxlan::{Namespace, NetlinkError, Table};
 
 use crate::{
@@ -28,59 +25,22 @@ enum Protocol {
 
 /// A TCP and UDP server that replies with the client's source address.
 struct AddressServer {
-    stop: Arc<AtomicBool>,
-    threads: Vec<JoinHandle<()>>,
+    _tcp: Server,
+    _udp: Server,
 }
 
 impl AddressServer {
     fn start(sandbox: &Namespace) -> Self {
-        let stop = Arc::new(AtomicBool::new(false));
         let (listener, socket) = sandbox
             .run(|| {
                 Ok::<_, NetlinkError>((TcpListener::bind("[::]:80")?, UdpSocket::bind("[::]:80")?))
             })
             .unwrap();
-        listener.set_nonblocking(true).unwrap();
-        socket.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-        let (tcp, udp) = (Arc::clone(&stop), Arc::clone(&stop));
-        let streams = move || {
-            while !tcp.load(Ordering::Relaxed) {
-                match listener.accept() {
-                    Ok((stream, peer)) => {
-                        stream.set_nonblocking(false).unwrap();
-                        thread::spawn(move || echo(stream, peer));
-                    }
-                    Err(_) => thread::park_timeout(Duration::from_millis(5)),
-                }
-            }
-        };
-        let datagrams = move || {
-            let mut buffer = [0; 9000];
-            while !udp.load(Ordering::Relaxed) {
-                if let Ok((_, peer)) = socket.recv_from(&mut buffer) {
-                    let text = peer.ip().to_canonical().to_string();
-                    let _ = socket.send_to(text.as_bytes(), peer);
-                }
-            }
-        };
-        Self { stop, threads: vec![thread::spawn(streams), thread::spawn(datagrams)] }
-    }
-}
-
-impl Drop for AddressServer {
-    fn drop(&mut self) {
-        self.stop.store(true, Ordering::Relaxed);
-        self.threads.drain(..).for_each(|thread| drop(thread.join()));
-    }
-}
-
-/// Sends a line with the client's address, then echoes all input.
-fn echo(mut stream: TcpStream, peer: SocketAddr) {
-    let _ = stream.write_all(format!("{}\n", peer.ip().to_canonical()).as_bytes());
-    let mut buffer = vec![0; 64 << 10];
-    while let Ok(length @ 1..) = stream.read(&mut buffer) {
-        if stream.write_all(&buffer[..length]).is_err() {
-            return;
+        Self {
+            _tcp: Server::tcp(listener, |stream, client| {
+                greet_and_echo(&stream, &client.to_string())
+            }),
+            _udp: Server::udp(socket, |_, client| Some(client.to_string().into_bytes())),
         }
     }
 }

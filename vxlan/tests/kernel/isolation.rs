@@ -6,14 +6,14 @@ use std::{
     path::{Path, PathBuf},
     process::Command,
     thread,
-    time::Duration,
 };
 
 use nix::{
     mount::{MsFlags, mount},
     sched::{CloneFlags, unshare},
 };
-use tokio::{runtime::Builder, time::Instant};
+use tokio::runtime::Builder;
+pub(crate) use weft_test_support::wait::asynchronous::eventually;
 use weft_vxlan::{Namespace, NamespaceError};
 
 /// Runs `test` on a thread with its own network and mount namespaces, in a runtime from `builder`.
@@ -78,17 +78,4 @@ pub(crate) fn run(namespace: &Namespace, command: &str) -> String {
 pub(crate) fn at(namespace: &Namespace) -> String {
     // Use the path, because test namespaces are not mounted under /run/netns.
     namespace.path().display().to_string()
-}
-
-/// Polls until `condition` holds. On timeout, panics with the condition's last error.
-pub(crate) async fn eventually(what: &str, condition: impl AsyncFn() -> Result<(), String>) {
-    let start = Instant::now();
-    loop {
-        let is_last = start.elapsed() > Duration::from_secs(60);
-        let Err(state) = condition().await else { return };
-        assert!(!is_last, "timed out waiting until {what}\n{state}");
-        // Back off, because many conditions start a program.
-        let pause = start.elapsed() / 4;
-        tokio::time::sleep(pause.clamp(Duration::from_millis(5), Duration::from_millis(250))).await;
-    }
 }

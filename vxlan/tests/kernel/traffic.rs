@@ -3,10 +3,10 @@
 use std::{
     io::{Read, Write},
     net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    thread,
     time::Duration,
 };
 
+use weft_test_support::server::Server;
 use weft_vxlan::{Namespace, NetlinkError};
 
 /// How long to wait for a reply that should arrive, and for one that should not.
@@ -17,23 +17,10 @@ const SILENCE: Duration = Duration::from_millis(100);
 pub(crate) fn serve(namespace: &Namespace) {
     for port in [80, 81] {
         let listener = namespace.run(|| Ok::<_, NetlinkError>(TcpListener::bind(("::", port))?));
-        let listener = listener.unwrap();
-        thread::spawn(move || {
-            for mut client in listener.incoming().flatten() {
-                thread::spawn(move || {
-                    let mut byte = [0];
-                    while client.read_exact(&mut byte).is_ok() && client.write_all(&byte).is_ok() {}
-                });
-            }
-        });
+        Server::tcp_echo(listener.unwrap()).detach();
     }
     let socket = namespace.run(|| Ok::<_, NetlinkError>(UdpSocket::bind(("::", 53))?)).unwrap();
-    thread::spawn(move || {
-        let mut byte = [0];
-        while let Ok((_, client)) = socket.recv_from(&mut byte) {
-            let _ = socket.send_to(&byte, client);
-        }
-    });
+    Server::udp_echo(socket).detach();
 }
 
 /// Opens a TCP connection that must succeed.

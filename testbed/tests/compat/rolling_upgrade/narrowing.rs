@@ -8,9 +8,10 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
+use weft_test_support::server::Server;
 use weft_testbed::{By, Echo, Lab, Stop, eventually, in_network_namespace, release_binary};
 
-use super::{install, serve_echo};
+use super::install;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 
@@ -70,7 +71,8 @@ fn widens_no_access(previous: PathBuf) -> anyhow::Result<()> {
     let (web, client, stranger) = (web?, client?, stranger?);
     let _echoes = [Echo::start(&web, 80)?, Echo::start(&web, 81)?];
     let outside = SocketAddr::new(lab.router(), 80);
-    serve_echo(in_network_namespace(&underlay, || Ok(std::net::TcpListener::bind(outside)?))?);
+    let listener = in_network_namespace(&underlay, || Ok(std::net::TcpListener::bind(outside)?))?;
+    Server::tcp_echo(listener).detach();
     let ip = web.on("app")?.ips().next().context("no address")?;
     let (client, stranger) = (client.namespace()?, stranger.namespace()?);
     let connects = |from: &Path, to: SocketAddr| {

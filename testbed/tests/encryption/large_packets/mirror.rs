@@ -1,54 +1,29 @@
 //! A server that returns all that it receives over TCP and UDP, and clients that verify the bytes.
 
 use std::{
-    io::{self, Read as _, Write as _},
-    net::{Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    io::{Read as _, Write as _},
+    net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::Path,
     thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
-use socket2::SockRef;
+use weft_test_support::server::Server;
 use weft_testbed::{Container, in_network_namespace};
 
 /// The server, which stops when it is dropped.
 pub(super) struct Mirror {
-    tcp: TcpListener,
-    udp: UdpSocket,
+    _tcp: Server,
+    _udp: Server,
 }
 
 impl Mirror {
     pub(super) fn start(container: &Container, port: u16) -> anyhow::Result<Self> {
         let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        let mirror = container.inside(|| {
-            Ok(Self { tcp: TcpListener::bind(address)?, udp: UdpSocket::bind(address)? })
-        })?;
-
-        let tcp = mirror.tcp.try_clone()?;
-        thread::spawn(move || {
-            while let Ok((stream, _)) = tcp.accept() {
-                thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-            }
-        });
-
-        let udp = mirror.udp.try_clone()?;
-        thread::spawn(move || {
-            let mut buffer = vec![0; 65_536];
-            while let Ok((len @ 1.., client)) = udp.recv_from(&mut buffer) {
-                // The client notices a failed reply.
-                let _ = udp.send_to(&buffer[..len], client);
-            }
-        });
-        Ok(mirror)
-    }
-}
-
-impl Drop for Mirror {
-    fn drop(&mut self) {
-        // Wake both threads. That works for an unconnected socket too, although the call fails.
-        let _ = SockRef::from(&self.tcp).shutdown(Shutdown::Read);
-        let _ = SockRef::from(&self.udp).shutdown(Shutdown::Read);
+        let tcp = container.inside(|| Ok(TcpListener::bind(address)?))?;
+        let udp = container.inside(|| Ok(UdpSocket::bind(address)?))?;
+        Ok(Self { _tcp: Server::tcp_echo(tcp), _udp: Server::udp_echo(udp) })
     }
 }
 

@@ -2,16 +2,16 @@
 
 use std::{
     fs,
-    io::{self, Read as _, Write as _},
+    io::{Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
     path::Path,
-    thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
+use weft_test_support::server::Server;
 use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace, release_binary};
 
 use super::{
@@ -336,10 +336,6 @@ fn open(from: &Path, to: SocketAddr) -> anyhow::Result<TcpStream> {
 fn serve_echo(namespace: &Path) -> anyhow::Result<()> {
     let bind = || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?);
     let listener = in_network_namespace(namespace, bind)?;
-    thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
-            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
-        }
-    });
+    Server::tcp_echo(listener).detach();
     Ok(())
 }

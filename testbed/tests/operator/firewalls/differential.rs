@@ -15,6 +15,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use socket2::{Domain, Socket, Type};
+use weft_test_support::server::Server;
 use weft_testbed::{Docker, Engine as _, Lab, current_program, eventually, in_network_namespace};
 
 use super::scene::TIMEOUT;
@@ -261,11 +262,8 @@ fn compare([bridge, others @ ..]: &[Subject<'_>; 3]) -> anyhow::Result<Verdicts>
 fn serve(namespace: &Path, port: u16) -> anyhow::Result<()> {
     let bind = || Ok(TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))?);
     let listener = in_network_namespace(namespace, bind)?;
-    thread::spawn(move || {
-        while let Ok((mut stream, client)) = listener.accept() {
-            let _ = stream.write_all(client.ip().to_canonical().to_string().as_bytes());
-        }
-    });
+    Server::tcp(listener, |mut stream, client| stream.write_all(client.to_string().as_bytes()))
+        .detach();
     Ok(())
 }
 

@@ -3,12 +3,12 @@
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
     path::{Path, PathBuf},
-    thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
 use socket2::{Domain, Socket, Type};
+use weft_test_support::server::Server;
 use weft_testbed::{By, Container, Echo, Lab, Lan, eventually, in_network_namespace};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,7 +126,7 @@ const VLAN: &str = "
 pub(super) fn listen(namespace: &Path, port: u16) -> anyhow::Result<()> {
     let bind = || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))?);
     let listener = in_network_namespace(namespace, bind)?;
-    thread::spawn(move || listener.incoming().for_each(drop));
+    Server::tcp_close(listener).detach();
     Ok(())
 }
 

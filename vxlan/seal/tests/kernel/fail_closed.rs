@@ -1,13 +1,11 @@
 use std::{net::UdpSocket, sync::Arc, time::Duration};
 
 use weft_seal::{DropReason, Forwarding, PathStatus};
+use weft_test_support::wait::eventually;
 
 use crate::{
     capture::Capture,
-    lab::{
-        Host, Lab, Options, Underlay, eventually, forwarding, inner_v4, inner_v6, mac, network,
-        node,
-    },
+    lab::{Host, Lab, Options, Underlay, forwarding, inner_v4, inner_v6, mac, network, node},
     namespace::Namespace,
     stream,
 };
@@ -109,12 +107,12 @@ fn network_number_collision_disables_both() {
     one.tunnel.carry(tap, Arc::new(competing.clone()));
 
     let status = one.tunnel.status();
-    let refused = eventually(Duration::from_secs(60), || {
+    let refused = eventually(Duration::from_secs(60), "both networks have a fault", || {
         let networks = status.borrow().networks.clone();
         let faults = networks.values().filter(|network| network.fault.is_some()).count();
-        (faults == 2).then_some(())
+        (faults == 2).then_some(()).ok_or(faults)
     });
-    assert!(refused.is_some(), "{:#?}", status.borrow().networks);
+    assert!(refused.is_ok(), "{:#?}", status.borrow().networks);
     assert!(!one.container.pings(&inner_v4(2), 56));
     assert!(one.counters().total.dropped(DropReason::UnknownNetwork) > 0);
 

@@ -4,10 +4,11 @@ use std::{
 };
 
 use weft_seal::DropReason;
+use weft_test_support::wait::eventually;
 
 use crate::{
     capture::{Capture, udp_payload},
-    lab::{Lab, Options, PORT, Underlay, eventually, inner_v4},
+    lab::{Lab, Options, PORT, Underlay, inner_v4},
     namespace::Namespace,
     stream::Content,
 };
@@ -28,9 +29,9 @@ fn sealed(lab: &Lab, during: impl FnOnce()) -> Vec<Vec<u8>> {
     let payload = |frame: &Vec<u8>| {
         ports.iter().find_map(|port| udp_payload(frame, *port)).map(<[u8]>::to_vec)
     };
-    let found = eventually(Duration::from_secs(60), || {
+    let found = eventually(Duration::from_secs(60), "five packets are captured", || {
         let packets: Vec<_> = capture.frames().iter().filter_map(payload).collect();
-        (packets.len() > 4).then_some(packets)
+        (packets.len() > 4).then_some(packets).ok_or("too few")
     });
     found.expect("too few encrypted packets were captured")
 }

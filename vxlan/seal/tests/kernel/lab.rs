@@ -16,6 +16,7 @@ use weft_seal::{
     TunnelConfig,
     key::{Limits, Role, Root},
 };
+use weft_test_support::wait::eventually;
 
 use crate::namespace::Namespace;
 
@@ -266,10 +267,10 @@ impl Host {
 
     /// Waits until the status of peer `of` satisfies the predicate.
     pub(crate) fn until(&self, of: u8, predicate: impl Fn(&PeerStatus) -> bool) -> PeerStatus {
-        let found = eventually(Duration::from_secs(60), || {
-            self.status(of).filter(|status| predicate(status))
+        let found = eventually(Duration::from_secs(60), "the status matches", || {
+            self.status(of).filter(|status| predicate(status)).ok_or("no match")
         });
-        found.unwrap_or_else(|| {
+        found.unwrap_or_else(|_| {
             panic!(
                 "timed out waiting on host {} for the status of peer {of}: {:#?}",
                 self.number,
@@ -284,10 +285,10 @@ impl Host {
 
     /// Waits until the counters satisfy the predicate.
     pub(crate) fn until_counted(&self, predicate: impl Fn(&Counters) -> bool) -> Counters {
-        let found = eventually(Duration::from_secs(60), || {
-            Some(self.counters()).filter(|counters| predicate(counters))
+        let found = eventually(Duration::from_secs(60), "the counters match", || {
+            Some(self.counters()).filter(|counters| predicate(counters)).ok_or("no match")
         });
-        found.unwrap_or_else(|| {
+        found.unwrap_or_else(|_| {
             panic!(
                 "timed out waiting for the counters of host {}: {:#?}",
                 self.number,
@@ -299,11 +300,11 @@ impl Host {
     /// Asserts that this host's container can ping the container on host `other`, retrying until a
     /// timeout.
     pub(crate) fn reaches(&self, other: u8) {
-        let answered = eventually(Duration::from_secs(60), || {
-            self.container.pings(&inner_v4(other), 56).then_some(())
+        let answered = eventually(Duration::from_secs(60), "a ping returns", || {
+            self.container.pings(&inner_v4(other), 56).then_some(()).ok_or("no reply")
         });
         assert!(
-            answered.is_some(),
+            answered.is_ok(),
             "container {} cannot reach container {other}: {:#?}\n{:#?}",
             self.number,
             self.status(other),
@@ -316,26 +317,11 @@ impl Host {
         let Self { tracker, _stop: stop, tunnel, .. } = self;
         drop(stop);
         tracker.close();
-        let ended = eventually(Duration::from_secs(60), || tracker.is_empty().then_some(()));
-        assert!(ended.is_some(), "{} threads are still running", tracker.len());
+        let ended = eventually(Duration::from_secs(60), "the threads exit", || {
+            tracker.is_empty().then_some(()).ok_or("still running")
+        });
+        assert!(ended.is_ok(), "{} threads are still running", tracker.len());
         drop(tunnel);
-    }
-}
-
-/// Polls a closure until it returns `Some` or `limit` elapses.
-pub(crate) fn eventually<T>(limit: Duration, mut poll: impl FnMut() -> Option<T>) -> Option<T> {
-    let start = Instant::now();
-    loop {
-        let is_last = start.elapsed() > limit;
-        let answer = poll();
-        if answer.is_some() || is_last {
-            return answer;
-        }
-        // Back off, because some closures start a program.
-        let pause = start.elapsed() / 4;
-        std::thread::park_timeout(
-            pause.clamp(Duration::from_millis(5), Duration::from_millis(250)),
-        );
     }
 }
 

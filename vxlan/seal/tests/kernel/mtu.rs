@@ -2,10 +2,11 @@ use std::time::Duration;
 
 use weft_model::MacAddr;
 use weft_seal::DropReason;
+use weft_test_support::wait::eventually;
 
 use crate::{
     capture::Capture,
-    lab::{Lab, Options, Underlay, eventually, inner_v4, inner_v6, mac, network, node},
+    lab::{Lab, Options, Underlay, inner_v4, inner_v6, mac, network, node},
     stream,
 };
 
@@ -24,12 +25,12 @@ fn lower_path_mtu_to_an_older_peer_is_reported() {
         host.namespace.ip("link set eth0 mtu 1400");
     }
     // An oversized packet makes the tunnel detect the new MTU immediately.
-    let reported = eventually(Duration::from_secs(60), || {
+    let reported = eventually(Duration::from_secs(60), "ping reports the MTU", || {
         let output = one.container.ping(&inner_v4(2), data(1398));
         let text = format!("{output:?}");
-        (text.contains("Frag needed") || text.contains("too long")).then_some(text)
+        (text.contains("Frag needed") || text.contains("too long")).then_some(()).ok_or(text)
     });
-    assert!(reported.is_some(), "{:#?}", one.status(2));
+    assert!(reported.is_ok(), "{:#?}", one.status(2));
     one.until(2, |status| status.path_mtu == Some(1400));
     one.container.assert_pings(&inner_v4(2), data(1400 - 82));
     stream::tcp(&one.container, &two.container, &inner_v4(2), 4 << 20);

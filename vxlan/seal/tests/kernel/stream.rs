@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use weft_test_support::server::Server;
+
 use crate::namespace::Namespace;
 
 /// Sends `bytes` of pseudo-random data between two namespaces over TCP and verifies every byte.
@@ -68,27 +70,11 @@ pub(crate) fn udp(from: &Namespace, to: &Namespace, address: &str, sizes: &[usiz
         client
     });
     client.set_read_timeout(Some(Duration::from_millis(500))).unwrap();
-    server.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
-    let done = std::sync::atomic::AtomicBool::new(false);
-    thread::scope(|scope| {
-        scope.spawn(|| {
-            let mut datagram = vec![0; 65_536];
-            while !done.load(std::sync::atomic::Ordering::Relaxed) {
-                if let Ok((len, from)) = server.recv_from(&mut datagram) {
-                    server.send_to(&datagram[..len], from).unwrap();
-                }
-            }
-        });
-        let result = std::panic::catch_unwind(|| {
-            for &size in sizes {
-                echo(&client, size);
-            }
-        });
-        done.store(true, std::sync::atomic::Ordering::Relaxed);
-        if let Err(panic) = result {
-            std::panic::resume_unwind(panic);
-        }
-    });
+
+    let _server = Server::udp_echo(server);
+    for &size in sizes {
+        echo(&client, size);
+    }
 }
 
 fn echo(client: &UdpSocket, size: usize) {

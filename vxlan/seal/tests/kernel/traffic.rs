@@ -6,11 +6,10 @@ use std::{
 
 use weft_model::Suite;
 use weft_seal::{DropReason, Forwarding, Offload, OffloadState, OffloadSwitches};
+use weft_test_support::wait::eventually;
 
 use crate::{
-    lab::{
-        Host, Lab, Options, Underlay, eventually, forwarding, inner_v4, inner_v6, network, node,
-    },
+    lab::{Host, Lab, Options, Underlay, forwarding, inner_v4, inner_v6, network, node},
     namespace::Namespace,
     stream,
 };
@@ -83,12 +82,13 @@ fn offloads_follow_switches() {
 
         let status = |host: &Host| {
             let status = host.tunnel.status();
-            let wanted = eventually(Duration::from_secs(60), || {
-                let shown = status.borrow().clone();
-                let used = shown.offloads.iter().any(|offload| offload.used > 0);
-                (used == switches.tap_tso).then_some(shown)
-            });
-            wanted.unwrap_or_else(|| panic!("{:#?}", status.borrow().offloads)).offloads.clone()
+            let wanted =
+                eventually(Duration::from_secs(60), "the offloads match the switches", || {
+                    let shown = status.borrow().clone();
+                    let used = shown.offloads.iter().any(|offload| offload.used > 0);
+                    (used == switches.tap_tso).then_some(shown).ok_or("they differ")
+                });
+            wanted.unwrap_or_else(|_| panic!("{:#?}", status.borrow().offloads)).offloads.clone()
         };
         for (host, offload) in [
             (one, Offload::TapTso),
@@ -116,9 +116,10 @@ fn recreated_tap_resumes_traffic() {
     assert!(broken.borrow().is_empty());
 
     one.network.ip("link del tap0");
-    let reported =
-        eventually(Duration::from_secs(60), || broken.borrow().contains(&network()).then_some(()));
-    assert!(reported.is_some(), "the deleted TAP was not reported as broken");
+    let reported = eventually(Duration::from_secs(60), "the TAP is broken", || {
+        broken.borrow().contains(&network()).then_some(()).ok_or("not reported")
+    });
+    assert!(reported.is_ok(), "the deleted TAP was not reported as broken");
 
     one.carry(2);
     assert!(broken.borrow().is_empty());
@@ -172,11 +173,14 @@ fn multicast_reaches_only_flood_list() {
     });
     let received = |receiver: &UdpSocket| receiver.recv(&mut [0; 100]).is_ok().then_some(());
     let receives = |receiver: &UdpSocket| {
-        let delivered = eventually(Duration::from_secs(60), || {
-            lab.host(1).container.run(|| sender.send_to(b"all", "239.1.1.1:4242")).ok()?;
-            received(receiver)
+        let delivered = eventually(Duration::from_secs(60), "the multicast arrives", || {
+            lab.host(1)
+                .container
+                .run(|| sender.send_to(b"all", "239.1.1.1:4242"))
+                .or(Err("not sent"))?;
+            received(receiver).ok_or("not received")
         });
-        delivered.is_some()
+        delivered.is_ok()
     };
     assert!(receives(&receivers[0]));
     assert!(received(&receivers[1]).is_none());

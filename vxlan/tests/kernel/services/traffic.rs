@@ -12,6 +12,7 @@ use std::{
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol as Protocol4, Socket, Type};
 use weft_model::Protocol;
+use weft_test_support::server::{Server, greet_and_echo};
 use weft_vxlan::{Namespace, NamespaceError};
 
 /// A test server's greeting: its container number and the client address that it sees.
@@ -38,34 +39,17 @@ pub(crate) fn serve(container: u8, sandbox: &Namespace, port: u16) {
     let address = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
     let bind = || Ok::<_, Failed>((TcpListener::bind(address)?, UdpSocket::bind(address)?));
     let (tcp, udp) = sandbox.run(bind).unwrap();
-    thread::spawn(move || {
-        for stream in tcp.incoming() {
-            let mut stream = stream.unwrap();
-            thread::spawn(move || {
-                let client = stream.peer_addr().unwrap().ip().to_canonical();
-                let greeting = format!("{container} {client}\n");
-                let mut buffer = [0; 4096];
-                let mut outcome = stream.write_all(greeting.as_bytes());
-                while outcome.is_ok() {
-                    outcome = match stream.read(&mut buffer) {
-                        Ok(0) => return,
-                        Ok(length) => stream.write_all(&buffer[..length]),
-                        Err(error) => Err(error),
-                    };
-                }
-            });
-        }
-    });
-    thread::spawn(move || {
-        let mut buffer = [0; 65_535];
-        loop {
-            let (length, client) = udp.recv_from(&mut buffer).unwrap();
-            let mut answer = format!("{container} {}\n", client.ip().to_canonical()).into_bytes();
-            answer.resize(answer.len().max(length), b'.');
-            // The client may have closed its socket.
-            let _ = udp.send_to(&answer, client);
-        }
-    });
+
+    Server::tcp(tcp, move |stream, client| {
+        greet_and_echo(&stream, &format!("{container} {client}"))
+    })
+    .detach();
+    Server::udp(udp, move |request, client| {
+        let mut answer = format!("{container} {client}\n").into_bytes();
+        answer.resize(answer.len().max(request.len()), b'.');
+        Some(answer)
+    })
+    .detach();
 }
 
 /// Sends one request from `sandbox` on a new connection.

@@ -1,0 +1,6 @@
+//! Polling and small servers, shared by the testbed and the data plane's kernel tests.
+
+#![doc(hidden)]
+
+pub mod server;
+pub mod wait;

@@ -13,7 +13,7 @@ use self::tables::Table;
 use super::manifest_writer;
 use crate::{
     Client,
-    client::encode,
+    client::SuggestionQuery,
     common::{
         agent_support::{require_field, require_route},
         duration::{self, rounded},
@@ -56,17 +56,19 @@ pub(crate) struct Suggest {
 impl Suggest {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         require_route(agent, "/v1/networks/{network}/suggestion", "suggestions").await?;
-        let mut path =
-            format!("/v1/networks/{}/suggestion?since={}", encode(&self.network), self.since);
         if !self.others.is_empty() {
             require_field(agent, ("Suggestion", "other_networks"), "several networks").await?;
-            let _ = write!(path, "&with={}", encode(&self.others.join(",")));
         }
         if !self.cluster.is_empty() {
             require_field(agent, ("Suggestion", "clusters"), "--cluster").await?;
-            let _ = write!(path, "&cluster={}", encode(&self.cluster.join(";")));
         }
-        let suggestion: Suggestion = agent.get(&path).await?;
+
+        let query = SuggestionQuery {
+            since_seconds: self.since,
+            other_networks: &self.others,
+            clusters: &self.cluster,
+        };
+        let suggestion = agent.suggestion(&self.network, query).await?;
         out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
 
         // Repeat the notes and warnings on standard error, because the file may go into a pipe.

@@ -1,6 +1,7 @@
 //! Formats that the agent and the commands share.
 
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+pub use weft_findings::lists::first_few;
 
 /// Formats a time as RFC 3339, truncated to whole seconds.
 pub fn rfc3339(time: OffsetDateTime) -> String {
@@ -13,8 +14,5 @@ pub fn rfc3339(time: OffsetDateTime) -> String {
 /// Lists the first few of `names`.
 pub fn first_names(names: &[String]) -> String {
     const SHOWN: usize = 5;
-    match names.split_at(names.len().min(SHOWN)) {
-        (first, []) => first.join(", "),
-        (first, rest) => format!("{} and {} more", first.join(", "), rest.len()),
-    }
+    first_few(names, SHOWN)
 }

@@ -2,6 +2,8 @@
 
 #![doc(hidden)]
 
+pub mod lists;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

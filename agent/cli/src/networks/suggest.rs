@@ -5,6 +5,7 @@ mod tables;
 use std::{fmt::Write as _, iter};
 
 use clap::Args;
+use weft_api::text::first_few;
 use weft_api::types::{Evidence, OmittedFlows, SuggestedCluster, SuggestedPolicy, Suggestion};
 use weft_control::limits::MAX_POLICIES;
 use weft_model::{Policy, PolicyAction, command};
@@ -290,10 +291,7 @@ fn evidence(Evidence { count, open, idle_seconds }: Evidence) -> String {
 
 fn describe(OmittedFlows { source, destination, ports, reason, .. }: &OmittedFlows) -> String {
     const SHOWN: usize = 8;
-    let mut list = ports[..ports.len().min(SHOWN)].join(", ");
-    if ports.len() > SHOWN {
-        let _ = write!(list, " and {} more", ports.len() - SHOWN);
-    }
+    let list = first_few(ports, SHOWN);
     format!("{source} to {destination} on {list}: {reason}")
 }
 

@@ -8,6 +8,7 @@ use std::{
 use tokio::time::Instant;
 use weft_api::types::FindingId;
 use weft_control::cluster::Cluster;
+use weft_findings::lists::and_more;
 use weft_model::EndpointId;
 
 use super::catalogue::{Catalogue, Container};
@@ -70,8 +71,7 @@ fn finding(
         format!("{} on {}", container.details.name, cluster.node_name(container.node))
     };
     let network = &catalogue.network.name;
-    let count = losers.len();
-    let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+    let more = and_more(" ", losers.len() - 1);
     let effect = if catalogue.containers.contains_key(&loser.id) {
         format!("Traefik may drop the routers of container {}{more}", name(loser))
     } else {

@@ -6,6 +6,7 @@ use weft_container::{
     naming::{Names, SERVICE, Service, is_one_off, subject},
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
+use weft_findings::lists::and_more;
 use weft_findings::{FindingId, Found, found};
 use weft_model::{DnsName, Label, Labels, Pending};
 use weft_zone::LINKS_LABEL;
@@ -89,7 +90,7 @@ pub(super) fn ignored_options(
         of_aliases.chain(options.map(|key| format!("driver option {key:?}"))).collect();
 
     let (first, rest) = ignored.split_first()?;
-    let more = if rest.is_empty() { String::new() } else { format!(", and {} more", rest.len()) };
+    let more = and_more(", ", rest.len());
     Some(found(
         FindingId::OptionIgnored,
         subject(name, network),

@@ -8,6 +8,7 @@ use std::{
 use weft_api::types::FindingId;
 use weft_control::cluster::Cluster;
 use weft_desired::{HostRoute, PathFaults};
+use weft_findings::lists::first_few;
 use weft_model::{CollectTree as _, NodeId, command};
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
@@ -242,11 +243,10 @@ impl<'a> Paths<'a> {
 /// Formats the first few `items` as an English list, followed by the number of omitted items.
 pub(in crate::observe) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
-    let more = items.len().saturating_sub(MAX_LISTED);
-    if more > 0 {
-        items.truncate(MAX_LISTED);
-        items.push(format!("{more} more"));
+    if items.len() > MAX_LISTED {
+        return first_few(&items, MAX_LISTED);
     }
+
     let last = items.pop().unwrap_or_default();
     if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
 }

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use weft_container::{engine::ContainerSummary, naming::PROJECT};
+use weft_findings::lists::first_few;
 use weft_findings::{FindingId, Found, found};
 use weft_model::{Label, command};
 
@@ -251,11 +252,7 @@ fn name_of(container: &ContainerSummary) -> &str {
 }
 
 fn list_names(containers: &[&ContainerSummary]) -> String {
-    let names = Vec::from_iter(containers.iter().copied().take(MAX_NAMES).map(name_of)).join(", ");
-    match containers.len().saturating_sub(MAX_NAMES) {
-        0 => names,
-        rest => format!("{names} and {rest} more"),
-    }
+    first_few(&Vec::from_iter(containers.iter().copied().map(name_of)), MAX_NAMES)
 }
 
 const MAX_NAMES: usize = 5;

@@ -7,6 +7,7 @@ use weft_control::{
     Snapshot,
     cluster::{Backend, Cluster, Readiness, ServiceView},
 };
+use weft_findings::lists::and_more;
 use weft_host::container::labels::VOLUME;
 use weft_model::{Endpoint, Label, Liveness, Network, Prefer, command};
 
@@ -308,8 +309,7 @@ fn outage<'a>(
     let (backend, readiness) = *failed.first()?;
     let name = &backend.endpoint.name;
     let node = cluster.node_name(backend.node);
-    let others =
-        if failed.len() > 1 { format!(", and {} more", failed.len() - 1) } else { String::new() };
+    let others = and_more(", ", failed.len() - 1);
     let lacks_agent = readiness == Readiness::HostUnreachable && cluster.is_alive(backend.node);
     let reason = if lacks_agent { AGENT_STOPPED } else { explain(readiness)? };
     let problem = format!("no backend is ready ({name} on {node}: {reason}{others})");

@@ -9,6 +9,7 @@ use weft_control::{
     projection::is_local_only,
     services::port_index::PortIndex,
 };
+use weft_findings::lists::and_more;
 use weft_model::{Network, Publication, command};
 
 use crate::{
@@ -44,7 +45,7 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
 
     let mut listed: Vec<_> = changes.iter().take(MAX_LISTED).map(describe).collect();
     if changes.len() > MAX_LISTED {
-        listed.push(format!("and {} more", changes.len() - MAX_LISTED));
+        listed.push(and_more("", changes.len() - MAX_LISTED));
     }
 
     found(

@@ -235,10 +235,16 @@ fn provide_images(
 
     let mut to_build = Vec::new();
     let mut to_pull = Vec::new();
+    let mut present = BTreeSet::new();
     for service in services {
-        if images == Images::Missing && image_config(host, project, service)?.is_some() {
+        let image = project.image_of(service);
+        if images == Images::Missing
+            && (present.contains(&image) || image_config(host, project, service)?.is_some())
+        {
+            present.insert(image);
             continue;
         }
+
         if project.services[service].build.is_some() {
             to_build.push(service.as_str());
         } else if !built.contains(&untagged(service)) {

@@ -45,7 +45,7 @@ write_record() {
 }
 
 is_placeholder() {
-  [[ $(readlink "$1") == "$unmountable" ]]
+  [[ -L $1 && $(readlink "$1") == "$unmountable" ]]
 }
 
 # PATH: follows symbolic links, apart from a placeholder.
@@ -55,14 +55,20 @@ resolve() {
 
 # PATH: prints the highest directory to which the path can be renamed.
 top_of() {
-  local path=$1 mount
-  until [[ -e $path ]]; do path=$(dirname "$path"); done
-  mount=$(findmnt -no TARGET -T "$path" | tail -n 1)
-  # A Btrfs subvolume has its own device, but no mount.
-  while [[ $path != "$mount" && $path != / && $(stat -c %d "$path") == $(stat -c %d "${path%/*}/") ]]; do
-    path=$(dirname "$path")
+  local path=$1 mount ancestors devices level=0
+  until [[ -e ${path:-/} ]]; do path=${path%/*}; done
+  mount=$(findmnt -no TARGET -T "${path:-/}" | tail -n 1)
+
+  ancestors=("${path:-/}")
+  while [[ $path && $path != "$mount" ]]; do
+    path=${path%/*}
+    ancestors+=("${path:-/}")
   done
-  echo "$path"
+
+  # A Btrfs subvolume has its own device, but no mount.
+  mapfile -t devices < <(stat -Lc %d "${ancestors[@]}")
+  while [[ ${devices[level + 1]:-} == "${devices[0]}" ]]; do level=$((level + 1)); done
+  echo "${ancestors[level]}"
 }
 
 has_mount_below() {
@@ -74,11 +80,14 @@ entries() {
   find -H "$1" \( -name .weft-deploy -o -name '.weft-marker-*' -o -name lost+found -empty \) -prune -o -type d,f,l,p "${@:2}"
 }
 
+# PATH: fails if the path cannot be read, because an empty volume may be removed.
 content_of() {
+  local first
   if is_placeholder "$1"; then
     echo placeholder
   elif [[ -d $1 ]]; then
-    if [[ $(entries "$1" ! -samefile "$1" -print -quit) ]]; then echo filled; else echo empty; fi
+    first=$(entries "$1" ! -samefile "$1" -print -quit)
+    if [[ $first ]]; then echo filled; else echo empty; fi
   elif [[ -f $1 ]]; then
     if [[ -s $1 ]]; then echo filled; else echo empty; fi
   else
@@ -88,7 +97,7 @@ content_of() {
 
 # DIRECTORY PATH...: prints the content, the kind, the free bytes and the store of each path.
 probe() {
-  local path real top kind store records_top
+  local path real top content kind store records_top
   records_top=$(top_of "$records")
   for path in "${@:2}"; do
     real=$(resolve "$path")
@@ -103,7 +112,8 @@ probe() {
       [[ $(stat -fc %T "$top") =~ ^(nfs|cifs|smb|fuse|ceph|gfs|gpfs|ocfs|lustre|v9fs) ]]; then
       kind=fixed
     fi
-    echo "$(content_of "$path") $kind $(($(stat -fc '%a * %S' "$top"))) $store"
+    content=$(content_of "$path")
+    echo "$content $kind $(($(stat -fc '%a * %S' "$top"))) $store"
   done
 }
 
@@ -158,7 +168,9 @@ verify() {
 
 # PLACE COPY: moves the place's data, if it has any, to the path COPY.
 retire() {
-  [[ $(content_of "$1") == filled ]] || return 0
+  local content
+  content=$(content_of "$1")
+  [[ $content == filled ]] || return 0
   [[ ! -e $2 ]] || fail "$2 already exists"
   install -d -m 700 "${2%/*}"
   mv -T "$1" "$2"
@@ -191,9 +203,10 @@ is_linked_from() {
 
 # PLACE COPY: moves a copy to a place that has no data.
 attach() {
-  local place copy=$2
+  local place content copy=$2
   place=$(resolve "$1")
-  [[ $(content_of "$place") != filled ]] || is_linked_from "$copy" "$place" || fail "$place is not empty"
+  content=$(content_of "$place")
+  [[ $content != filled ]] || is_linked_from "$copy" "$place" || fail "$place is not empty"
   mkdir -p "${place%/*}/"
   copy_label "$place" "$copy"
 

@@ -131,7 +131,7 @@ if [ "$name" = postgres ]; then
 export PGDATA=/var/lib/postgresql/data
 if [ ! -e \$PGDATA/PG_VERSION ]; then
   echo "\$POSTGRES_PASSWORD" >/tmp/password
-  $home/bin/initdb --no-sync --encoding UTF8 --pwfile /tmp/password
+  $home/bin/initdb --no-sync --encoding UTF8 --pwfile /tmp/password \$POSTGRES_INITDB_ARGS
   echo host all all all scram-sha-256 >>\$PGDATA/pg_hba.conf
 fi
 exec $program -h '*' -c jit=off -c fsync=off

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use serde_json::{Value, json};
-use weft_testbed::{Block, eventually};
+use weft_testbed::{Block, Ran, eventually};
 
-use super::site::{IDLE, Site, TIMEOUT};
+use super::site::{Fault, IDLE, Site, TIMEOUT};
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
@@ -51,11 +51,9 @@ fn failed_copy_restarts_the_source() -> anyhow::Result<()> {
     let traces = "test ! -e ../weft-deploy; ls -A; docker images -q weft.invalid/host-tools";
     assert_eq!([site.sh(1, traces)?, site.sh(2, traces)?], ["compose.yaml", ""]);
 
-    for (fault, step) in [("fail receive", "while copying"), ("corrupt receive", "while verifying")]
-    {
-        site.deploy_with_fault("--place db=h2", fault)?
-            .refused(1, &[step, "h1: runs app and db"])?;
-    }
+    let restarted = "h1: runs app and db";
+    move_with_fault(&site, "fail", "receive")?.refused(1, &["while copying", restarted])?;
+    move_with_fault(&site, "corrupt", "receive")?.refused(1, &["while verifying", restarted])?;
     site.sh(2, "docker compose up -d")?;
     site.expect_running(&["app db", ""])?;
     write(&site, 1, "newer orders")?;
@@ -172,7 +170,7 @@ fn mounts_and_detached_volumes_move() -> anyhow::Result<()> {
     site.try_sh(1, "cd ../backup/shop; weft compose deploy")?
         .refused(1, &["./files in /var/lib/shop"])?;
 
-    site.deploy_with_fault("--place db=h2", "fail attach")?.refused(1, &["while attaching"])?;
+    move_with_fault(&site, "fail", "attach")?.refused(1, &["while attaching"])?;
     site.sh(2, "ln files/.weft-deploy/shop/*.received/a files")?;
     site.deploy("")?.ok()?;
 
@@ -191,6 +189,10 @@ fn shop(mounts: &str) -> anyhow::Result<Site> {
     site.sh(1, "docker compose up -d")?;
     write(&site, 1, "orders")?;
     Ok(site)
+}
+
+fn move_with_fault(site: &Site, kind: &str, step: &str) -> anyhow::Result<Ran> {
+    site.deploy_with_fault("--place db=h2", Fault { kind, step, destination: 2 })
 }
 
 fn project(mounts: &str) -> String {

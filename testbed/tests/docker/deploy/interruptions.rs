@@ -1,44 +1,101 @@
 //! Interrupts each step of a move of three PostgreSQL servers, and checks every acknowledged row.
 //!
-//! `WEFT_DEPLOY_SEED` repeats a run, and `WEFT_DEPLOY_STEPS="20 41"` selects the steps.
+//! Each deployment is killed, or fails, at the first step that no earlier one was disturbed at. The
+//! next one usually repeats it, and so gets further. That also disturbs the steps of a recovery. The
+//! test ends once a whole move from each host has met no new step.
+//!
+//! `WEFT_DEPLOY_SEED` repeats a run. `WEFT_DEPLOY_PASSED` names a file that collects the steps that
+//! have passed, and which a later run skips.
 
-use std::{collections::BTreeMap, env};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+};
 
 use anyhow::{Context as _, ensure};
 use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
-use weft_testbed::{eventually, import_miniflux};
+use weft_testbed::{Ran, eventually, import_miniflux};
 
-use super::site::{Site, TIMEOUT};
+use super::site::{Fault, Site, TIMEOUT};
 
 const HOSTS: usize = 3;
 const SERVERS: [&str; 3] = ["anonymous", "bound", "named"];
 const PROJECT: &str = "
-x-server: &server {image: 'postgres:15', environment: {POSTGRES_PASSWORD: secret}}
+x-server: &server
+  image: postgres:15
+  environment: {POSTGRES_PASSWORD: secret, POSTGRES_INITDB_ARGS: --wal-segsize=1}
 services:
   anonymous: {<<: *server, volumes: [/var/lib/postgresql/data]}
   bound: {<<: *server, volumes: ['./data:/var/lib/postgresql/data']}
   named: {<<: *server, volumes: ['data:/var/lib/postgresql/data']}
 volumes: {data: }
 ";
+/// Drops the templates and the old log, because copying them would take half of the test's time.
+const SETUP: [&str; 7] = [
+    "alter system set wal_recycle = off",
+    "select pg_reload_conf()",
+    "update pg_database set datistemplate = false",
+    "drop database template0",
+    "drop database template1",
+    "checkpoint",
+    "create table orders ()",
+];
+/// The test fails unless it has disturbed a step of each kind.
+const KINDS_OF_STEP: [&str; 15] = [
+    "write_record deployment.json",
+    "write_record data.json",
+    "write_file compose.override.yaml",
+    "install_files",
+    "docker stop",
+    "receive",
+    "verify",
+    "docker rm",
+    "retire",
+    "retire_directory",
+    "docker volume",
+    "remove_placeholder",
+    "attach",
+    "attach_volume",
+    "up",
+];
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn acknowledged_rows_survive() -> anyhow::Result<()> {
-    let seed = numbers("WEFT_DEPLOY_SEED")?.pop().unwrap_or_else(rand::random);
-    let selected = numbers("WEFT_DEPLOY_STEPS")?;
+    let seed = match env::var("WEFT_DEPLOY_SEED") {
+        Ok(text) if !text.is_empty() => text.parse().context("invalid WEFT_DEPLOY_SEED")?,
+        _ => rand::random(),
+    };
     let mut operator = Operator::start(seed)?;
-    let mut interrupt =
-        |step| operator.interrupt(step).with_context(|| format!("seed {seed}, step {step}"));
 
-    if selected.is_empty() {
-        let mut step = 1;
-        while interrupt(step)? {
-            step += 1;
-        }
-        ensure!(step > 30, "a move has only {step} steps");
+    let passed_file = env::var_os("WEFT_DEPLOY_PASSED");
+    if let Some(file) = &passed_file
+        && fs::exists(file)?
+    {
+        operator.disturbed = fs::read_to_string(file)?.lines().map(Into::into).collect();
     }
-    for step in selected {
-        ensure!(interrupt(step)?, "the move has no step {step}");
+
+    let mut finished_sources = BTreeSet::new();
+    while finished_sources.len() < HOSTS {
+        let source = operator.host;
+        operator.move_servers().with_context(|| {
+            format!("seed {seed}, from h{source}, after {:#?}", operator.events)
+        })?;
+
+        if operator.events.is_empty() {
+            finished_sources.insert(source);
+        }
+        if let Some(file) = &passed_file {
+            fs::write(file, operator.disturbed.join("\n") + "\n")?;
+        }
+    }
+
+    for kind in KINDS_OF_STEP {
+        let prefix = format!("{kind} on ");
+        ensure!(
+            operator.disturbed.iter().any(|name| name.starts_with(&prefix)),
+            "no move had the step {kind}"
+        );
     }
     operator.site.lab.finish();
     Ok(())
@@ -51,6 +108,10 @@ struct Operator {
     host: usize,
     /// The number of rows that each server has acknowledged.
     rows: BTreeMap<&'static str, u64>,
+    /// The names of the steps that have had their fault.
+    disturbed: Vec<String>,
+    /// The faults of the present move, and the reactions to them.
+    events: Vec<String>,
 }
 
 impl Operator {
@@ -60,34 +121,67 @@ impl Operator {
         site.write_project(PROJECT)?;
         site.sh(1, "install -d -o 999 -m 700 data; docker compose up -d")?;
 
-        let mut operator =
-            Self { site, random: StdRng::seed_from_u64(seed), host: 1, rows: BTreeMap::new() };
+        let mut operator = Self {
+            site,
+            random: StdRng::seed_from_u64(seed),
+            host: 1,
+            rows: BTreeMap::new(),
+            disturbed: Vec::new(),
+            events: Vec::new(),
+        };
         for server in SERVERS {
-            operator.query(1, server, "create table orders ()")?;
+            operator.query(1, server, &SETUP)?;
         }
         operator.check_and_write()?;
+
         // Until the project has an override, `up` in a copy of it is a second installation.
         operator.site.deploy("")?.ok()?;
         Ok(operator)
     }
 
-    /// Disturbs one step of a move, and then completes this move or another. Returns whether the
-    /// move had that step.
-    fn interrupt(&mut self, step: u64) -> anyhow::Result<bool> {
-        let mut destination = (self.host + self.random.random_range(0..HOSTS - 1)) % HOSTS + 1;
+    /// Repeats a move to the next host until it succeeds, or until the operator prefers another host.
+    fn move_servers(&mut self) -> anyhow::Result<()> {
+        self.events.clear();
+        let mut destination = self.host % HOSTS + 1;
+
+        while self.is_interrupted(destination)? {
+            self.follow_habits()?;
+
+            if self.random.random_ratio(1, 5) {
+                destination = (destination + self.random.random_range(0..HOSTS - 1)) % HOSTS + 1;
+                self.events.push(format!("a change of mind, to h{destination}"));
+                self.answering(|| self.site.deploy(&place_on(destination)))?.ok()?;
+                break;
+            }
+        }
+
+        self.host = destination;
+        self.check_arrival()
+    }
+
+    /// Deploys with a fault at the first new step. Returns whether there was one.
+    fn is_interrupted(&mut self, destination: usize) -> anyhow::Result<bool> {
+        // Give the deployment a file to copy, until the faults have reached the move itself.
+        if !self.disturbed.iter().any(|name| name.starts_with("docker stop")) {
+            fs::write(
+                self.site.directory(1).join(format!("page-{}", self.disturbed.len())),
+                "text",
+            )?;
+        }
+
         let kind = if self.random.random() { "kill" } else { "fail" };
-        self.deploy(destination, &format!("{kind} {step}"))?;
-        let Some(name) = self.site.steps()?.into_iter().nth(usize::try_from(step - 1)?) else {
+        let fault = Fault { kind, step: ".*", destination };
+        self.site.skip_steps(&self.disturbed)?;
+        let ran = self.answering(|| self.site.deploy_with_fault(&place_on(destination), fault))?;
+
+        let Some(step) = self.site.disturbed_step()? else {
+            ran.ok()?;
             return Ok(false);
         };
-        let fault = format!("{kind} at {name}, from h{} to h{destination}", self.host);
-
-        self.follow_habits().with_context(|| fault.clone())?;
-        if self.random.random() {
-            destination = self.random.random_range(1..=HOSTS);
-        }
-        self.complete(destination)
-            .with_context(|| format!("{fault}, and then to h{destination}"))?;
+        // Only the removal of temporary files may fail unnoticed.
+        ensure!(ran.code != 0 || step.starts_with("rm "), "{kind} at {step} was ignored: {ran}");
+        self.events.push(format!("{kind} at {step}"));
+        self.disturbed.push(step);
         Ok(true)
     }
 
@@ -95,8 +189,11 @@ impl Operator {
     fn follow_habits(&mut self) -> anyhow::Result<()> {
         for _ in 0..self.random.random_range(1..=2) {
             if self.random.random() {
+                self.events.push("rsync".into());
                 (2..=HOSTS).try_for_each(|host| self.site.rsync(host))?;
             }
+
+            self.events.push("up".into());
             for host in 1..=HOSTS {
                 // The command may fail, but whatever it starts must have every row.
                 self.site.try_sh(host, "docker compose up -d")?;
@@ -106,13 +203,11 @@ impl Operator {
         Ok(())
     }
 
-    fn complete(&mut self, destination: usize) -> anyhow::Result<()> {
-        self.deploy(destination, "none")?.ok()?;
-        self.host = destination;
-
+    /// Also deletes the old copies, so that a move which still needed one would lose rows.
+    fn check_arrival(&mut self) -> anyhow::Result<()> {
         let mut expected = [""; HOSTS];
         let servers = SERVERS.join(" ");
-        expected[destination - 1] = &servers;
+        expected[self.host - 1] = &servers;
         self.site.expect_running(&expected)?;
         self.check_and_write()?;
 
@@ -124,23 +219,16 @@ impl Operator {
     }
 
     /// Answers the only refusal that is justified, which is about the copies that rsync has made.
-    fn deploy(&self, destination: usize, fault: &str) -> anyhow::Result<weft_testbed::Ran> {
-        let options = SERVERS.map(|server| format!("--place {server}=h{destination}")).join(" ");
-        let mut ran = self.site.deploy_with_fault(&options, fault)?;
-        if ran.stderr.contains("several copies of ./data") {
-            let choice = if ran.stderr.contains("moved copy") {
-                "moved copy"
-            } else {
-                "recorded as current"
-            };
-            self.site.choose(&ran.stderr, choice)?;
-            ran = self.site.deploy_with_fault(&options, fault)?;
+    fn answering(&self, deploy: impl Fn() -> anyhow::Result<Ran>) -> anyhow::Result<Ran> {
+        let ran = deploy()?;
+        if !ran.stderr.contains("several copies of ./data") {
+            return Ok(ran);
         }
 
-        let step = fault.split_once(' ').and_then(|(_, step)| step.parse().ok());
-        let reached = self.site.steps()?.len();
-        ensure!(ran.code == 0 || step.is_some_and(|step: usize| step <= reached), "{ran}");
-        Ok(ran)
+        let choice =
+            if ran.stderr.contains("moved copy") { "moved copy" } else { "recorded as current" };
+        self.site.choose(&ran.stderr, choice)?;
+        deploy()
     }
 
     /// Checks the rows of every running server, and adds one.
@@ -151,7 +239,7 @@ impl Operator {
                 let count = self.query(
                     host,
                     server,
-                    "insert into orders default values; select count(*) from orders",
+                    &["insert into orders default values", "select count(*) from orders"],
                 )?;
                 let rows = self.rows.entry(server).or_default();
                 *rows += 1;
@@ -164,18 +252,20 @@ impl Operator {
         Ok(())
     }
 
-    fn query(&self, host: usize, server: &str, sql: &str) -> anyhow::Result<String> {
-        let exec = format!("docker exec shop-{server}-1");
-        eventually(TIMEOUT, "PostgreSQL is ready", || {
-            self.site.sh(host, &format!("{exec} pg_isready"))
+    fn query(&self, host: usize, server: &str, statements: &[&str]) -> anyhow::Result<String> {
+        let command = format!(
+            "docker exec shop-{server}-1 psql -qAt -v ON_ERROR_STOP=1 -c '{}'",
+            statements.join("' -c '")
+        );
+        let ran = eventually(TIMEOUT, "PostgreSQL accepts the connection", || {
+            let ran = self.site.try_sh(host, &command)?;
+            ensure!(!ran.stderr.contains("connection to server on socket"), "{ran}");
+            Ok(ran)
         })?;
-        self.site.sh(host, &format!("{exec} psql -qAtc '{sql}'"))
+        ran.ok()
     }
 }
 
-fn numbers(variable: &str) -> anyhow::Result<Vec<u64>> {
-    let text = env::var(variable).unwrap_or_default();
-    text.split_whitespace()
-        .map(|word| word.parse().with_context(|| format!("invalid {variable}")))
-        .collect()
+fn place_on(host: usize) -> String {
+    SERVERS.map(|server| format!("--place {server}=h{host}")).join(" ")
 }

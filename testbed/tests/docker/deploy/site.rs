@@ -12,15 +12,26 @@ pub(super) const IDLE: &str = "image: weft-test, command: sleep 1000000, stop_si
 /// Runs a deployment, and kills it if `faults.sh` asks for that.
 const DISTURBED: &str = r#"
 shared=/usr/local/shared
-install -m 666 /dev/null $shared/steps
+for name in steps disturbed progress; do install -m 666 /dev/null $shared/$name; done
 echo "$fault" >$shared/fault
-trap 'rm -f $shared/fault $shared/reached' EXIT
-PATH=/usr/local/bin:$PATH weft compose deploy --force $options &
+trap 'rm -f $shared/fault $shared/reached; cat $shared/progress >&2' EXIT
+PATH=/usr/local/bin:$PATH weft compose deploy --force $options 2>>$shared/progress &
 while kill -0 $! 2>/dev/null; do
   if [ -e $shared/reached ]; then kill -KILL $!; break; fi
   sleep 0.3
 done
 wait $!"#;
+
+/// The disturbance of one step of a deployment.
+#[derive(Clone, Copy)]
+pub(super) struct Fault<'a> {
+    /// `kill`, `fail`, `corrupt` or `delay`.
+    pub(super) kind: &'a str,
+    /// A regular expression for the start of the step's name in `faults.sh`.
+    pub(super) step: &'a str,
+    /// The host that those names call the destination.
+    pub(super) destination: usize,
+}
 
 pub(super) struct Site {
     pub(super) dockers: Vec<Docker>,
@@ -70,17 +81,23 @@ impl Site {
         self.try_sh(1, &format!("weft compose deploy --force {options}"))
     }
 
-    /// `fault` is `kill`, `fail` or `corrupt`, followed by the number or the name of a step.
-    pub(super) fn deploy_with_fault(&self, options: &str, fault: &str) -> anyhow::Result<Ran> {
-        self.try_sh(1, &format!("options='{options}' fault='{fault}'{DISTURBED}"))
+    pub(super) fn deploy_with_fault(&self, options: &str, fault: Fault<'_>) -> anyhow::Result<Ran> {
+        let Fault { kind, step, destination } = fault;
+        self.try_sh(
+            1,
+            &format!("options='{options}' fault='{kind} h{destination} {step}'{DISTURBED}"),
+        )
     }
 
-    /// Returns the steps that the last deployment with a fault has reached.
-    pub(super) fn steps(&self) -> anyhow::Result<Vec<String>> {
-        Ok(fs::read_to_string(self.lab.dir().join("shared/steps"))?
-            .lines()
-            .map(Into::into)
-            .collect())
+    /// Exempts the steps with these names from faults.
+    pub(super) fn skip_steps(&self, names: &[String]) -> anyhow::Result<()> {
+        Ok(fs::write(self.lab.dir().join("shared/skipped"), names.join("\n"))?)
+    }
+
+    /// Returns the name of the step that the last fault has disturbed.
+    pub(super) fn disturbed_step(&self) -> anyhow::Result<Option<String>> {
+        let text = fs::read_to_string(self.lab.dir().join("shared/disturbed"))?;
+        Ok(text.lines().next().map(Into::into))
     }
 
     /// Runs the command that a refusal prints for the first choice that mentions `words`.

@@ -16,6 +16,19 @@ routes! { Api;
     "/v1/docker/project": get project_on_host;
 }
 
+/// The trees with the processes, containers and keys of the host, in which no project keeps data.
+const PRIVATE_TREES: [&str; 9] = [
+    "/dev",
+    "/proc",
+    "/run",
+    "/sys",
+    "/var/lib/containerd",
+    "/var/lib/containers",
+    "/var/lib/docker",
+    "/var/lib/weft",
+    "/var/run",
+];
+
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct ProjectParam {
@@ -30,10 +43,13 @@ async fn project_on_host(
     State(api): State<Api>,
     Params(ProjectParam { name, paths }): Params<ProjectParam>,
 ) -> Answer<ProjectOnHost> {
+    let paths = Vec::from_iter(paths.lines().filter(|path| may_reveal(path))).join("\n");
     let mut part = match &api.docker {
         Some(docker) => docker.project(&name, paths).await?,
         None => ProjectOnHost::default(),
     };
+    // A name with a slash would test a path outside the directory of the records.
+    part.deployed &= !name.contains('/');
 
     // Add the ports that weft publishes, because Docker lists none where weft is the gateway.
     let endpoints = api.report.endpoints_here();
@@ -51,4 +67,27 @@ async fn project_on_host(
     part.host_file =
         off_worker(move || host_file::names(Path::new(host_file::DIRECTORY), me)).await;
     Ok(Json(part))
+}
+
+/// Returns whether a caller, which can be any member, may learn whether `path` has content.
+///
+/// A service's new host does not have the project yet, so it cannot check that the project mounts the
+/// path. It excludes its private trees instead, and the names that start with a dot, including `..`.
+fn may_reveal(path: &str) -> bool {
+    !path.contains("/.") && !PRIVATE_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn private_paths_are_not_revealed() {
+        for path in ["/home/ann/shop/data", "/opt/one.db", "/runner"] {
+            assert!(may_reveal(path), "{path}");
+        }
+        for path in ["/proc/7/root/data", "//var/lib/weft/a", "/opt/../run", "/home/ann/.config"] {
+            assert!(!may_reveal(path), "{path}");
+        }
+    }
 }

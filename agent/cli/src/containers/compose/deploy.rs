@@ -7,16 +7,18 @@
 mod summary;
 mod start;
 mod switch;
+mod attachment;
 mod moves;
 mod preparation;
 mod deployment;
 mod overrides;
 mod progress;
 mod order;
-mod directory;
 mod guards;
 mod choices;
 mod survey;
+mod settings;
+mod directory;
 mod inventory;
 mod fleet;
 mod host;
@@ -116,7 +118,13 @@ impl Deploy {
         let workspace = Workspace::new(&program, &files, &project.name)?;
         let nodes = agent.get("/v1/nodes").await?;
         let mut fleet = Fleet::new(
-            Access { ssh: &self.ssh, destinations: &self.host, nodes, members: &state.hosts },
+            Access {
+                ssh: &self.ssh,
+                destinations: &self.host,
+                nodes,
+                members: &state.hosts,
+                is_dry_run: self.dry_run,
+            },
             &workspace,
         )?;
 
@@ -199,7 +207,7 @@ impl Deploy {
         // A service can have written data even if another has failed.
         let mut result = start::start(deployment, fleet, parts, self.timeout).await;
         for host in fleet.hosts.values_mut() {
-            let recorded = moves::record_new_volumes(deployment, host)
+            let recorded = attachment::record_new_volumes(deployment, host)
                 .with_context(|| progress::failed(&host.name, "recording the volumes"));
             result = result.and(recorded);
         }

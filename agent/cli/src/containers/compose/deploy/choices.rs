@@ -10,7 +10,7 @@ use weft_model::command;
 
 use super::{
     fleet::Fleet,
-    planner::{Choice, Observation, Plan, Refusal, Usage},
+    planner::{Choice, Observation, Plan, PlanError, Usage},
     records::Slot,
     survey::Surveyed,
 };
@@ -24,7 +24,7 @@ pub(super) fn plan_all(items: &mut [Surveyed], fleet: &Fleet<'_>) -> anyhow::Res
     for surveyed in items {
         match plan(surveyed, fleet) {
             Ok(plan) => surveyed.plan = plan,
-            Err(refusal) => refusals.push(explain(&refusal, surveyed, fleet)),
+            Err(error) => refusals.push(explain(&error, surveyed, fleet)),
         }
     }
     ensure!(refusals.is_empty(), "{}", refusals.join("\n"));
@@ -40,9 +40,9 @@ pub(super) fn remove_answers(fleet: &Fleet<'_>) {
     }
 }
 
-fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, Refusal> {
+fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, PlanError> {
     let options = match surveyed.situation.plan() {
-        Err(Refusal::SeveralCopies(options) | Refusal::OnlyOldCopies(options)) => options,
+        Err(PlanError::SeveralCopies(options) | PlanError::OnlyOldCopies(options)) => options,
         decided => return decided,
     };
 
@@ -71,29 +71,29 @@ fn answer_file(choice: &Choice, surveyed: &Surveyed, fleet: &Fleet<'_>) -> PathB
     fleet.workspace.directory.join(format!("{PREFIX}{}.{service}.{answer}", fleet.next_revision()))
 }
 
-fn explain(refusal: &Refusal, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
+fn explain(error: &PlanError, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
     let item = &surveyed.item;
     let service = surveyed.usage.first_service();
-    match refusal {
-        Refusal::SeveralCopies(options) => {
+    match error {
+        PlanError::SeveralCopies(options) => {
             format!(
                 "several copies of {item} may be current for {service}. {}",
                 list_options(options, surveyed, fleet)
             )
         }
-        Refusal::OnlyOldCopies(options) if *options == [Choice::Empty] => {
+        PlanError::OnlyOldCopies(options) if *options == [Choice::Empty] => {
             format!(
                 "{item} of {service} is missing from its host. {}",
                 list_options(options, surveyed, fleet)
             )
         }
-        Refusal::OnlyOldCopies(options) => {
+        PlanError::OnlyOldCopies(options) => {
             format!(
                 "only old or unconfirmed copies of {item} remain for {service}. {}",
                 list_options(options, surveyed, fleet)
             )
         }
-        Refusal::Unnamed(host) => {
+        PlanError::Unnamed(host) => {
             let host = fleet.name(*host);
             let placed = fleet.sorted_names(&surveyed.usage.after).join(",");
             let settings = if item.is_path() {
@@ -106,7 +106,7 @@ fn explain(refusal: &Refusal, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String 
                  {service}={placed}, or the service with --place {service}={host}{settings}"
             )
         }
-        Refusal::Occupied(host) => {
+        PlanError::Occupied(host) => {
             let path = &surveyed.places[host].path;
             format!(
                 "{item} is not empty on {}, and others may use it; to set its content aside, run `{}` there as root",
@@ -114,7 +114,7 @@ fn explain(refusal: &Refusal, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String 
                 set_aside(path, fleet.next_revision(), surveyed.places[host].probe.is_file)
             )
         }
-        Refusal::Unreachable(host) => format!(
+        PlanError::Unreachable(host) => format!(
             "cannot move or locate {item} of {service}, because {}",
             unreachable(&fleet.name(*host))
         ),

@@ -11,14 +11,16 @@ use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     choices,
+    connection::Probe,
     container::Container,
     directory::{Tree, Update},
     fleet::Fleet,
-    guards,
+    guards, inventory,
     overrides::{Overrides, Proposal},
     planner::Action,
     progress::size,
     records::{Item, Slot},
+    settings,
     survey::{Surveyed, survey},
 };
 use crate::containers::compose::spread::{
@@ -98,6 +100,24 @@ impl<'a> Deployment<'a> {
         })
     }
 
+    /// Returns whether the plan of any item has an action on `host` that passes `test`.
+    pub(super) fn has(&self, host: NodeId, test: fn(Action) -> bool) -> bool {
+        self.items.iter().any(|surveyed| surveyed.plan.has(host, test))
+    }
+
+    pub(super) fn transfers_to(&self, host: NodeId) -> impl Iterator<Item = &Transfer> {
+        self.transfers.iter().filter(move |transfer| transfer.to == host)
+    }
+
+    /// Returns a new path for a copy of an item, on the file system of its place.
+    pub(super) fn store_path(&self, index: usize, host: NodeId, purpose: &str) -> String {
+        let surveyed = &self.items[index];
+        let name =
+            surveyed.item.to_string().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        let store = &surveyed.places[&host].probe.store;
+        format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), self.id)
+    }
+
     fn plan_files(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         if fleet.hosts.len() == 1 {
             return Ok(());
@@ -107,10 +127,11 @@ impl<'a> Deployment<'a> {
         excluded.extend(self.overrides.names().map(PathBuf::from));
         self.tree = Tree::read(&fleet.workspace.directory, &excluded)?;
 
+        let written_on = inventory::hosts_that_write(self.placement, &fleet.workspace.directory);
         for host in fleet.hosts.values().filter(|host| host.id != fleet.here) {
             let update = self
                 .tree
-                .plan_update(host, fleet.workspace)
+                .plan_update(host, fleet.workspace, &written_on)
                 .with_context(|| format!("cannot compare the files on {}", host.name))?;
             self.updates.insert(host.id, update);
         }
@@ -119,37 +140,38 @@ impl<'a> Deployment<'a> {
 
     fn check_space(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         for host in fleet.hosts.values() {
-            let mut needs = Vec::new();
-            for transfer in self.transfers.iter().filter(|transfer| transfer.to == host.id) {
-                needs.push((
-                    self.items[transfer.item].places[&host.id].probe.clone(),
-                    transfer.bytes,
-                ));
+            let mut space = Space { host: &host.name, needed_bytes: BTreeMap::new() };
+            for transfer in self.transfers_to(host.id) {
+                space.reserve(&self.items[transfer.item].places[&host.id].probe, transfer.bytes)?;
             }
             if let Some(update) = self.updates.get(&host.id).filter(|update| update.bytes > 0) {
-                needs.push((
-                    host.connection.probe(&host.directory, &[&host.directory])?.remove(0),
-                    update.bytes,
-                ));
-            }
-
-            // Each file system has one store.
-            for (probe, _) in &needs {
-                let bytes: u64 = needs
-                    .iter()
-                    .filter(|(other, _)| other.store == probe.store)
-                    .map(|(_, bytes)| bytes)
-                    .sum();
-                ensure!(
-                    bytes + RESERVE_BYTES <= probe.free_bytes,
-                    "{} needs {} on the file system of {}, but has only {} free; make room there",
-                    host.name,
-                    size(bytes + RESERVE_BYTES),
-                    probe.store,
-                    size(probe.free_bytes)
-                );
+                let probes = host.connection.probe(&host.directory, &[&host.directory])?;
+                space.reserve(&probes[0], update.bytes)?;
             }
         }
+        Ok(())
+    }
+}
+
+/// The room that a deployment needs on one host.
+struct Space<'a> {
+    host: &'a str,
+    /// By store, of which each file system has one.
+    needed_bytes: BTreeMap<String, u64>,
+}
+
+impl Space<'_> {
+    fn reserve(&mut self, probe: &Probe, bytes: u64) -> anyhow::Result<()> {
+        let needed = self.needed_bytes.entry(probe.store.clone()).or_insert(RESERVE_BYTES);
+        *needed += bytes;
+        ensure!(
+            *needed <= probe.free_bytes,
+            "{} needs at least {} on the file system of {}, but has only {} free; make room there",
+            self.host,
+            size(*needed),
+            probe.store,
+            size(probe.free_bytes)
+        );
         Ok(())
     }
 }
@@ -211,8 +233,13 @@ fn data_paths(
     fleet: &Fleet<'_>,
 ) -> BTreeSet<PathBuf> {
     let mut paths = volumes::exclusions(placement.layout, &fleet.workspace.directory);
-    paths.retain(|path| !fleet.workspace.is_compose_input(path));
+    paths.retain(|path| {
+        let absolute = fleet.workspace.directory.join(path);
+        !fleet.workspace.is_compose_input(path)
+            && !settings::is_configuration(placement.layout.project, &absolute)
+    });
 
+    // Every surveyed item has an entry here, so this also restores configuration that is data.
     for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
         let Item::ProjectPath(path) = item else { continue };
         let mut mounts =

@@ -19,7 +19,13 @@ use weft_model::CollectTree as _;
 use super::{host::Host, records::FilesRecord, workspace::Workspace};
 use crate::{
     common::remote::Channel,
-    containers::compose::{program::stdout, spread::file::DRAFT_PREFIX},
+    containers::compose::{
+        program::stdout,
+        spread::{
+            file::{DRAFT_PREFIX, file_name},
+            record::Nodes,
+        },
+    },
 };
 
 /// The files of a directory, by paths that start with `./`.
@@ -53,58 +59,64 @@ pub(super) const BACKUP_SUFFIX: &str = ".before-weft";
 impl Tree {
     /// Reads `root`, without Git's files, weft's temporary ones and the relative paths in `excluded`.
     pub(super) fn read(root: &Path, excluded: &BTreeSet<PathBuf>) -> anyhow::Result<Self> {
-        let mut tree = Self::default();
-        let mut pending = vec![PathBuf::new()];
-        while let Some(directory) = pending.pop() {
-            let children = fs::read_dir(root.join(&directory))
-                .with_context(|| format!("cannot read ./{}", directory.display()))?;
-            for child in children {
-                let name = child?.file_name();
-                let path = directory.join(&name);
-                if name == ".git"
-                    || name.to_string_lossy().starts_with(DRAFT_PREFIX)
-                    || excluded.contains(&path)
-                {
-                    continue;
-                }
+        Self::read_paths(root, children(root, Path::new(""))?, excluded)
+    }
 
-                let text = path.to_str().with_context(|| {
-                    format!("the name of ./{} is not UTF-8; rename it", path.display())
-                })?;
-                let Some(entry) = Entry::read(&root.join(&path))
-                    .with_context(|| format!("cannot read ./{text}"))?
-                else {
-                    continue;
-                };
-                if entry.content == DIRECTORY {
-                    pending.push(path.clone());
-                }
-                tree.0.insert(format!("./{text}"), entry);
+    /// Reads only the relative paths in `pending`, with everything below them.
+    pub(super) fn read_paths(
+        root: &Path,
+        mut pending: Vec<PathBuf>,
+        excluded: &BTreeSet<PathBuf>,
+    ) -> anyhow::Result<Self> {
+        let mut tree = Self::default();
+        while let Some(path) = pending.pop() {
+            let name = file_name(&path);
+            if name == ".git" || name.starts_with(DRAFT_PREFIX) || excluded.contains(&path) {
+                continue;
             }
+
+            let text = path.to_str().with_context(|| {
+                format!("the name of ./{} is not UTF-8; rename it", path.display())
+            })?;
+            let entry =
+                Entry::read(&root.join(&path)).with_context(|| format!("cannot read ./{text}"))?;
+            let Some(entry) = entry else { continue };
+
+            if entry.content == DIRECTORY {
+                pending.extend(children(root, &path)?);
+            }
+            tree.0.insert(format!("./{text}"), entry);
         }
         Ok(tree)
     }
 
+    /// Returns whether the host has edited a file of this tree, or added one to its top, `path`.
+    pub(super) fn is_changed_on(&self, host: &Host<'_>, path: &str) -> anyhow::Result<bool> {
+        let listing = host.connection.user(&["list_entries", &host.directory, path])?;
+        let has_own_file = listing
+            .split_terminator('\0')
+            .any(|path| !self.0.contains_key(path) && !host.files.versions.contains_key(path));
+
+        let edited = self.compare(&self.read_remote(host)?, &host.files, &[]).kept;
+        Ok(has_own_file || !edited.is_empty())
+    }
+
+    /// `written_on` has the hosts whose services could write the whole directory, also if their
+    /// containers are gone.
     pub(super) fn plan_update(
         &self,
         host: &Host<'_>,
         workspace: &Workspace,
+        written_on: &Nodes,
     ) -> anyhow::Result<Update> {
-        let mut update = self.compare(&self.read_remote(host)?, &host.files, &workspace.originals);
+        let remote = self.read_remote(host)?;
+        let mut update = self.compare(&remote, &host.files, &workspace.originals);
 
-        // If a service there writes the whole directory, any file may be its data. A database would replay
-        // a journal from this host, so copy only the files that are known to be the project's.
         let mut mounts = host.own_containers().flat_map(|container| &container.mounts);
-        if mounts.any(|mount| mount.is_writable && mount.source == host.directory) {
-            let tracked = stdout(
-                Command::new("git").args(["ls-files", "-z"]).current_dir(&workspace.directory),
-            )
-            .unwrap_or_default();
-            let tracked: BTreeSet<&Path> =
-                tracked.split('\0').flat_map(|file| Path::new(file).ancestors()).collect_tree();
-            let is_known = |path: &Path| tracked.contains(path) || workspace.is_compose_input(path);
-            update.withheld =
-                update.copied.extract_if(.., |path| !is_known(Path::new(&path[2..]))).collect();
+        let is_written = mounts.any(|mount| mount.is_writable && mount.source == host.directory);
+        let was_written = written_on.contains(&host.id) && !remote.0.is_empty();
+        if is_written || was_written {
+            update.withhold_possible_data(workspace);
         }
         Ok(update)
     }
@@ -217,6 +229,22 @@ impl Tree {
     }
 }
 
+impl Update {
+    /// Copies only the files that are known to be the project's. Any other may be a service's data, and
+    /// a database would replay a journal from this host.
+    fn withhold_possible_data(&mut self, workspace: &Workspace) {
+        let mut git = Command::new("git");
+        git.args(["ls-files", "-z"]).current_dir(&workspace.directory);
+        let listing = stdout(&mut git).unwrap_or_default();
+        let tracked: BTreeSet<&Path> =
+            listing.split('\0').flat_map(|file| Path::new(file).ancestors()).collect_tree();
+
+        let is_known = |path: &Path| tracked.contains(path) || workspace.is_compose_input(path);
+        self.withheld =
+            self.copied.extract_if(.., |path| !is_known(Path::new(&path[2..]))).collect();
+    }
+}
+
 impl Entry {
     /// Returns `None` for a socket, a pipe or a device.
     fn read(path: &Path) -> io::Result<Option<Self>> {
@@ -243,6 +271,13 @@ impl Entry {
     fn version(&self) -> String {
         format!("{:o} {}", self.mode, self.content)
     }
+}
+
+/// Lists a directory. It and its entries are relative to `root`.
+fn children(root: &Path, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
+    let entries = fs::read_dir(root.join(directory))
+        .with_context(|| format!("cannot read ./{}", directory.display()))?;
+    entries.map(|entry| Ok(directory.join(entry?.file_name()))).collect()
 }
 
 fn write_archive(root: &Path, paths: &[String], channel: &mut Channel) -> anyhow::Result<()> {

@@ -12,13 +12,14 @@ use crate::{
     containers::compose::{advice::join_with_and, hosts, spread::record::Nodes},
 };
 
-/// The way to each member.
+/// The members, and the options for logging in to them.
 pub(super) struct Access<'a> {
     pub(super) ssh: &'a Ssh,
     pub(super) destinations: &'a [Destination],
     pub(super) nodes: Vec<NodeStatus>,
     /// This host, followed by the others.
     pub(super) members: &'a [hosts::Host],
+    pub(super) is_dry_run: bool,
 }
 
 pub(super) struct Fleet<'a> {
@@ -74,6 +75,10 @@ impl<'a> Fleet<'a> {
             }
         }
         Ok(is_extended)
+    }
+
+    pub(super) fn is_dry_run(&self) -> bool {
+        self.access.is_dry_run
     }
 
     pub(super) fn local(&self) -> &Host<'a> {

@@ -32,8 +32,11 @@ pub(super) fn check_placements(placement: &Placement<'_>, fleet: &Fleet<'_>) -> 
         let Some(remote) = installed(host, fleet)? else { continue };
         let is_known = remote.services == placement.record.services
             || local.as_ref().is_some_and(|local| local.services == remote.services);
+        let is_intended = host.deployment.revision <= fleet.local().deployment.revision
+            && host.deployment.history.contains(&remote.services)
+            && names_every_change(placement, &remote);
         ensure!(
-            is_known || !is_newer(&remote, host, local.as_ref(), fleet.local()),
+            is_known || is_intended || !is_newer(&remote, host, local.as_ref(), fleet.local()),
             "{} has a newer placement; run this command there, or copy {} and {} from its directory {}",
             host.name,
             workspace.override_name,
@@ -42,6 +45,13 @@ pub(super) fn check_placements(placement: &Placement<'_>, fleet: &Fleet<'_>) -> 
         );
     }
     Ok(())
+}
+
+/// Returns whether the operator has named each service whose hosts differ from the installed ones.
+fn names_every_change(placement: &Placement<'_>, installed: &Installed) -> bool {
+    installed.services.iter().all(|(service, hosts)| {
+        placement.is_named(service) || placement.record.services.get(service) == Some(hosts)
+    })
 }
 
 fn installed(host: &Host<'_>, fleet: &Fleet<'_>) -> anyhow::Result<Option<Installed>> {
@@ -126,38 +136,50 @@ pub(super) fn check_directory(surveyed: &Surveyed, here: &Host<'_>) -> anyhow::R
 
 /// A container that leaves must use the data that moves, and nothing else of the project may write it.
 pub(super) fn check_containers(surveyed: &Surveyed, fleet: &Fleet<'_>) -> anyhow::Result<()> {
-    let Surveyed { item, usage, plan, .. } = surveyed;
     for host in fleet.hosts.values() {
-        let is_left = usage.before.contains(&host.id) && !usage.after.contains(&host.id);
-        for container in host.own_containers().filter(|container| {
-            is_left && container.has_run() && usage.services.contains(container.service())
-        }) {
-            ensure!(
-                surveyed.is_mounted_by(host.id, container)
-                    || matches!(item, Item::Anonymous { .. }),
-                "{} on {} does not mount {item}, so its data may be elsewhere; make the project's files \
-                 and .env agree on all hosts, and deploy them before you move the service",
-                container.name(),
-                host.name
-            );
-        }
+        check_leaving_mounts(surveyed, host)?;
+        check_other_users(surveyed, host, &fleet.workspace.project)?;
+    }
+    Ok(())
+}
 
-        let is_source = plan.has(host.id, |action| matches!(action, Action::HandOver(_)));
-        let is_destination = plan.has(host.id, |action| action == Action::Attach);
-        for container in host.containers.iter().filter(|container| {
-            container.is_running() && surveyed.is_mounted_by(host.id, container)
-        }) {
-            let keeps_running =
-                surveyed.places[&host.id].other_users.iter().any(|name| name == container.name());
-            if keeps_running
-                && (is_destination || is_source && container.project() == fleet.workspace.project)
-            {
-                bail!(
-                    "{item} is in use on {}; run `{}` there, and repeat this command",
-                    host.name,
-                    command!("docker stop {}", container.name())
-                );
-            }
+fn check_leaving_mounts(surveyed: &Surveyed, host: &Host<'_>) -> anyhow::Result<()> {
+    let Surveyed { item, usage, .. } = surveyed;
+    let had_data = usage.before.contains(&host.id) || host.copies[item].current;
+    if !had_data || usage.after.contains(&host.id) || matches!(item, Item::Anonymous { .. }) {
+        return Ok(());
+    }
+
+    for container in host.own_containers().filter(|container| container.has_run()) {
+        ensure!(
+            !usage.services.contains(container.service())
+                || surveyed.is_mounted_by(host.id, container),
+            "{} on {} does not mount {item}, so its data may be elsewhere; make the project's files \
+             and .env agree on all hosts, and deploy them before you move the service",
+            container.name(),
+            host.name
+        );
+    }
+    Ok(())
+}
+
+/// Another project's container, such as a backup job, may keep running on the source.
+fn check_other_users(surveyed: &Surveyed, host: &Host<'_>, project: &str) -> anyhow::Result<()> {
+    let Surveyed { item, plan, places, .. } = surveyed;
+    let is_source = plan.has(host.id, |action| matches!(action, Action::HandOver(_)));
+    let is_destination = plan.has(host.id, |action| action == Action::Attach);
+
+    for container in host.containers.iter().filter(|container| container.is_running()) {
+        let is_other_user =
+            places[&host.id].other_users.iter().any(|name| name == container.name())
+                && surveyed.is_mounted_by(host.id, container);
+        let must_stop = is_destination || is_source && container.project() == project;
+        if is_other_user && must_stop {
+            bail!(
+                "{item} is in use on {}; run `{}` there, and repeat this command",
+                host.name,
+                command!("docker stop {}", container.name())
+            );
         }
     }
     Ok(())

@@ -8,10 +8,12 @@ use std::{
 use anyhow::ensure;
 use weft_host::container::volumes::is_shared_file_system;
 
-use super::{container::DockerVolume, fleet::Fleet, records::Item, workspace::relative};
+use super::{
+    container::DockerVolume, fleet::Fleet, host::Host, records::Item, workspace::relative,
+};
 use crate::containers::compose::{
     mounts::{holds_data, is_on_one_host, stays_on_host},
-    project::Mount,
+    project::{Mount, Project},
     spread::{placed::placement::Placement, record::Nodes},
 };
 
@@ -99,6 +101,32 @@ pub(super) fn is_storage(mount: &Mount) -> bool {
     mount.is_volume() || mount.is_bind() && !mount.read_only && !stays_on_host(mount)
 }
 
+/// Returns the hosts that have had a service which can write the project's whole `directory`.
+pub(super) fn hosts_that_write(placement: &Placement<'_>, directory: &Path) -> Nodes {
+    let project = placement.layout.project;
+    let mut hosts = Nodes::new();
+    for (name, service) in project.services() {
+        let mounts = service.writable_mounts().filter(|mount| is_storage(mount));
+        let mut paths = mounts.filter_map(|mount| mounted_path(project, mount));
+        if paths.any(|path| contains(path, directory)) {
+            hosts.extend(placement.before.get(name).into_iter().flatten());
+        }
+    }
+    hosts
+}
+
+/// Returns the source of a bind mount, or the path for which a volume stands.
+pub(super) fn mounted_path<'a>(project: &'a Project, mount: &'a Mount) -> Option<&'a Path> {
+    match project.volume_of(mount) {
+        Some(volume) => volume.bound_path().map(Path::new),
+        None => mount.is_bind().then(|| Path::new(&mount.source)),
+    }
+}
+
+fn contains(path: &Path, directory: &Path) -> bool {
+    path.canonicalize().is_ok_and(|path| directory.starts_with(path))
+}
+
 struct DataMount<'a> {
     service: &'a str,
     mount: &'a Mount,
@@ -117,19 +145,14 @@ fn item_of(
         return Ok(None);
     }
 
-    let path = match project.volume_of(mount) {
-        None => Path::new(&mount.source),
-        Some(volume) => match volume.bound_path() {
-            Some(path) => Path::new(path),
-            None => {
-                return Ok(is_copyable(placement, fleet, service, &volume.name)?
-                    .then(|| Item::Volume(volume.name.clone())));
-            }
-        },
+    let Some(path) = mounted_path(project, mount) else {
+        let Some(volume) = project.volume_of(mount) else { return Ok(None) };
+        let is_copyable = is_copyable(placement, fleet, service, &volume.name)?;
+        return Ok(is_copyable.then(|| Item::Volume(volume.name.clone())));
     };
 
     let directory = &fleet.workspace.directory;
-    if path.canonicalize().is_ok_and(|path| directory.starts_with(path)) {
+    if contains(path, directory) {
         ensure!(
             placement.lost(service).is_empty(),
             "cannot move {service}, which can write the project's whole directory; add :ro to its mount of {}, \
@@ -180,7 +203,7 @@ fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
     let services = &placement.layout.project.services;
     let mut items = BTreeSet::new();
     for host in fleet.hosts.values() {
-        // A record outlives the container, which has the better evidence as long as it exists.
+        // Use a record only during a move, or if no container shows the service's present volumes.
         for (item, copies) in &host.copies {
             let Item::Anonymous { service, .. } = item else { continue };
             let mut containers = fleet.hosts.values().flat_map(|host| host.own_containers());
@@ -191,26 +214,10 @@ fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
             }
         }
 
-        // `volumes_from` shows a volume in several containers, so count it for its owner.
-        let mut containers: Vec<_> = host
-            .own_containers()
-            .filter(|container| services.contains_key(container.service()))
-            .collect();
-        containers.sort_by_key(|container| !services[container.service()].volumes_from.is_empty());
-        let mut seen = BTreeSet::new();
-        for container in containers {
-            for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
-                if seen.insert(&mount.name) {
-                    items.insert(Item::Anonymous {
-                        service: container.service().into(),
-                        replica: container.replica(),
-                        target: mount.destination.clone(),
-                    });
-                }
-            }
-        }
+        items.extend(mounted_anonymous(placement.layout.project, host));
     }
 
+    // Drop the volumes of removed services, and those that a named volume or a path has replaced.
     items.retain(|item| {
         let Item::Anonymous { service, target, .. } = item else { return false };
         services.get(service).is_some_and(|service| {
@@ -219,5 +226,32 @@ fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
             })
         })
     });
+    items
+}
+
+/// Returns the anonymous volumes of the host's containers.
+fn mounted_anonymous(project: &Project, host: &Host<'_>) -> BTreeSet<Item> {
+    let services = &project.services;
+
+    // `volumes_from` shows a volume in several containers, so count it for its owner.
+    let mut containers: Vec<_> = host
+        .own_containers()
+        .filter(|container| services.contains_key(container.service()))
+        .collect();
+    containers.sort_by_key(|container| !services[container.service()].volumes_from.is_empty());
+
+    let mut items = BTreeSet::new();
+    let mut seen = BTreeSet::new();
+    for container in containers {
+        for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
+            if seen.insert(&mount.name) {
+                items.insert(Item::Anonymous {
+                    service: container.service().into(),
+                    replica: container.replica(),
+                    target: mount.destination.clone(),
+                });
+            }
+        }
+    }
     items
 }

@@ -1,10 +1,7 @@
 //! Carries out the planner's steps. Each kind of step runs for all items before the next kind, so the
 //! items of a service are all copied before any of them is handed over.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::Path,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use weft_host::container::{naming::PROJECT, volumes::PLACEHOLDER};
@@ -19,7 +16,7 @@ use super::{
     planner::{Action, Content},
     progress::{self, failed, report, step},
     records::{Copies, Incoming, Item, Slot},
-    survey::{Surveyed, anonymous_volume, park_if_detached},
+    survey::Surveyed,
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
@@ -29,15 +26,15 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
     let (copying, committing): (Vec<_>, Vec<_>) =
         tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
 
-    let copied = mover.run_all(&copying, fleet);
-    let is_fenced = copied.is_ok();
-    let result = copied
-        .and_then(|()| fence(deployment, fleet))
-        .and_then(|()| mover.run_all(&committing, fleet));
+    if let Err(error) = mover.run_all(&copying, fleet) {
+        restart_sources(deployment, fleet);
+        return Err(error);
+    }
 
+    let result = fence(deployment, fleet).and_then(|()| mover.run_all(&committing, fleet));
     if result.is_err() && !mover.has_committed {
         restart_sources(deployment, fleet);
-        for host in fleet.hosts.values().filter(|_| is_fenced) {
+        for host in fleet.hosts.values() {
             // A fence that stays is safe, and the next deployment lifts it.
             let _ = deployment.overrides.install(Stage::Present, host);
         }
@@ -45,6 +42,8 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
     result
 }
 
+/// Keeps a plain `up` from starting the moving services anywhere.
+///
 /// This host is first, because a copy of its directory would lift the fence elsewhere.
 fn fence(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     if deployment.items.iter().any(|surveyed| surveyed.plan.needs_fence()) {
@@ -57,34 +56,6 @@ fn fence(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-/// Records the anonymous volumes of the started services, so that they can be found after `down`.
-pub(super) fn record_new_volumes(
-    deployment: &Deployment<'_>,
-    host: &mut Host<'_>,
-) -> anyhow::Result<()> {
-    let placement = deployment.placement;
-    for container in host.poll()?.iter().filter(|container| container.has_run()) {
-        let service = container.service();
-        if !placement.record.places(service, host.id)
-            || !placement.layout.project.services[service].volumes_from.is_empty()
-        {
-            continue;
-        }
-
-        for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
-            let item = Item::Anonymous {
-                service: service.into(),
-                replica: container.replica(),
-                target: mount.destination.clone(),
-            };
-            let copies = host.copies_mut(&item);
-            copies.adopt(Slot::Place);
-            copies.volume = Some(mount.name.clone());
-        }
-    }
-    host.save_copies()
 }
 
 /// A step of one item's plan.
@@ -108,10 +79,17 @@ fn tasks(deployment: &Deployment<'_>) -> BTreeSet<Task> {
     tasks
 }
 
+/// The place of an item on one host.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct PlaceId {
+    item: usize,
+    host: NodeId,
+}
+
 struct Mover<'a> {
     deployment: &'a Deployment<'a>,
     /// The fingerprint of each item's place on a host, from before it was copied or rejected.
-    fingerprints: BTreeMap<(usize, NodeId), String>,
+    fingerprints: BTreeMap<PlaceId, String>,
     /// Whether a host may have recorded a handover, after which no source may start again.
     has_committed: bool,
 }
@@ -152,10 +130,8 @@ impl Mover<'_> {
                 self.give_up(host, task, slot)
             })?,
             Action::Receive { .. } => {
-                let transfer = deployment
-                    .transfers
-                    .iter()
-                    .find(|transfer| transfer.item == task.item && transfer.to == task.host);
+                let transfer =
+                    deployment.transfers_to(task.host).find(|transfer| transfer.item == task.item);
                 self.receive(transfer.expect("each such step has a transfer"), fleet)?;
             }
             Action::HandOver(slot) => {
@@ -201,7 +177,7 @@ impl Mover<'_> {
 
         let activity = format!("verifying {item}");
         report(&destination.name, &activity);
-        let path = store_path(self.deployment, transfer.item, transfer.to, "received");
+        let path = self.deployment.store_path(transfer.item, transfer.to, "received");
         let digest = source
             .connection
             .root(&["digest", &transfer.path])
@@ -244,7 +220,10 @@ impl Mover<'_> {
     fn check_unchanged(&mut self, host: &Host<'_>, item: usize) -> anyhow::Result<String> {
         let path = &self.deployment.items[item].places[&host.id].path;
         let fingerprint = host.connection.root(&["fingerprint", path])?;
-        let first = self.fingerprints.entry((item, host.id)).or_insert_with(|| fingerprint.clone());
+        let first = self
+            .fingerprints
+            .entry(PlaceId { item, host: host.id })
+            .or_insert_with(|| fingerprint.clone());
         ensure!(
             *first == fingerprint,
             "{path} has changed since it was copied; stop the program that writes it"
@@ -279,13 +258,10 @@ fn stop(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
 fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
     for host in fleet.hosts.values_mut() {
         let mut services = BTreeSet::new();
-        for surveyed in deployment
-            .items
-            .iter()
-            .filter(|surveyed| surveyed.plan.has(host.id, |action| action == Action::Stop))
-        {
-            services
-                .extend(surveyed.usage.group.intersection(&deployment.running).map(String::as_str));
+        for Surveyed { usage, plan, .. } in &deployment.items {
+            if plan.has(host.id, |action| action == Action::Stop) {
+                services.extend(usage.group.intersection(&deployment.running).map(String::as_str));
+            }
         }
         services.retain(|service| deployment.overrides.present[*service].contains(&host.id));
         if services.is_empty() {
@@ -313,7 +289,7 @@ fn retire(deployment: &Deployment<'_>, host: &mut Host<'_>, index: usize) -> any
     let needs_placeholder = observation.can_block && !surveyed.usage.after.contains(&host.id);
     remove_containers(host, surveyed)?;
 
-    let path = store_path(deployment, index, host.id, "retired");
+    let path = deployment.store_path(index, host.id, "retired");
     host.copies_mut(&surveyed.item).retired.push(path.clone());
     host.save_copies()?;
 
@@ -376,125 +352,4 @@ fn unblock(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
 fn remove_containers(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     let id = host.id;
     host.control("rm", &|container| surveyed.is_mounted_by(id, container))
-}
-
-/// Renames each parked copy to its place. Returns the services whose containers it has created.
-pub(super) fn attach_all(
-    deployment: &Deployment<'_>,
-    host: &mut Host<'_>,
-) -> anyhow::Result<BTreeSet<String>> {
-    let mut volumes = Vec::new();
-    let mut services = BTreeSet::new();
-    for (index, Surveyed { item, usage, .. }) in deployment.items.iter().enumerate() {
-        // Removing a container for one item also detaches its other anonymous volumes.
-        park_if_detached(host, item);
-        if !usage.after.contains(&host.id) || host.copies[item].parked.is_none() {
-            continue;
-        }
-
-        if item.is_path() {
-            step(host, &format!("attaching {item}"), |host| {
-                attach_path(host, &deployment.items[index])
-            })?;
-        } else {
-            volumes.push(index);
-            services.extend(usage.services.iter().cloned());
-            // The others may provide a namespace or a volume.
-            services.extend(usage.group.intersection(&deployment.running).cloned());
-        }
-    }
-
-    services.retain(|service| deployment.placement.record.places(service, host.id));
-    if !services.is_empty() {
-        let mut arguments = vec!["up", "--no-start", "--no-deps"];
-        arguments.extend(services.iter().map(String::as_str));
-        step(host, &format!("creating the volumes of {}", join_with_and(&services)), |host| {
-            host.compose_next(&arguments)?;
-            host.refresh()
-        })?;
-    }
-    for index in volumes {
-        step(host, &format!("attaching {}", deployment.items[index].item), |host| {
-            attach_volume(deployment, host, index)
-        })?;
-    }
-    Ok(services)
-}
-
-fn attach_path(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
-    let place = &surveyed.places[&host.id].path;
-    if surveyed.usage.is_own
-        && let Some(parent) = Path::new(place).parent().and_then(Path::to_str)
-    {
-        // The SSH user must be able to write other files there.
-        host.connection.user(&["mkdir", "-p", parent])?;
-    }
-    attach(host, &surveyed.item, &["attach", place])
-}
-
-fn attach_volume(
-    deployment: &Deployment<'_>,
-    host: &mut Host<'_>,
-    index: usize,
-) -> anyhow::Result<()> {
-    let item = &deployment.items[index].item;
-    let volume = match (item, anonymous_volume(host, item)) {
-        (Item::Volume(name), _) => name.clone(),
-        (_, Some((_, name))) => {
-            let name = name.to_owned();
-            host.copies_mut(item).volume = Some(name.clone());
-            name
-        }
-        (_, None) => return abandon(host, item),
-    };
-
-    let place = host.volume_path(&volume);
-    let mut users = host
-        .containers
-        .iter()
-        .filter(|container| container.mounts.iter().any(|mount| mount.name == volume));
-    if users.any(Container::has_run) {
-        attach(host, item, &["attach", &place])
-    } else {
-        let aside = store_path(deployment, index, host.id, "from-image");
-        attach(host, item, &["attach_volume", &place, &aside])
-    }
-}
-
-/// Retires the anonymous volume of a replica or a path that the service no longer has.
-fn abandon(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
-    let copies = host.copies_mut(item);
-    let path = copies.parked.clone().unwrap_or_default();
-    copies.adopt(Slot::Place);
-    copies.volume = None;
-
-    output::warn(format_args!(
-        "no container on {} has {item}, so its data stays in {path}",
-        host.name
-    ));
-    host.save_copies()
-}
-
-/// Runs `function` with the parked copy as its last argument.
-fn attach(host: &mut Host<'_>, item: &Item, function: &[&str]) -> anyhow::Result<()> {
-    host.copies_mut(item).begin_attach();
-    host.save_copies()?;
-
-    let parked = host.copies_mut(item).parked.take().context("no copy is parked")?;
-    host.connection.root(&[function, &[&parked]].concat())?;
-
-    // A detached anonymous volume is now without its directory.
-    if let Some(volume) = host.volumes.keys().find(|name| host.volume_path(name) == parked) {
-        host.connection.docker(&["volume", "rm", volume])?;
-    }
-    Ok(())
-}
-
-/// Returns a new path for a copy, on the file system of the item's place.
-fn store_path(deployment: &Deployment<'_>, index: usize, host: NodeId, purpose: &str) -> String {
-    let surveyed = &deployment.items[index];
-    let name =
-        surveyed.item.to_string().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
-    let store = &surveyed.places[&host].probe.store;
-    format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), deployment.id)
 }

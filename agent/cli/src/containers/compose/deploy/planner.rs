@@ -104,8 +104,9 @@ pub(super) enum Choice {
     Empty,
 }
 
+/// The reason that an item has no safe plan.
 #[derive(Debug, Eq, PartialEq)]
-pub(super) enum Refusal {
+pub(super) enum PlanError {
     SeveralCopies(Vec<Choice>),
     OnlyOldCopies(Vec<Choice>),
     /// The data is on this host, from which the operator has not asked to move it.
@@ -170,9 +171,9 @@ struct Candidate {
 }
 
 impl Situation {
-    pub(super) fn plan(&self) -> Result<Plan, Refusal> {
+    pub(super) fn plan(&self) -> Result<Plan, PlanError> {
         if let Some(host) = (&self.before - &self.after).intersection(&self.unreachable).next() {
-            return Err(Refusal::Unreachable(*host));
+            return Err(PlanError::Unreachable(*host));
         }
 
         let candidates = self.candidates();
@@ -272,16 +273,16 @@ impl Situation {
     }
 
     /// Returns the copies with which the services continue.
-    fn select(&self, candidates: &[Candidate]) -> Result<Vec<Candidate>, Refusal> {
+    fn select(&self, candidates: &[Candidate]) -> Result<Vec<Candidate>, PlanError> {
         if self.is_lost || !self.is_located() && self.may_lack_current_copy(candidates) {
             if let Some(host) = self.unreachable.first() {
-                return Err(Refusal::Unreachable(*host));
+                return Err(PlanError::Unreachable(*host));
             }
             let options = self.old_options();
             if options == [Choice::Empty] && !self.has_vanished() {
                 return Ok(Vec::new());
             }
-            return self.chosen(&options).ok_or(Refusal::OnlyOldCopies(options));
+            return self.chosen(&options).ok_or(PlanError::OnlyOldCopies(options));
         }
 
         if self.is_unambiguous(candidates) {
@@ -298,10 +299,10 @@ impl Situation {
         }
 
         if let Some(host) = self.after.intersection(&self.unreachable).next() {
-            return Err(Refusal::Unreachable(*host));
+            return Err(PlanError::Unreachable(*host));
         }
         let options = self.current_options(candidates);
-        self.chosen(&options).ok_or(Refusal::SeveralCopies(options))
+        self.chosen(&options).ok_or(PlanError::SeveralCopies(options))
     }
 
     /// Returns whether anything suggests newer data than the unconfirmed `candidates`.
@@ -414,10 +415,10 @@ impl Situation {
     }
 
     /// Gives each host that lacks the data a source, unless it is a replica that starts empty.
-    fn route(&self, current: &[Candidate], plan: &mut Plan) -> Result<(), Refusal> {
+    fn route(&self, current: &[Candidate], plan: &mut Plan) -> Result<(), PlanError> {
         let mut sources: Vec<_> = current.iter().filter(|copy| self.is_leaving(copy)).collect();
         match sources.first() {
-            Some(source) if !self.is_named => return Err(Refusal::Unnamed(source.host)),
+            Some(source) if !self.is_named => return Err(PlanError::Unnamed(source.host)),
             None if self.is_named && self.seeds_replicas => sources.extend(current.first()),
             _ => {}
         }
@@ -425,7 +426,7 @@ impl Situation {
         // Reuse the sources if there are more destinations.
         for (source, destination) in sources.iter().cycle().zip(self.hosts_without(current)) {
             if self.unreachable.contains(&destination) {
-                return Err(Refusal::Unreachable(destination));
+                return Err(PlanError::Unreachable(destination));
             }
             plan.add(destination, Action::Receive { from: source.host, slot: source.slot });
             plan.add(destination, Action::Accept);
@@ -442,7 +443,7 @@ impl Situation {
         host: NodeId,
         observation: &Observation,
         plan: &mut Plan,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), PlanError> {
         if plan.usable.contains(&host) {
             plan.add(host, Action::Adopt(Slot::Place));
             return Ok(());
@@ -451,7 +452,7 @@ impl Situation {
         match observation.content {
             Content::Filled if observation.can_retire => plan.add(host, Action::Retire),
             Content::Filled if observation.is_attaching() => {}
-            Content::Filled => return Err(Refusal::Occupied(host)),
+            Content::Filled => return Err(PlanError::Occupied(host)),
             Content::Placeholder => plan.add(host, Action::Unblock),
             Content::Missing | Content::Empty => {}
         }

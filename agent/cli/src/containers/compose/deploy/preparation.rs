@@ -10,6 +10,7 @@ use super::{
     deployment::Deployment,
     fleet::Fleet,
     host::Host,
+    inventory::mounted_path,
     order::Part,
     overrides::Stage,
     progress::{failed, step},
@@ -103,34 +104,41 @@ pub(super) fn prepare(
         let mut services: BTreeSet<String> = project.services.keys().cloned().collect_tree();
         services.retain(|service| deployment.placement.record.places(service, id));
 
-        // A service with a profile needs a container for its volumes, even if it does not start.
-        let mut needed = services.clone();
-        let arriving = Vec::from_iter(
-            deployment
-                .transfers
-                .iter()
-                .filter(|transfer| transfer.to == id)
-                .map(|transfer| &deployment.items[transfer.item]),
-        );
-        needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
-        needed.retain(|service| deployment.placement.record.places(service, id));
-        let project = if needed == services { project } else { configuration(host, &needed)? };
-
-        provide_images(host, &project, &needed, images)?;
-        for surveyed in arriving {
-            check_mount(host, &project, surveyed)?;
-        }
-        for arguments in steps::externals(deployment.placement, host.member) {
-            let activity = format!(
-                "creating the external {} {}",
-                arguments[0],
-                arguments[arguments.len() - 1]
-            );
-            step(host, &activity, |host| host.connection.docker(&arguments))?;
-        }
+        provide_for_services(deployment, host, project, &services, images)?;
+        create_externals(deployment, host)?;
         parts.push(Part { host: id, services });
     }
     Ok(parts)
+}
+
+/// Provides the images, and checks that the services will mount the data that arrives.
+fn provide_for_services(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+    project: Project,
+    starting: &BTreeSet<String>,
+    images: Images,
+) -> anyhow::Result<()> {
+    let transfers = deployment.transfers_to(host.id);
+    let arriving = Vec::from_iter(transfers.map(|transfer| &deployment.items[transfer.item]));
+
+    // A service with a profile needs a container for its volumes, even if it does not start.
+    let mut needed = starting.clone();
+    needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
+    needed.retain(|service| deployment.placement.record.places(service, host.id));
+    let project = if needed == *starting { project } else { configuration(host, &needed)? };
+
+    provide_images(host, &project, &needed, images)?;
+    arriving.into_iter().try_for_each(|surveyed| check_mount(host, &project, surveyed))
+}
+
+fn create_externals(deployment: &Deployment<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
+    for arguments in steps::externals(deployment.placement, host.member) {
+        let [kind, .., name] = arguments[..] else { continue };
+        let activity = format!("creating the external {kind} {name}");
+        step(host, &activity, |host| host.connection.docker(&arguments))?;
+    }
+    Ok(())
 }
 
 fn install_files(
@@ -297,13 +305,9 @@ fn check_mount(host: &Host<'_>, project: &Project, surveyed: &Surveyed) -> anyho
         Item::Volume(name) => {
             mounts.any(|mount| project.volume_of(mount).is_some_and(|volume| volume.name == *name))
         }
-        Item::ProjectPath(_) | Item::OutsidePath(_) => mounts.any(|mount| {
-            let path = project
-                .volume_of(mount)
-                .and_then(|volume| volume.bound_path())
-                .unwrap_or(&mount.source);
-            Path::new(path).starts_with(&places[&host.id].path)
-        }),
+        Item::ProjectPath(_) | Item::OutsidePath(_) => mounts
+            .filter_map(|mount| mounted_path(project, mount))
+            .any(|path| path.starts_with(&places[&host.id].path)),
         Item::Anonymous { service, target, .. } => {
             let image = image_config(host, project, service)?.unwrap_or_default();
             let in_image =

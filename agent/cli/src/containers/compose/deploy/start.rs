@@ -29,6 +29,27 @@ enum Goal {
 
 type Goals<'a> = BTreeMap<&'a str, Goal>;
 
+/// Stopped services start first, because others may need them without declaring it.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+enum Urgency {
+    StoppedForMove,
+    HasNewData,
+    Stopped,
+    Update,
+}
+
+impl Urgency {
+    fn of(deployment: &Deployment<'_>, fleet: &Fleet<'_>, part: &Part) -> Self {
+        let has_new_data = deployment.transfers_to(part.host).next().is_some();
+        match (has_new_data, ends_outage(deployment, fleet, part)) {
+            (true, true) => Self::StoppedForMove,
+            (true, false) => Self::HasNewData,
+            (false, true) => Self::Stopped,
+            (false, false) => Self::Update,
+        }
+    }
+}
+
 pub(super) async fn start(
     deployment: &Deployment<'_>,
     fleet: &mut Fleet<'_>,
@@ -37,13 +58,7 @@ pub(super) async fn start(
 ) -> anyhow::Result<()> {
     let project = deployment.placement.layout.project;
 
-    // Services that a move has stopped come first, because others may need them without declaring it.
-    parts.sort_by_key(|part| {
-        (
-            deployment.transfers.iter().all(|transfer| transfer.to != part.host),
-            !ends_outage(deployment, fleet, part),
-        )
-    });
+    parts.sort_by_key(|part| Urgency::of(deployment, fleet, part));
     let starts = order::starts(project, parts.clone());
 
     for (index, part) in starts.iter().enumerate() {

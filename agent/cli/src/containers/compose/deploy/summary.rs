@@ -3,17 +3,18 @@
 use std::{
     collections::BTreeSet,
     io::{self, Write as _},
-    path::Path,
 };
 
 use serde::Serialize;
-use weft_model::{CollectTree as _, command};
+use weft_model::{CollectTree as _, NodeId, command, shell::ShellCommand};
 
 use super::{
     container::Container,
     deployment::Deployment,
-    directory::BACKUP_SUFFIX,
+    directory::{BACKUP_SUFFIX, Update},
     fleet::Fleet,
+    host::Host,
+    inventory,
     planner::{Action, Content, Usage},
     progress::{report, size},
     records::{Item, Slot},
@@ -186,11 +187,7 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
         let name = &host.name;
-        if deployment
-            .items
-            .iter()
-            .any(|surveyed| surveyed.plan.has(id, |action| matches!(action, Action::HandOver(_))))
-        {
+        if deployment.has(id, |action| matches!(action, Action::HandOver(_))) {
             lines.push(format!(
                 "Backup jobs and scripts on {name} do not follow the data, so move them yourself."
             ));
@@ -208,28 +205,8 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
             ));
         }
 
-        let Some(update) = deployment.updates.get(&id) else { continue };
-        if !update.copied.is_empty() {
-            lines.push(format!(
-                "{name} will get {} of files in {}.",
-                size(update.bytes),
-                host.directory
-            ));
-        }
-        if !update.kept.is_empty() {
-            lines.push(format!(
-                "{name} keeps its edited {}. To replace a file, remove it there.",
-                join_with_and(&update.kept)
-            ));
-        }
-        if !update.withheld.is_empty() {
-            lines.push(format!(
-                "{name} will not get {}, because a service there can write the whole directory.",
-                join_with_and(&update.withheld)
-            ));
-        }
-        for path in &update.backed_up {
-            lines.push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
+        if let Some(update) = deployment.updates.get(&id) {
+            lines.extend(file_effects(update, host));
         }
     }
 
@@ -238,6 +215,36 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
             "SSH cannot reach {}, where nothing will change.",
             fleet.names(&fleet.unreachable)
         ));
+    }
+    lines
+}
+
+fn file_effects(update: &Update, host: &Host<'_>) -> Vec<String> {
+    let name = &host.name;
+    let mut lines = Vec::new();
+    if !update.copied.is_empty() {
+        lines.push(format!(
+            "{name} will get {} of files in {}.",
+            size(update.bytes),
+            host.directory
+        ));
+    }
+
+    if !update.kept.is_empty() {
+        lines.push(format!(
+            "{name} keeps its edited {}. To replace a file, remove it there.",
+            join_with_and(&update.kept)
+        ));
+    }
+    if !update.withheld.is_empty() {
+        lines.push(format!(
+            "{name} will not get {}, because a service there can write the whole directory.",
+            join_with_and(&update.withheld)
+        ));
+    }
+
+    for path in &update.backed_up {
+        lines.push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
     }
     lines
 }
@@ -280,14 +287,13 @@ pub(super) fn print_missed_steps(
 ) -> io::Result<()> {
     let placement = deployment.placement;
     let compose = program.plain_command();
-    let excluded = deployment.data_paths.iter().map(AsRef::as_ref).chain([Path::new(".git")]);
-    let archive = command!("tar -c --anchored --no-wildcards")
-        .option("exclude", Vec::from_iter(excluded.map(|path| format!("./{}", path.display()))));
 
     for host in placement.hosts_where(|host| fleet.unreachable.contains(&host.id)) {
+        let archive = archive_for(host.id, deployment, fleet);
         writeln!(
             out,
-            "\nTo deploy {} by hand, unpack the output of `{archive} .` in its project directory, and run there:",
+            "\nTo deploy {} by hand, unpack the output of `{archive}` in its project directory, apart \
+             from files that were edited there, and run:",
             host.name
         )?;
         let mut missed = steps::preparation(placement, host, &compose);
@@ -296,4 +302,23 @@ pub(super) fn print_missed_steps(
         missed.iter().try_for_each(|step| writeln!(out, "  {}", step.command))?;
     }
     Ok(())
+}
+
+/// Returns the command that packs the project's files, without any that may be data on `host`.
+fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> ShellCommand {
+    let workspace = fleet.workspace;
+    if inventory::hosts_that_write(deployment.placement, &workspace.directory).contains(&host) {
+        let mut files = workspace.originals.clone();
+        files.extend(deployment.overrides.names());
+        return command!("tar -c -- {}", files);
+    }
+
+    let mut excluded = vec![String::from("--exclude=./.git")];
+    if deployment.placement.before.values().any(|hosts| hosts.contains(&host)) {
+        // The host's own variables can select its volumes and paths.
+        excluded.push("--exclude=./.env".into());
+    }
+    excluded
+        .extend(deployment.data_paths.iter().map(|path| format!("--exclude=./{}", path.display())));
+    command!("tar -c --anchored --no-wildcards {} .", excluded)
 }

@@ -14,6 +14,7 @@ use super::{
     inventory::{self, Use},
     planner::{Content, Observation, Plan, Situation, Usage},
     records::Item,
+    settings,
 };
 use crate::containers::compose::spread::{placed::placement::Placement, record::Nodes};
 
@@ -44,26 +45,10 @@ pub(super) fn survey(
 ) -> anyhow::Result<Vec<Surveyed>> {
     let mut items = Vec::new();
     for (item, usage) in inventory::list(placement, fleet)? {
-        let is_recorded = placement
-            .earlier
-            .record
-            .as_ref()
-            .is_some_and(|record| record.services.contains_key(usage.first_service()));
-        let situation = Situation {
-            before: usage.before.clone(),
-            after: usage.after.clone(),
-            unreachable: fleet.unreachable.clone(),
-            is_named: usage.services.iter().any(|service| placement.is_named(service)),
-            is_lost: is_recorded && usage.before.is_empty(),
-            // Services that only read a volume can part, and each needs its content.
-            seeds_replicas: matches!(item, Item::ProjectPath(_))
-                || usage
-                    .services
-                    .iter()
-                    .any(|service| placement.record.services[service] != usage.after),
-            is_dispensable: !usage.is_essential,
-            ..Situation::default()
-        };
+        if settings::is_project_file(placement.layout.project, &item, &usage, fleet)? {
+            continue;
+        }
+        let situation = planned_situation(placement, &item, &usage, fleet);
         items.push(Surveyed {
             item,
             usage,
@@ -87,6 +72,32 @@ pub(super) fn survey(
     Ok(items)
 }
 
+/// Returns the facts that follow from the placement, without any host's observation.
+fn planned_situation(
+    placement: &Placement<'_>,
+    item: &Item,
+    usage: &Use,
+    fleet: &Fleet<'_>,
+) -> Situation {
+    let earlier = placement.earlier.record.as_ref();
+    let was_placed =
+        earlier.is_some_and(|record| record.services.contains_key(usage.first_service()));
+    // Services that only read a volume can be on different hosts, and each needs its content.
+    let has_separate_readers =
+        usage.services.iter().any(|service| placement.record.services[service] != usage.after);
+
+    Situation {
+        before: usage.before.clone(),
+        after: usage.after.clone(),
+        unreachable: fleet.unreachable.clone(),
+        is_named: usage.services.iter().any(|service| placement.is_named(service)),
+        is_lost: was_placed && usage.before.is_empty(),
+        seeds_replicas: matches!(item, Item::ProjectPath(_)) || has_separate_readers,
+        is_dispensable: !usage.is_essential,
+        ..Situation::default()
+    }
+}
+
 fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()> {
     let mut paths = Vec::new();
     for surveyed in items.iter_mut() {
@@ -107,6 +118,8 @@ fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()
         let place = surveyed.places.get_mut(&host.id).expect("the first loop has added it");
         place.probe = probes[place.path.as_str()].clone();
 
+        // Drop a vanished parked copy first, because it would hide a detached volume. That volume may
+        // be gone too.
         host.copies_mut(&surveyed.item).retain(exists);
         park_if_detached(host, &surveyed.item);
         host.copies_mut(&surveyed.item).retain(exists);
@@ -127,7 +140,7 @@ fn locate(host: &Host<'_>, item: &Item) -> Place {
                 .get(item)
                 .filter(|copies| copies.outdated.is_some())
                 .and_then(|copies| copies.volume.clone());
-            // No volume has the last name, but its path is on the right file system.
+            // Without a volume, use an impossible name, whose path is on the right file system.
             anonymous_volume(host, item)
                 .map(|(_, name)| name.to_owned())
                 .or(old)
@@ -255,7 +268,12 @@ impl Surveyed {
         }
 
         while let Some(first) = untested.pop_first().filter(|_| !untested.is_empty()) {
-            let sharing = self.hosts_that_see_marker(fleet, first, &untested)?;
+            let sharing = if fleet.is_dry_run() {
+                self.hosts_with_same_inode(fleet, first, &untested)?
+            } else {
+                self.hosts_that_see_marker(fleet, first, &untested)?
+            };
+
             untested = &untested - &sharing;
             for (id, observation) in &mut self.situation.hosts {
                 if sharing.len() > 1 && sharing.contains(id) {
@@ -265,6 +283,26 @@ impl Surveyed {
             }
         }
         Ok(())
+    }
+
+    /// Predicts the marker's result without a write. A cloned disk also passes this test, so a real
+    /// deployment must not rely on it.
+    fn hosts_with_same_inode(
+        &self,
+        fleet: &Fleet<'_>,
+        first: NodeId,
+        others: &Nodes,
+    ) -> anyhow::Result<Nodes> {
+        let inode =
+            |id: NodeId| fleet.hosts[&id].connection.root(&["inode", &self.places[&id].path]);
+
+        let mut sharing = Nodes::from([first]);
+        for &other in others {
+            if inode(other)? == inode(first)? {
+                sharing.insert(other);
+            }
+        }
+        Ok(sharing)
     }
 
     /// Returns `writer`, and those of `readers` that see a file which it creates.

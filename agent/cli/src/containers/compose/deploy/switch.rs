@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_model::NodeId;
 
 use super::{
-    container::Container, deployment::Deployment, fleet::Fleet, host::Host, inventory::is_storage,
-    moves, overrides::Stage, progress::step,
+    attachment, container::Container, deployment::Deployment, fleet::Fleet, host::Host,
+    inventory::is_storage, overrides::Stage, progress::step,
 };
 use crate::containers::compose::{
     advice::join_with_and, project::Service, spread::placed::placement::Placement,
@@ -27,7 +27,7 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
 
     let mut created = BTreeMap::new();
     for id in fleet.ids() {
-        created.insert(id, moves::attach_all(deployment, fleet.host_mut(id))?);
+        created.insert(id, attachment::attach_all(deployment, fleet.host_mut(id))?);
     }
 
     // This host is last. Until another has the new override, a plain `up` there removes the containers

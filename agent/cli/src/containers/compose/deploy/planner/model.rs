@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_model::NodeId;
 
-use super::{Action, Choice, Content, Observation, Plan, Refusal, Situation, Step, Usage};
+use super::{Action, Choice, Content, Observation, Plan, PlanError, Situation, Step, Usage};
 use crate::containers::compose::deploy::records::{Copies, Incoming, Slot};
 
 #[test]
@@ -157,7 +157,7 @@ impl World {
         };
         let options = match situation.plan() {
             Ok(plan) => return plan,
-            Err(Refusal::SeveralCopies(options)) if self.was_bypassed => options,
+            Err(PlanError::SeveralCopies(options)) if self.was_bypassed => options,
             Err(refusal) => panic!("{refusal:?} in {self:#?}"),
         };
 

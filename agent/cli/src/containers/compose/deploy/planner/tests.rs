@@ -14,7 +14,7 @@ fn move_hands_over_before_it_retires() {
 fn override_alone_moves_nothing() {
     let mut situation =
         Situation { before: nodes([2]), is_named: false, ..moving([stray(), empty()]) };
-    assert_eq!(situation.plan().unwrap_err(), Refusal::Unnamed(node(1)));
+    assert_eq!(situation.plan().unwrap_err(), PlanError::Unnamed(node(1)));
 
     situation.after = nodes([1]);
     assert_eq!(steps(&situation), "Adopt 1");
@@ -25,7 +25,7 @@ fn data_on_the_destination_needs_a_choice() {
     for destination in [in_use(), stray()] {
         let mut situation = moving([in_use(), destination]);
         let options = vec![Choice::Keep(nodes([1])), Choice::Keep(nodes([2]))];
-        assert_eq!(situation.plan().unwrap_err(), Refusal::SeveralCopies(options));
+        assert_eq!(situation.plan().unwrap_err(), PlanError::SeveralCopies(options));
 
         situation.choice = Some(Choice::Keep(nodes([2])));
         assert_eq!(steps(&situation), "Adopt 2, Stop 1, Reject 1, Retire 1");
@@ -37,7 +37,7 @@ fn copy_from_before_a_lost_host_needs_a_choice() {
     let mut situation =
         Situation { before: nodes([]), after: nodes([1]), is_lost: true, ..moving([in_use()]) };
     let options = vec![Choice::Keep(nodes([1])), Choice::Empty];
-    assert_eq!(situation.plan().unwrap_err(), Refusal::OnlyOldCopies(options));
+    assert_eq!(situation.plan().unwrap_err(), PlanError::OnlyOldCopies(options));
 
     situation.choice = Some(Choice::Empty);
     assert_eq!(steps(&situation), "Stop 1, Reject 1, Retire 1, Open 1");
@@ -50,7 +50,7 @@ fn vanished_data_needs_a_choice() {
 
     assert_eq!(
         moving([source, empty()]).plan().unwrap_err(),
-        Refusal::OnlyOldCopies(vec![Choice::Empty])
+        PlanError::OnlyOldCopies(vec![Choice::Empty])
     );
 }
 
@@ -61,7 +61,7 @@ fn emptied_place_needs_a_choice() {
 
     for after in [nodes([1]), nodes([2])] {
         let situation = Situation { after, ..moving([source.clone(), empty()]) };
-        assert_eq!(situation.plan().unwrap_err(), Refusal::OnlyOldCopies(vec![Choice::Empty]));
+        assert_eq!(situation.plan().unwrap_err(), PlanError::OnlyOldCopies(vec![Choice::Empty]));
     }
 }
 
@@ -87,26 +87,26 @@ fn foreign_data_stays_and_needs_an_empty_place() {
     assert_eq!(moving([source.clone(), empty()]).plan().unwrap().left, nodes([1]));
 
     let destination = Observation { can_retire: false, is_outdated: true, ..stray() };
-    assert_eq!(moving([source, destination]).plan().unwrap_err(), Refusal::Occupied(node(2)));
+    assert_eq!(moving([source, destination]).plan().unwrap_err(), PlanError::Occupied(node(2)));
 }
 
 #[test]
 fn unreachable_host_blocks_only_a_move() {
     let mut situation = Situation { unreachable: nodes([2]), ..moving([stray()]) };
-    assert_eq!(situation.plan().unwrap_err(), Refusal::Unreachable(node(2)));
+    assert_eq!(situation.plan().unwrap_err(), PlanError::Unreachable(node(2)));
 
     situation.before = nodes([2]);
     assert_eq!(steps(&situation), "");
 
     situation.after = nodes([1]);
-    assert_eq!(situation.plan().unwrap_err(), Refusal::Unreachable(node(2)));
+    assert_eq!(situation.plan().unwrap_err(), PlanError::Unreachable(node(2)));
 }
 
 #[test]
 fn replicas_keep_their_own_data() {
     let mut situation =
         Situation { before: nodes([1, 2]), ..moving([in_use(), in_use(), empty()]) };
-    assert!(matches!(situation.plan(), Err(Refusal::SeveralCopies(_))));
+    assert!(matches!(situation.plan(), Err(PlanError::SeveralCopies(_))));
 
     situation.after = nodes([1, 2, 3]);
     assert_eq!(steps(&situation), "Adopt 1, Adopt 2, Open 3");

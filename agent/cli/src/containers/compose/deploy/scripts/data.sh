@@ -233,6 +233,11 @@ attach_volume() {
   attach "$1" "$3"
 }
 
+# PATH: prints the number of its inode, and the time of the last change.
+inode() {
+  stat -Lc '%i %.9Z' "$1"
+}
+
 # create|find|remove PLACE NAME: acts on an empty file by which hosts recognise shared storage.
 marker() {
   local directory as_owner

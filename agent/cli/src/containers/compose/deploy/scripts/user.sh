@@ -86,6 +86,13 @@ list_files() {
   printf '%s\0' "${paths[@]}" | xargs -0 sh -c 'find "$@" -maxdepth 0 -printf "%p\0%y\0%m\0%Ts\0%l\0"' sh 2>/dev/null || true
 }
 
+# DIRECTORY PATH: prints the path and its entries, each followed by NUL, if it exists.
+list_entries() {
+  [[ -e $1/$2 ]] || return 0
+  cd "$1"
+  find "./$2" -maxdepth 1 -print0 2>/dev/null || printf 'unreadable\0'
+}
+
 # DIRECTORY: prints the checksums of the readable files on standard input.
 hash_files() {
   local paths

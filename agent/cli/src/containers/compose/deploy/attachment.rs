@@ -1,0 +1,157 @@
+//! Puts the moved data in the places where containers find it, and records their anonymous volumes.
+
+use std::{collections::BTreeSet, path::Path};
+
+use anyhow::Context as _;
+
+use super::{
+    container::Container,
+    deployment::Deployment,
+    host::Host,
+    progress::step,
+    records::{Item, Slot},
+    survey::{Surveyed, anonymous_volume, park_if_detached},
+};
+use crate::{common::output, containers::compose::advice::join_with_and};
+
+/// Renames each parked copy to its place. Returns the services whose containers it has created.
+pub(super) fn attach_all(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+) -> anyhow::Result<BTreeSet<String>> {
+    let mut volumes = Vec::new();
+    let mut services = BTreeSet::new();
+    for (index, Surveyed { item, usage, .. }) in deployment.items.iter().enumerate() {
+        // Removing a container for one item also detaches its other anonymous volumes.
+        park_if_detached(host, item);
+        if !usage.after.contains(&host.id) || host.copies[item].parked.is_none() {
+            continue;
+        }
+
+        if item.is_path() {
+            step(host, &format!("attaching {item}"), |host| {
+                attach_path(host, &deployment.items[index])
+            })?;
+        } else {
+            volumes.push(index);
+            services.extend(usage.services.iter().cloned());
+            // The others may provide a namespace or a volume.
+            services.extend(usage.group.intersection(&deployment.running).cloned());
+        }
+    }
+
+    services.retain(|service| deployment.placement.record.places(service, host.id));
+    if !services.is_empty() {
+        let mut arguments = vec!["up", "--no-start", "--no-deps"];
+        arguments.extend(services.iter().map(String::as_str));
+        step(host, &format!("creating the volumes of {}", join_with_and(&services)), |host| {
+            host.compose_next(&arguments)?;
+            host.refresh()
+        })?;
+    }
+    for index in volumes {
+        step(host, &format!("attaching {}", deployment.items[index].item), |host| {
+            attach_volume(deployment, host, index)
+        })?;
+    }
+    Ok(services)
+}
+
+/// Records the anonymous volumes of the started services, so that they can be found after `down`.
+pub(super) fn record_new_volumes(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+) -> anyhow::Result<()> {
+    let placement = deployment.placement;
+    for container in host.poll()?.iter().filter(|container| container.has_run()) {
+        let service = container.service();
+        if !placement.record.places(service, host.id)
+            || !placement.layout.project.services[service].volumes_from.is_empty()
+        {
+            continue;
+        }
+
+        for mount in container.mounts.iter().filter(|mount| mount.is_anonymous()) {
+            let item = Item::Anonymous {
+                service: service.into(),
+                replica: container.replica(),
+                target: mount.destination.clone(),
+            };
+            let copies = host.copies_mut(&item);
+            copies.adopt(Slot::Place);
+            copies.volume = Some(mount.name.clone());
+        }
+    }
+    host.save_copies()
+}
+
+fn attach_path(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let place = &surveyed.places[&host.id].path;
+    if surveyed.usage.is_own
+        && let Some(parent) = Path::new(place).parent().and_then(Path::to_str)
+    {
+        // The SSH user must be able to write other files there.
+        host.connection.user(&["mkdir", "-p", parent])?;
+    }
+    attach(host, &surveyed.item, &["attach", place])
+}
+
+fn attach_volume(
+    deployment: &Deployment<'_>,
+    host: &mut Host<'_>,
+    index: usize,
+) -> anyhow::Result<()> {
+    let item = &deployment.items[index].item;
+    let volume = match (item, anonymous_volume(host, item)) {
+        (Item::Volume(name), _) => name.clone(),
+        (_, Some((_, name))) => {
+            let name = name.to_owned();
+            host.copies_mut(item).volume = Some(name.clone());
+            name
+        }
+        (_, None) => return abandon(host, item),
+    };
+
+    let place = host.volume_path(&volume);
+    let mut users = host
+        .containers
+        .iter()
+        .filter(|container| container.mounts.iter().any(|mount| mount.name == volume));
+
+    // Only an image can have filled a volume whose containers have never run, so set those files aside.
+    if users.any(Container::has_run) {
+        attach(host, item, &["attach", &place])
+    } else {
+        let aside = deployment.store_path(index, host.id, "from-image");
+        attach(host, item, &["attach_volume", &place, &aside])
+    }
+}
+
+/// Retires the anonymous volume of a replica or a path that the service no longer has.
+fn abandon(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
+    let copies = host.copies_mut(item);
+    let path = copies.parked.clone().unwrap_or_default();
+    copies.adopt(Slot::Place);
+    copies.volume = None;
+
+    output::warn(format_args!(
+        "no container on {} has {item}, so its data stays in {path}",
+        host.name
+    ));
+    host.save_copies()
+}
+
+/// Runs `function` with the parked copy as its last argument.
+fn attach(host: &mut Host<'_>, item: &Item, function: &[&str]) -> anyhow::Result<()> {
+    host.copies_mut(item).begin_attach();
+    host.save_copies()?;
+
+    let parked = host.copies_mut(item).parked.take().context("no copy is parked")?;
+    host.connection.root(&[function, &[&parked]].concat())?;
+
+    // A detached anonymous volume is now without its directory.
+    if let Some(volume) = host.volumes.keys().find(|name| host.volume_path(name) == parked) {
+        host.connection.docker(&["volume", "rm", volume])?;
+    }
+    Ok(())
+}

@@ -185,8 +185,13 @@ impl Program {
 
     /// Returns the start of a command line without `-f`.
     pub(crate) fn plain_command(&self) -> ShellCommand {
+        self.with_project_options(command!("{}", self.words))
+    }
+
+    /// Adds the options that select the project, apart from `-f`.
+    pub(crate) fn with_project_options(&self, command: ShellCommand) -> ShellCommand {
         let Sources { project_name, env_file, .. } = &self.sources;
-        command!("{}", self.words)
+        command
             .option("project-name", project_name)
             .option("env-file", Vec::from_iter(env_file.iter().map(|file| file.display())))
     }

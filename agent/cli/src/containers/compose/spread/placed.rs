@@ -21,6 +21,7 @@ mod request;
 mod tests;
 
 use anyhow::{Context as _, ensure};
+use weft_model::command;
 
 use self::placement::{Earlier, Placement};
 pub(crate) use self::request::Request;
@@ -46,6 +47,8 @@ use crate::{
 
 const RECOMMENDATION: &str = "`weft compose deploy` with the same --place options runs the steps \
     below for you, and verifies each copy. By hand, stop at the first step that fails.";
+const ONLY_DEPLOY: &str = "`weft compose deploy` keeps track of this project's data. Copy no files \
+    and run no Compose command before the step below.";
 
 /// The files for a placement, which Compose has accepted. They are not written yet.
 pub(crate) struct Rendered<'a> {
@@ -78,7 +81,6 @@ pub(crate) async fn write(
     NewFile::write_all(&rendered.files)?;
 
     let mut outcome = rendered.outcome;
-    outcome.advice.extend(leftovers::all(&placement, &directory));
     if requests.is_none() && lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
     } else if files.hiding_file().is_some() {
@@ -89,10 +91,18 @@ pub(crate) async fn write(
     let override_path = &files.override_file()?.path;
     let mut plan = Plan::new(&rendered.layout, &outcome.hosts, override_path, &directory);
     plan.env = files.missing_line();
-    plan.commands = steps::all(&placement, &compose, &directory);
     plan.introduction = describe_files(program, files)?;
-    plan.introduction.push(RECOMMENDATION.into());
-    plan.introduction.extend(directory_copy::instructions(&placement, &directory));
+
+    let deploy = program.with_project_options(command!("weft compose deploy --force"));
+    if let Some(step) = steps::by_deploy(&placement, deploy) {
+        plan.introduction.push(ONLY_DEPLOY.into());
+        plan.commands = vec![step];
+    } else {
+        outcome.advice.extend(leftovers::all(&placement, &directory));
+        plan.introduction.push(RECOMMENDATION.into());
+        plan.introduction.extend(directory_copy::instructions(&placement, &directory));
+        plan.commands = steps::all(&placement, &compose, &directory);
+    }
     Ok(Outcome { plan: Some(plan), ..outcome })
 }
 

@@ -43,9 +43,12 @@ pub(super) fn check_copies(
     compose: &ShellCommand,
     directory: &Path,
 ) -> anyhow::Result<()> {
-    Group::all(placement).try_for_each(check_not_deployed)?;
     for host in &placement.hosts {
         check_stopped(placement, host, compose)?;
+    }
+
+    if Group::all(placement).any(Group::needs_deploy) {
+        return Ok(());
     }
 
     for transfer in copies::transfers(placement, directory) {
@@ -54,18 +57,6 @@ pub(super) fn check_copies(
         }
     }
     Group::all(placement).try_for_each(check_one_source)
-}
-
-/// A copy by hand would make the records of `deploy` wrong, so leave such a move to it.
-fn check_not_deployed(group: Group<'_>) -> anyhow::Result<()> {
-    let is_deployed = group.placement.hosts.iter().any(|host| host.part.deployed);
-    let moves_data = group.has_data() && (!group.routes().is_empty() || group.is_ambiguous());
-    ensure!(
-        !(is_deployed && moves_data),
-        "`weft compose deploy` keeps track of the data of {}; move it with that command and --place",
-        join_with_and(group.services)
-    );
-    Ok(())
 }
 
 fn check_one_source(group: Group<'_>) -> anyhow::Result<()> {

@@ -65,6 +65,12 @@ impl<'a> Group<'a> {
         is_leaving && !self.has_run_anywhere()
     }
 
+    /// Returns whether data moves of which `deploy` keeps records. A copy by hand would falsify them.
+    pub(super) fn needs_deploy(self) -> bool {
+        let is_deployed = self.placement.hosts.iter().any(|host| host.part.deployed);
+        is_deployed && self.has_data() && (!self.routes().is_empty() || self.is_ambiguous())
+    }
+
     /// Pairs each host that needs the data with a holder that the group leaves.
     pub(super) fn routes(self) -> Vec<Route<'a>> {
         let mut sources = self.holders();

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, path::Path};
 
 use weft_model::{command, shell::ShellCommand};
 
-use super::{copies, drift::leave_bridges, placement::Placement};
+use super::{copies, drift::leave_bridges, holders::Group, placement::Placement};
 use crate::containers::compose::{
     advice::join_with_and,
     hosts::Host,
@@ -24,6 +24,20 @@ pub(super) fn all(
     steps.extend(hosts.iter().filter_map(|host| removal(placement, host, compose)));
     steps.extend(hosts.iter().flat_map(|host| start(placement, host, compose)));
     steps
+}
+
+/// Returns the step that replaces all others if only `deploy` can move the data.
+pub(super) fn by_deploy(placement: &Placement<'_>, deploy: ShellCommand) -> Option<Step> {
+    if !Group::all(placement).any(Group::needs_deploy) {
+        return None;
+    }
+
+    let mut places = Vec::new();
+    for service in placement.requests.keys() {
+        places.push(format!("{service}={}", placement.record.hosts_of(service).join(",")));
+    }
+    let deploy = deploy.option("place", places);
+    Some(Step::new(&placement.here().name, "move the data and apply the placement", deploy))
 }
 
 /// Returns the hosts that get a part, in the order of their dependencies, and then those that only

@@ -257,10 +257,10 @@ fn two_copies_without_containers_are_not_ranked() {
 
 #[test]
 fn deployed_data_moves_only_with_deploy() {
-    let mut site = Site::shop(["weft db web", "", ""]);
+    let mut site = Site::shop(["weft -db web", "", ""]);
     site.state.hosts[0].part.deployed = true;
-    site.expect("db=h2", &["`weft compose deploy` keeps track"]);
-    site.expect("web=h2", &["db=h1 web=h2;"]);
+    site.expect("web=h2", &["db=h1 web=h2;", "h2: compose up"]);
+    assert!(!site.expect("db=h2", &["h1: deploy --place "]).contains("tar "));
 }
 
 #[test]
@@ -409,7 +409,11 @@ impl Site {
         for line in directory_copy::instructions(&placement, directory) {
             text += &format!("\n{line}");
         }
-        for step in steps::all(&placement, &compose, directory) {
+        let commands = match steps::by_deploy(&placement, command!("deploy")) {
+            Some(step) => vec![step],
+            None => steps::all(&placement, &compose, directory),
+        };
+        for step in commands {
             text += &format!("\n{}: {}", step.host, step.command);
         }
 

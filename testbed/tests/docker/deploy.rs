@@ -4,4 +4,5 @@ mod data;
 mod guide;
 mod interruptions;
 mod site;
+mod store_guide;
 mod updates;

@@ -9,7 +9,6 @@ mod hosts;
 mod network_change;
 mod project;
 mod site;
-mod store_guide;
 
 use std::{env, fs, time::Duration};
 

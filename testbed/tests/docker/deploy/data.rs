@@ -54,11 +54,20 @@ fn failed_copy_restarts_the_source() -> anyhow::Result<()> {
     let restarted = "h1: runs app and db";
     move_with_fault(&site, "fail", "receive")?.refused(1, &["while copying", restarted])?;
     move_with_fault(&site, "corrupt", "receive")?.refused(1, &["while verifying", restarted])?;
+    // The copy is complete, and h1 has the override that starts db nowhere.
+    move_with_fault(&site, "fail", "write_file .* on the destination, verifying")?
+        .refused(1, &["while updating the override", restarted])?;
+    site.sh(1, "docker compose config db | (! grep 'scale: 0')")?;
+
     site.sh(2, "docker compose up -d")?;
     site.expect_running(&["app db", ""])?;
     write(&site, 1, "newer orders")?;
 
-    site.deploy("")?.ok()?;
+    site.sh(1, "docker exec shop-db-1 dd if=/dev/urandom of=/data/large bs=1000000 count=9")?;
+    let slow =
+        site.deploy_with_fault("", Fault { kind: "delay", step: "receive", destination: 2 })?;
+    assert!(slow.stderr.contains(" MB of about 9 MB"), "{slow}");
+    slow.ok()?;
     site.try_sh(1, "docker compose -f compose.yaml up -d")?.refused(1, &["moved-by-weft"])?;
     assert_eq!(read(&site, 2)?, "newer orders");
     site.lab.finish();
@@ -93,9 +102,14 @@ fn shared_directory_is_not_copied() -> anyhow::Result<()> {
     let site = shop("./data:/data")?;
     site.sh(2, &format!("mount --bind {} /var/lib/shop", site.directory(1).display()))?;
 
-    let plan = site.deploy("--place db=h2")?.ok()?;
+    let state = "find . -mindepth 1 -printf '%p %C@\n'; ls ..; docker images -q; docker ps -aq";
+    let before = [site.sh(1, state)?, site.sh(2, state)?];
+    let dry_plan = site.deploy("--place db=h2 --dry-run")?.ok()?;
+    assert_eq!([site.sh(1, state)?, site.sh(2, state)?], before);
 
-    assert!(plan.contains("h1 shares ./data with h2"), "{plan}");
+    for plan in [dry_plan, site.deploy("--place db=h2")?.ok()?] {
+        assert!(plan.contains("h1 shares ./data with h2"), "{plan}");
+    }
     site.expect_running(&["app", "db"])?;
     assert_eq!(read(&site, 2)?, "orders");
     assert_eq!(site.sh(1, "ls -A data")?, "rows");
@@ -178,6 +192,53 @@ fn mounts_and_detached_volumes_move() -> anyhow::Result<()> {
     for host in [1, 2] {
         site.sh(host, "test -e files/a; test -e files/disk/b")?;
     }
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn check_leaves_a_move_to_deploy() -> anyhow::Result<()> {
+    let site = shop("/data")?;
+    site.deploy("--place db=h2")?.ok()?;
+    write(&site, 2, "newer orders")?;
+    site.sh(2, "docker compose stop db")?;
+
+    let report = site.sh(1, "weft compose check --write --place db=h1 --format json")?;
+    let report: Value = serde_json::from_str(&report)?;
+    // A formatter changes the quotes around the included file, which a deployment must still replace.
+    site.sh(1, r#"sed -i "/^include/s/\"/'/g; /^include/s/':/': /g" compose.override.yaml"#)?;
+    for step in report["plan"]["commands"].as_array().context("no commands")? {
+        site.sh(1, step["command"].as_str().context("no command")?)?;
+    }
+
+    site.expect_running(&["app db", ""])?;
+    assert_eq!(read(&site, 1)?, "newer orders");
+    site.sh(1, r#"grep "'compose.override.hosts.yaml'" compose.override.yaml"#)?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn configuration_is_data_only_once_it_changes() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&project("./db.conf:/etc/db.conf, ./conf.d:/etc/db.d"))?;
+    site.sh(1, "mkdir conf.d; echo 1 | tee db.conf conf.d/a.conf")?;
+    site.sh(1, "weft compose deploy --place db=h2")?;
+
+    site.sh(1, "sed -i s/1/2/ db.conf conf.d/a.conf")?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "cat db.conf conf.d/a.conf")?, "2\n2");
+    let plan = site.deploy("--place db=h1 --dry-run")?.ok()?;
+    assert!(!plan.contains("is copied"), "{plan}");
+
+    site.sh(2, "echo 3 | tee db.conf conf.d/key")?;
+    let refusal =
+        site.deploy("--place db=h1")?.refused(1, &["copies of ./db.conf", "copies of ./conf.d"])?;
+    site.choose(&refusal, "data on h2")?;
+    site.deploy("--place db=h1")?.ok()?;
+    assert_eq!(site.sh(1, "docker exec shop-db-1 cat /etc/db.conf /etc/db.d/key")?, "3\n3");
     site.lab.finish();
     Ok(())
 }

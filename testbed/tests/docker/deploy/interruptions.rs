@@ -18,6 +18,7 @@ use weft_testbed::{Ran, eventually, import_miniflux};
 
 use super::site::{Fault, Site, TIMEOUT};
 
+const PASSED_FILE: &str = "WEFT_DEPLOY_PASSED";
 const HOSTS: usize = 3;
 const SERVERS: [&str; 3] = ["anonymous", "bound", "named"];
 const PROJECT: &str = "
@@ -68,9 +69,8 @@ fn acknowledged_rows_survive() -> anyhow::Result<()> {
     };
     let mut operator = Operator::start(seed)?;
 
-    let passed_file = env::var_os("WEFT_DEPLOY_PASSED");
-    if let Some(file) = &passed_file
-        && fs::exists(file)?
+    if let Some(file) = env::var_os(PASSED_FILE)
+        && fs::exists(&file)?
     {
         operator.disturbed = fs::read_to_string(file)?.lines().map(Into::into).collect();
     }
@@ -84,9 +84,6 @@ fn acknowledged_rows_survive() -> anyhow::Result<()> {
 
         if operator.events.is_empty() {
             finished_sources.insert(source);
-        }
-        if let Some(file) = &passed_file {
-            fs::write(file, operator.disturbed.join("\n") + "\n")?;
         }
     }
 
@@ -146,6 +143,8 @@ impl Operator {
 
         while self.is_interrupted(destination)? {
             self.follow_habits()?;
+            // The last step passes only once the next deployment has continued from it.
+            save_passed(&self.disturbed[..self.disturbed.len() - 1])?;
 
             if self.random.random_ratio(1, 5) {
                 destination = (destination + self.random.random_range(0..HOSTS - 1)) % HOSTS + 1;
@@ -156,7 +155,8 @@ impl Operator {
         }
 
         self.host = destination;
-        self.check_arrival()
+        self.check_arrival()?;
+        save_passed(&self.disturbed)
     }
 
     /// Deploys with a fault at the first new step. Returns whether there was one.
@@ -264,6 +264,13 @@ impl Operator {
         })?;
         ran.ok()
     }
+}
+
+fn save_passed(steps: &[String]) -> anyhow::Result<()> {
+    if let Some(file) = env::var_os(PASSED_FILE) {
+        fs::write(file, steps.join("\n"))?;
+    }
+    Ok(())
 }
 
 fn place_on(host: usize) -> String {

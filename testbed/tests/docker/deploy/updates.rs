@@ -1,8 +1,9 @@
 //! Deployments that move no data, and the refusals before them.
 
-use weft_testbed::Engine as _;
+use anyhow::Context as _;
+use weft_testbed::{Engine as _, eventually};
 
-use super::site::{IDLE, Site};
+use super::site::{IDLE, Site, TIMEOUT};
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
@@ -76,11 +77,12 @@ fn update_respects_each_host() -> anyhow::Result<()> {
         site.sh(host, "rm compose.override.yml")?;
     }
 
-    site.sh(1, "echo COLOUR=pink >.env")?;
+    site.sh(1, "echo COLOUR=pink >.env; sed -i 's/COLOUR/COLOUR, SIZE=2/' compose.yaml")?;
     let partial = site.deploy("--ssh false")?;
-    assert!(partial.stdout.contains("To deploy h2 by hand"), "{partial}");
+    deploy_h2_by_hand(&site, &partial.stdout)?;
     partial.refused(1, &["h2 is unreachable"])?;
-    site.sh(1, "docker exec shop-web-1 env | grep COLOUR=pink")?;
+    let variables = "docker exec shop-web-1 sh -c 'echo $COLOUR $SIZE'";
+    assert_eq!([site.sh(1, variables)?, site.sh(2, variables)?], ["pink 2", "blue 2"]);
 
     site.sh(2, "sed -i 's|./.env:/app/.env|.:/app|' compose.yaml; docker compose up -d web")?;
     site.sh(1, "touch db.sqlite-wal")?;
@@ -114,4 +116,94 @@ fn quorum_forms_and_a_bad_update_stops() -> anyhow::Result<()> {
     assert_eq!(site.sh(2, "docker ps -q")?, container);
     site.lab.finish();
     Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn data_beside_the_files_survives_updates() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['.:/app']}}}}"))?;
+    site.deploy("--place web=h2")?.ok()?;
+    site.sh(2, "echo new >db.sqlite; docker compose down")?;
+    site.sh(1, "echo old | tee db.sqlite db.sqlite-wal")?;
+
+    site.deploy("")?.ok()?;
+    deploy_h2_by_hand(&site, &site.deploy("--ssh false")?.stdout)?;
+
+    assert_eq!(site.sh(2, "cat db.sqlite*")?, "new");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn dependencies_hold_across_hosts() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  db: {{{IDLE}, healthcheck: {{test: 'test -e /ready', interval: 1s, retries: 900}}}}
+  migrate:
+    image: weft-test
+    command: sh -c 'until test -e /done; do sleep 1; done'
+    depends_on: {{db: {{condition: service_healthy}}}}
+  app: {{{IDLE}, depends_on: {{migrate: {{condition: service_completed_successfully}}}}}}"
+    ))?;
+
+    site.deploy("--place db=h2 --place app=h2 --timeout 1s")?
+        .refused(1, &["failed on h2 while waiting for db"])?;
+    site.expect_running(&["", "db"])?;
+
+    site.sh(2, "docker exec shop-db-1 touch /ready")?;
+    eventually(TIMEOUT, "db is healthy", || site.sh(2, "docker ps | grep -F '(healthy)'"))?;
+    site.deploy("--timeout 1s")?.refused(1, &["failed on h1 while waiting for migrate"])?;
+    site.expect_running(&["migrate", "db"])?;
+
+    site.sh(1, "docker cp compose.yaml shop-migrate-1:/done")?;
+    site.deploy("")?.ok()?;
+    site.expect_running(&["", "app db"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn only_pull_refreshes_images() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(
+        "services:
+  pulled: {image: '127.0.0.1:5000/app', command: sleep 1d, stop_signal: KILL}
+  built: {build: ., command: sleep 1d, stop_signal: KILL}",
+    )?;
+    site.sh(1, "echo FROM 127.0.0.1:5000/base >Dockerfile")?;
+    let publish =
+        |release| site.sh(2, &format!("release={release}\n{}", include_str!("registry.sh")));
+    let releases = "for name in pulled built; do docker exec shop-$name-1 env | grep RELEASE; done";
+
+    publish(1)?;
+    eventually(TIMEOUT, "the registry responds", || {
+        site.sh(2, "curl -f --noproxy '*' 127.0.0.1:5000/v2/")
+    })?;
+    site.deploy("--place pulled=h2 --place built=h2")?.ok()?;
+    publish(2)?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, releases)?, "RELEASE=1\nRELEASE=1");
+
+    site.deploy("--pull")?.ok()?;
+    assert_eq!(site.sh(2, releases)?, "RELEASE=2\nRELEASE=2");
+
+    site.sh(2, "rm -r /var/lib/registry/v2/app")?;
+    site.deploy("--pull")?.refused(1, &["while pulling", "h2: runs built and pulled"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+/// Follows the steps that a deployment has printed for an unreachable h2.
+fn deploy_h2_by_hand(site: &Site, output: &str) -> anyhow::Result<()> {
+    let (_, text) = output.split_once("To deploy h2 by hand").with_context(|| output.to_owned())?;
+    let (sentence, commands) = text.split_once('\n').context("no commands")?;
+    let pack = sentence.split('`').nth(1).context("no archive")?;
+
+    site.sh(1, &format!("{pack} >/usr/local/shared/archive"))?;
+    site.sh(2, &format!("setpriv --reuid admin tar -x </usr/local/shared/archive\n{commands}"))
+        .map(drop)
 }

@@ -116,7 +116,7 @@ impl Deploy {
         // Each host's connection stays open, and takes two file descriptors.
         weft_vxlan::limits::raise();
         let workspace = Workspace::new(&program, &files, &project.name)?;
-        let nodes = agent.get("/v1/nodes").await?;
+        let nodes = agent.nodes().await?;
         let mut fleet = Fleet::new(
             Access {
                 ssh: &self.ssh,

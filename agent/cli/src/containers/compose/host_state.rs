@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::Value;
-use weft_api::types::{EndpointStatus, MemberStatus, NetworkStatus, NodeStatus, Status};
+use weft_api::types::{EndpointStatus, NetworkStatus};
 use weft_host::container::{
     docker_config::DockerConfig,
     engine::{ContainerInspect, Needs},
@@ -87,12 +87,12 @@ impl HostState {
         agent: &Client,
         project: &Project,
     ) -> anyhow::Result<()> {
-        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let mut nodes = agent.nodes().await?;
         nodes.sort_by(|a, b| b.this.cmp(&a.this).then_with(|| a.name.cmp(&b.name)));
-        self.cluster = Some(agent.get::<Status>("/v1/status").await?.cluster);
+        self.cluster = Some(agent.status().await?.cluster);
         self.hosts = hosts::read(agent, project, &nodes, &self.endpoints).await;
 
-        let mut absent: Vec<MemberStatus> = agent.get("/v1/members").await?;
+        let mut absent = agent.members().await?;
         absent.retain(|member| nodes.iter().all(|node| node.id != member.id));
         self.hosts.extend(absent.iter().map(Host::absent));
         Ok(())
@@ -188,8 +188,8 @@ impl HostState {
     }
 
     async fn read_cluster(&mut self, agent: &Client) -> anyhow::Result<()> {
-        self.endpoints = agent.get("/v1/endpoints").await?;
-        self.networks = agent.get("/v1/networks").await?;
+        self.endpoints = agent.endpoints().await?;
+        self.networks = agent.networks().await?;
         self.has_public_paths = has_public_paths(agent).await;
         Ok(())
     }

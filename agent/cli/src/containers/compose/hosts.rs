@@ -10,7 +10,7 @@ use weft_host::container::naming::{PROJECT, SERVICE, is_one_off};
 use weft_model::{Capability, CollectTree as _, NodeId};
 
 use super::{advice::join_with_and, project::Project};
-use crate::{Client, client::encode};
+use crate::Client;
 
 pub(crate) struct Host {
     pub(crate) id: NodeId,
@@ -128,18 +128,17 @@ async fn request_parts(
     let mut requests = JoinSet::new();
     for node in nodes.iter().filter(|node| is_capable(node) && node.state == NodeLiveness::Alive) {
         let agent = agent.without_progress();
-        let id = node.id;
-        let via = if node.this { String::new() } else { format!("/nodes/{id}") };
-        let route = format!("/v1{via}/docker/project?name={}", encode(&project.name));
-        let with_paths = format!("{route}&paths={}", encode(&paths));
+        let node = node.clone();
+        let name = project.name.clone();
+        let paths = paths.clone();
 
         requests.spawn(async move {
-            let part: ProjectOnHost = match agent.get(&with_paths).await {
+            let part = match agent.project_on(&node, &name, Some(&paths)).await {
                 Ok(part) => part,
                 // Try again without the paths, which release 0.6.0 rejects.
-                Err(_) => agent.get(&route).await.ok()?,
+                Err(_) => agent.project_on(&node, &name, None).await.ok()?,
             };
-            Some((id, part))
+            Some((node.id, part))
         });
     }
     requests.join_all().await.into_iter().flatten().collect_tree()

@@ -44,7 +44,7 @@ impl FromStr for Cidr {
         let net =
             parse::cidr(text).map_err(|error| invalid(format!("expected {}", error.expected())))?;
 
-        // `IpNet` reads leading zeros as decimal, but other programs read them as octal.
+        // Reject leading zeros, which `IpNet` reads as decimal but other programs read as octal.
         if text.split('/').next().is_none_or(|ip| parse::address(ip).is_err()) {
             return Err(invalid("write the address without leading zeros".into()));
         }
@@ -79,7 +79,9 @@ pub struct InvalidCidr {
 pub struct AllowFrom {
     len: u8,
     ranges: [Cidr; Self::MAX],
-    /// Used only by [`reserved`](crate::reserved), for the publication that holds this list.
+    /// The number of ports after the first in the publication that holds this list. It is kept here
+    /// because that released struct cannot gain a field. Only [`reserved`](crate::reserved) uses
+    /// it.
     pub(crate) further_ports: u16,
 }
 

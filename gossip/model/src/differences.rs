@@ -19,6 +19,7 @@ pub fn differences<'a, K: Ord, V: PartialEq>(
                 (None, _) => Ordering::Greater,
             };
 
+            // Advance the map with the lower key, or both maps if their keys are equal.
             let old = before.next_if(|_| order.is_le());
             let new = after.next_if(|_| order.is_ge());
             let (key, _) = old.or(new)?;

@@ -42,7 +42,8 @@ macro_rules! id {
             }
         }
 
-        // The order of the bytes, without a call to `memcmp`. Most maps are keyed by an id.
+        // Compare as integers, which orders like the bytes but avoids a call to `memcmp`.
+        // That matters because most maps are keyed by an id.
         impl Ord for $name {
             #[inline]
             fn cmp(&self, other: &Self) -> Ordering {

@@ -88,9 +88,12 @@ pub trait DeclaredServices: fmt::Debug + Sync {
     /// Returns whether `name` is declared for all projects, or for that of `endpoint`.
     #[doc(hidden)]
     fn is_declared_for(&self, endpoint: &Endpoint, name: &Label) -> bool {
-        let own = || QualifiedName::within(name, endpoint)?.record_name();
-        self.is_declared(endpoint.network, name)
-            || own().is_some_and(|own| self.is_declared(endpoint.network, &own))
+        if self.is_declared(endpoint.network, name) {
+            return true;
+        }
+        QualifiedName::within(name, endpoint)
+            .and_then(|qualified| qualified.record_name())
+            .is_some_and(|record_name| self.is_declared(endpoint.network, &record_name))
     }
 }
 
@@ -120,7 +123,7 @@ impl<'a> Identity<'a> {
     /// Tests a selector: an optional name, and labels that must all be present.
     pub fn matches(self, name: Option<&Label>, labels: &Labels) -> Match {
         let named = name.map_or(Match::Yes, |name| self.is_named(name));
-        labels.iter().fold(named, |all, (key, value)| all.and(self.has_label(key, value)))
+        labels.iter().fold(named, |so_far, (key, value)| so_far.and(self.has_label(key, value)))
     }
 
     /// Tests whether `name` is the endpoint's own name or the name of a service that it backs.
@@ -129,10 +132,13 @@ impl<'a> Identity<'a> {
         if endpoint.name == *name || endpoint.service.as_ref() == Some(name) {
             return Match::Yes;
         }
+
+        // An endpoint that names no service joins each declared service that matches an alias.
         let is_joinable = || endpoint.service.is_none() && services.is_declared_for(endpoint, name);
-        if endpoint.service_names().any(|own| own == name.as_str()) && is_joinable() {
+        if endpoint.service_names().any(|alias| alias == name.as_str()) && is_joinable() {
             return Match::Yes;
         }
+
         match Pending::of(&endpoint.labels) {
             Some(Pending::All) => Match::Unknown,
             Some(Pending::Aliases) if is_joinable() => Match::Unknown,
@@ -142,26 +148,33 @@ impl<'a> Identity<'a> {
 
     /// Tests whether the container has a label, even if the record omits it.
     pub fn has_label(self, key: &str, value: &str) -> Match {
+        match self.owner_has_label(key, value) {
+            Match::No => shared::has_label(&self.endpoint.labels, key, value),
+            possible => possible,
+        }
+    }
+
+    /// Tests only the container that owns the network namespace, not those that share it.
+    fn owner_has_label(self, key: &str, value: &str) -> Match {
         let labels = &self.endpoint.labels;
-        let own = match (labels.get(key), Pending::of(labels)) {
-            (_, Some(Pending::Aliases) | None) if (key, value) == NO_PROJECT => {
-                self.endpoint.project().is_none().into()
-            }
-            (Some(own), _) => (own == value).into(),
-            (None, Some(Pending::All)) => Match::Unknown,
-            (None, Some(Pending::Aliases) | None) => {
-                omitted::has_label(labels.get(OMITTED_LABEL), key, value)
-            }
-        };
-        if own.is_possible() { own } else { shared::has_label(labels, key, value) }
+        let are_labels_pending = Pending::of(labels) == Some(Pending::All);
+        if (key, value) == NO_PROJECT && !are_labels_pending {
+            return self.endpoint.project().is_none().into();
+        }
+
+        match labels.get(key) {
+            Some(actual) => (actual == value).into(),
+            None if are_labels_pending => Match::Unknown,
+            None => omitted::has_label(labels.get(OMITTED_LABEL), key, value),
+        }
     }
 }
 
 impl Endpoint {
     /// Returns the endpoint's DNS names: its name, its aliases and its short id.
     pub fn names(&self) -> impl Iterator<Item = DnsName> {
-        let own = [DnsName::from(self.name.clone())].into_iter();
-        own.chain(self.aliases.iter().cloned()).chain(self.id.short().parse::<DnsName>())
+        let name = [DnsName::from(self.name.clone())].into_iter();
+        name.chain(self.aliases.iter().cloned()).chain(self.id.short().parse::<DnsName>())
     }
 
     /// Returns the names by which the endpoint backs declared services: its name and aliases,

@@ -7,6 +7,7 @@
 //! so data from the network or from disk cannot bypass it. The serde representations are wire and
 //! storage formats and must stay compatible between releases.
 
+mod compat;
 mod differences;
 mod error_chain;
 mod id;

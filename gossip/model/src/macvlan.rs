@@ -37,9 +37,9 @@ impl std::str::FromStr for InterfaceName {
     type Err = InvalidInterfaceName;
 
     fn from_str(text: &str) -> Result<Self, InvalidInterfaceName> {
-        let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
+        let is_forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
         let fits = (1..=Self::MAX).contains(&text.len());
-        if !fits || text == "." || text == ".." || text.contains(odd) {
+        if !fits || text == "." || text == ".." || text.contains(is_forbidden) {
             return Err(InvalidInterfaceName(text.to_owned()));
         }
         let mut bytes = [0; Self::MAX];

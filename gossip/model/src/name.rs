@@ -37,11 +37,16 @@ impl Label {
     pub fn unique(text: &str) -> Self {
         let text = text.to_lowercase();
         let digest = hex::encode(&Sha256::digest(&text)[..4]);
-        let kept = |c: char| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' };
-        let start = text.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
-        let start: String =
-            start.chars().map(kept).take(Self::MAX_LEN - 1 - digest.len()).collect();
-        Self(if start.is_empty() { digest } else { format!("{start}-{digest}") }.into())
+
+        let prefix: String = text
+            .trim_start_matches(|c: char| !c.is_ascii_alphanumeric())
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' })
+            .take(Self::MAX_LEN - 1 - digest.len())
+            .collect();
+
+        let label = if prefix.is_empty() { digest } else { format!("{prefix}-{digest}") };
+        Self(label.into())
     }
 }
 

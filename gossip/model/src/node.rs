@@ -91,8 +91,11 @@ impl Node {
             let is_unicast = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
             is_unicast && *ip != local && ip.is_ipv4() == local.is_ipv4()
         };
-        let all = self.public_addresses.iter().map(IpAddr::to_canonical);
-        all.filter(is_usable).take(Self::MAX_PUBLIC_ADDRESSES)
+        self.public_addresses
+            .iter()
+            .map(IpAddr::to_canonical)
+            .filter(is_usable)
+            .take(Self::MAX_PUBLIC_ADDRESSES)
     }
 
     /// Returns the addresses of the node's agent in order of preference: local, then public.

@@ -52,15 +52,17 @@ pub fn keyword<T: Copy>(
     text: &str,
     choices: &[(&str, T)],
 ) -> Result<T, InvalidValue> {
-    let found = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(trim(text)));
-    found.map(|(_, value)| *value).ok_or_else(|| {
-        let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
-        let expected = match words.split_last() {
-            Some((last, rest)) if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
-            _ => words.concat(),
-        };
-        InvalidValue::new(kind, text, expected)
-    })
+    if let Some((_, value)) = choices.iter().find(|(word, _)| word.eq_ignore_ascii_case(trim(text)))
+    {
+        return Ok(*value);
+    }
+
+    let words: Vec<&str> = choices.iter().map(|(word, _)| *word).collect();
+    let expected = match words.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} or {last}", rest.join(", ")),
+        _ => words.concat(),
+    };
+    Err(InvalidValue::new(kind, text, expected))
 }
 
 /// Parses a boolean in any spelling that Docker or YAML accepts, such as `True`, `1` or `no`.

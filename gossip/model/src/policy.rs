@@ -6,7 +6,7 @@ mod domain;
 mod ports;
 mod selector_text;
 
-use std::{net::IpAddr, num::NonZeroU16};
+use std::num::NonZeroU16;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ pub use self::{
     ports::PolicyPorts,
     rule::{Egress, PolicyRule, PolicyTarget},
 };
-use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
+use crate::{Cidr, Identity, Label, Labels, Match, Protocol, Revised};
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
 /// endpoints or to addresses outside it (egress).
@@ -70,16 +70,6 @@ impl Policy {
     pub fn is_egress(&self) -> bool {
         !self.to_cidr.is_empty() || self.to.is_outside()
     }
-
-    /// Returns whether this is an egress policy for the destination `ip`.
-    pub fn covers_address(&self, ip: IpAddr) -> bool {
-        self.to_cidr.iter().any(|range| range.contains(ip))
-    }
-
-    /// Returns whether the policy matches `port`. `None` stands for traffic without ports.
-    pub fn covers_port(&self, port: Option<PolicyPort>) -> bool {
-        self.rule().ports.covers(port)
-    }
 }
 
 #[derive(
@@ -126,13 +116,8 @@ impl Selector {
         if named == Match::No {
             return named;
         }
-        self.conditions().fold(named, |all, (key, value)| all.and(identity.has_label(key, value)))
-    }
-
-    /// Returns whether the endpoint's record alone proves a match. To enforce a policy, use
-    /// [`matches`](Self::matches).
-    pub fn selects(&self, endpoint: &Endpoint) -> bool {
-        self.matches(Identity::new(endpoint, &())).is_certain()
+        self.conditions()
+            .fold(named, |so_far, (key, value)| so_far.and(identity.has_label(key, value)))
     }
 }
 

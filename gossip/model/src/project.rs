@@ -67,8 +67,17 @@ pub fn dependencies(labels: &Labels) -> impl Iterator<Item = Label> {
 /// Returns those of a container's `labels` that determine its [project](Endpoint::project).
 #[doc(hidden)]
 pub fn project_labels(labels: &Labels) -> Labels {
-    let kinds = [&[NOMAD_JOB, NOMAD_NAMESPACE][..], &[SWARM_STACK], &[COMPOSE_PROJECT]];
-    let keys = kinds.into_iter().find(|keys| labels.contains_key(keys[0])).unwrap_or_default();
-    let own = labels.iter().filter(|(key, _)| keys.contains(&key.as_str()));
-    own.map(|(key, value)| (key.clone(), value.clone())).collect_tree()
+    let keys: &[&str] = if labels.contains_key(NOMAD_JOB) {
+        &[NOMAD_JOB, NOMAD_NAMESPACE]
+    } else if labels.contains_key(SWARM_STACK) {
+        &[SWARM_STACK]
+    } else {
+        &[COMPOSE_PROJECT]
+    };
+
+    labels
+        .iter()
+        .filter(|(key, _)| keys.contains(&key.as_str()))
+        .map(|(key, value)| (key.clone(), value.clone()))
+        .collect_tree()
 }

@@ -51,8 +51,13 @@ impl ShellCommand {
                     push(&mut line, word);
                 }
             } else if let Some((first, rest)) = part.split_once("{}") {
-                let rest = rest.split("{}").map(|text| next_words().join(",") + text);
-                push(&mut line, &(first.to_owned() + &String::from_iter(rest)));
+                // A part such as `{}:{}` stays one word, so a list in it is joined with commas.
+                let mut word = first.to_owned();
+                for literal in rest.split("{}") {
+                    word.push_str(&next_words().join(","));
+                    word.push_str(literal);
+                }
+                push(&mut line, &word);
             } else {
                 line.extend([" ", part]);
             }
@@ -86,7 +91,8 @@ impl fmt::Display for ShellCommand {
     }
 }
 
-/// Appends a value. One that starts with a hyphen is joined to its option, or it would be an option.
+/// Appends a value. One that starts with a hyphen is joined to its option with `=`, or it would be
+/// parsed as another option.
 fn push(line: &mut String, word: &str) {
     let follows_option = line.rsplit(' ').next().is_some_and(|last| last.starts_with("--"));
     line.push(if follows_option && word.starts_with('-') { '=' } else { ' ' });

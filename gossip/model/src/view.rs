@@ -80,8 +80,8 @@ pub struct Member {
 
 /// The reachability of a member's host, as seen by this node.
 ///
-/// Traffic depends on it. It does not show that the member's agent runs, because the kernel
-/// forwards and answers probes without one.
+/// It decides whether the member receives traffic. It does not show that the member's agent runs,
+/// because the kernel forwards and answers probes without one.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Liveness {
     Alive,
@@ -141,6 +141,7 @@ impl Member {
             unknown_keys: 0,
             undecodable: 0,
         };
+
         for (key, record) in records {
             member.add(key, record);
         }
@@ -184,7 +185,8 @@ impl Member {
                 extend(&mut self.conditions, key, by_endpoint);
             }
             Record::Listings(parts) => {
-                let by_index = parts.iter().map(|one| ((one.endpoint, one.index), Arc::clone(one)));
+                let by_index =
+                    parts.iter().map(|part| ((part.endpoint, part.index), Arc::clone(part)));
                 extend(&mut self.listings, key, by_index);
             }
             Record::Drained(endpoints) => {

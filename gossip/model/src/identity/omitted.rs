@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use sha2::{Digest, Sha256};
 
 use super::Match;
-use crate::{CollectTree as _, Labels};
+use crate::Labels;
 
 /// The reserved label that describes the labels missing from an endpoint's record.
 pub const OMITTED_LABEL: &str = "weft.omitted";
@@ -41,21 +41,32 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
     if labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= limit {
         return labels;
     }
+
     let size = |(key, value): &(String, String)| key.len() + value.len();
     let mut ranked: Vec<(String, String)> = labels.into_iter().collect();
     ranked.sort_by_key(|label| {
         let is_interpreted = INTERPRETED.iter().any(|prefix| label.0.starts_with(prefix));
         (!is_interpreted && !selected.contains(label), size(label))
     });
+
+    // Reserve space for the digests, then keep each label that still fits.
     let list_bytes = ranked.len().min(MAX_DIGESTS) * ENTRY_BYTES + OTHERS_UNKNOWN.len();
     let mut room = limit.saturating_sub(OMITTED_LABEL.len() + list_bytes);
-    let (mut kept, omitted): (Labels, Labels) = ranked.into_iter().partition(|label| {
-        let left = room.checked_sub(size(label));
-        room = left.unwrap_or(room);
-        left.is_some()
-    });
+    let mut kept = Labels::new();
+    let mut omitted = BTreeSet::new();
+    for label in ranked {
+        if size(&label) <= room {
+            room -= size(&label);
+            let (key, value) = label;
+            kept.insert(key, value);
+        } else {
+            omitted.insert(label);
+        }
+    }
+
+    // A selector for a kept key is decided by that label's value, so it needs no digest.
     let undecided = selected.iter().filter(|(key, _)| !kept.contains_key(key));
-    let list = list(&omitted.into_iter().collect_tree(), undecided, MAX_DIGESTS);
+    let list = list(&omitted, undecided, MAX_DIGESTS);
     kept.insert(OMITTED_LABEL.to_owned(), list);
     kept
 }
@@ -82,11 +93,16 @@ pub(super) fn list<'a>(
 pub(super) fn has_label(list: Option<&String>, key: &str, value: &str) -> Match {
     let Some(list) = list else { return Match::No };
     let digest = digest(key, value);
-    let decide = |entry: &str| match entry.strip_suffix(digest.as_str()) {
-        Some(sign) => Some(Match::from(sign.is_empty())),
-        None => (entry == OTHERS_UNKNOWN).then_some(Match::Unknown),
-    };
-    list.split(',').find_map(decide).unwrap_or(Match::No)
+
+    for entry in list.split(',') {
+        if let Some(negation) = entry.strip_suffix(digest.as_str()) {
+            return Match::from(negation.is_empty());
+        }
+        if entry == OTHERS_UNKNOWN {
+            return Match::Unknown;
+        }
+    }
+    Match::No
 }
 
 fn digest(key: &str, value: &str) -> String {

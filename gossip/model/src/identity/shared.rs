@@ -9,10 +9,10 @@ use std::collections::BTreeSet;
 use super::{Match, omitted};
 use crate::{CollectTree as _, Label, Labels};
 
-/// The reserved labels with the digests of their names and of their labels.
+/// The reserved labels with the digests of the sharing containers' names and labels.
 const NAMES: &str = "weft.engine.shared.names";
 const LABELS: &str = "weft.engine.shared.labels";
-/// Both lists leave room in a record for the owner's labels.
+/// The maximum length of each list, chosen to leave room in a record for the owner's labels.
 const MAX_DIGESTS: usize = 64;
 
 /// The names and labels that other containers add to an endpoint.

@@ -26,7 +26,8 @@ impl DockerMode {
     /// The label of such a network if weft is its gateway.
     pub const GATEWAY_LABEL: &str = "weft.docker.gateway";
 
-    /// Returns the mode that `--docker` selects. An internal network has no gateway.
+    /// Returns the mode that `--docker` selects: weft's gateway, unless the network is internal and
+    /// so has none.
     pub fn full(is_internal: bool) -> Self {
         if is_internal { Self::Plain } else { Self::Gateway }
     }

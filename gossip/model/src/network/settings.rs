@@ -23,12 +23,6 @@ pub struct NetworkSettings {
 impl NetworkSettings {
     /// The settings of a new network.
     pub const NONE: Self = Self { label_ports: Vec::new(), docker_api: None };
-
-    /// Returns whether a label may publish the host port.
-    pub fn allows_port(&self, protocol: Protocol, port: NonZeroU16) -> bool {
-        let mut ranges = self.label_ports.iter();
-        ranges.any(|range| range.protocol == protocol && (range.first..=range.last).contains(&port))
-    }
 }
 
 /// A range of TCP or UDP ports, written as `PORT[-PORT][/udp]`.
@@ -46,6 +40,8 @@ impl PortRange {
     /// Returns whether every port of this range is in one of `ranges`.
     #[doc(hidden)]
     pub fn is_within(&self, ranges: &[Self]) -> bool {
+        // Find a range that has the lowest unchecked port, then continue after the end of that
+        // range.
         let mut next = Some(self.first);
         while let Some(port) = next.filter(|port| *port <= self.last) {
             let has_port = |range: &&Self| {

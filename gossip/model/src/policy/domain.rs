@@ -18,7 +18,8 @@ use crate::DnsName;
 pub struct Domain(String);
 
 impl Domain {
-    /// Returns the domain that matches only the queried `name`, which may contain a literal `*`.
+    /// Returns the domain that matches only the queried `name`. There is none if the name contains
+    /// a literal `*`, which would be read as a wildcard.
     pub fn exactly(name: &str) -> Option<Self> {
         name.parse().ok().filter(|_| !name.contains('*'))
     }
@@ -41,7 +42,9 @@ impl FromStr for Domain {
         let (wildcard, rest) = text.strip_prefix("*.").map_or(("", text), |rest| ("*.", rest));
         let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
         let rest = rest.to_ascii_lowercase();
-        // Unlike a host name, the name of a record may have labels that start with `_` (RFC 8552).
+
+        // Validate `_` as if it were a letter. Unlike a host name, the name of a record may have
+        // labels that start with one (RFC 8552).
         let why = match rest.replace('_', "x").parse::<DnsName>() {
             Ok(name) if name.labels().next_back().is_some_and(is_number) => {
                 "it is an address; use --to-cidr".to_owned()
@@ -124,7 +127,7 @@ pub struct InvalidDomain {
 
 fn matches(pattern: &str, name: &str) -> bool {
     match pattern.strip_prefix("*.") {
-        // In the text form of a name, `\.` is a dot inside a label.
+        // Reject escapes, because `\.` is a dot inside a label and does not make a subdomain.
         Some(parent) => name
             .strip_suffix(parent)
             .is_some_and(|rest| rest.ends_with('.') && !rest.contains('\\')),
@@ -143,7 +146,7 @@ pub fn is_admissible(ip: IpAddr) -> bool {
             !matches!(ip.octets(), [0 | 127 | 224..=255, ..] | [169, 254, ..] | ALIBABA_METADATA)
         }
         IpAddr::V6(ip) => match ip.segments() {
-            // NAT64 translates the low bits to an IPv4 address (RFC 6052 §2.1).
+            // Test the IPv4 address in the low bits, to which NAT64 translates (RFC 6052 §2.1).
             [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
                 is_admissible(Ipv4Addr::from_bits(ip.to_bits() as u32).into())
             }

@@ -11,7 +11,8 @@ use crate::{PortRange, PortSpan};
 pub enum PolicyPorts {
     /// All ports and protocols.
     All,
-    /// At most [`Policy::MAX_PORTS`] ports. Their order is part of the policy's name.
+    /// At most [`Policy::MAX_PORTS`] ports. They keep their order, because the policy's name
+    /// depends on it.
     Listed(Vec<PolicyPort>),
     /// More ports than that, as sorted, disjoint ranges.
     Ranges(Vec<PortRange>),
@@ -24,12 +25,11 @@ impl PolicyPorts {
         if ranges.peek().is_none() && ports.len() <= Policy::MAX_PORTS {
             return if ports.is_empty() { Self::All } else { Self::Listed(ports) };
         }
-        let all = PortRange::merged(ranges.chain(ports.into_iter().map(PortRange::from)));
-        let ports = || all.iter().flat_map(|range| range.ports());
-        match ports().nth(Policy::MAX_PORTS) {
-            None => Self::Listed(ports().collect()),
-            Some(_) => Self::Ranges(all),
-        }
+
+        let merged = PortRange::merged(ranges.chain(ports.into_iter().map(PortRange::from)));
+        let ports = || merged.iter().flat_map(|range| range.ports());
+        let is_too_long_to_list = ports().nth(Policy::MAX_PORTS).is_some();
+        if is_too_long_to_list { Self::Ranges(merged) } else { Self::Listed(ports().collect()) }
     }
 
     /// Returns whether `port` matches. `None` stands for traffic without ports.

@@ -148,8 +148,8 @@ impl PolicyRule {
             || self.action == PolicyAction::Deny && !self.ranges().is_empty() && !self.audit
     }
 
-    /// Returns whether removing the rule can start that refusal. The end of learning only restores an
-    /// earlier one.
+    /// Returns whether removing the rule can make DNS refuse the names that no policy lists. A
+    /// learning policy does not count, because its end only restores the earlier behaviour.
     pub fn may_prevent_refusal(&self) -> bool {
         self.action == PolicyAction::Allow && !self.egress().is_empty() && !self.has_domains()
     }

@@ -19,22 +19,25 @@ impl fmt::Display for Selector {
             return f.write_str("*");
         }
 
-        let is_label =
-            |text: &&String| text.parse::<Label>().is_ok_and(|label| label.as_str() == *text);
-        let project = self.labels.get(COMPOSE_PROJECT).filter(is_label);
-        let qualified =
-            self.name.as_ref().zip(project).map(|(name, project)| format!("{name}.{project}"));
-        let name_has_project = qualified.is_some();
+        let mut terms = Vec::new();
+        let project = project_suffix(self);
+        match (&self.name, project) {
+            (Some(name), Some(project)) => terms.push(format!("{name}.{project}")),
+            (Some(name), None) => terms.push(name.to_string()),
+            (None, _) => {}
+        }
 
-        let labels =
-            self.conditions().filter(|(key, _)| !name_has_project || *key != COMPOSE_PROJECT);
-        let labels = labels.map(|(key, value)| {
-            // A value may contain `=`, but a leading one would read as the `==` operator.
-            format!("{}={}", encode(key, |_| false), encode(value, |at| at > 0))
-        });
-
-        let name = qualified.or_else(|| self.name.as_ref().map(ToString::to_string));
-        let terms: Vec<_> = name.into_iter().chain(labels).collect();
+        for (key, value) in self.conditions() {
+            if project.is_some() && key == COMPOSE_PROJECT {
+                continue;
+            }
+            // Encode a value's `=` only at its start, where it would read as the `==` operator.
+            terms.push(format!(
+                "{}={}",
+                encode(key, |_| false),
+                encode(value, |offset| offset > 0)
+            ));
+        }
         f.write_str(&terms.join(","))
     }
 }
@@ -59,6 +62,14 @@ pub struct InvalidSelector {
     why: String,
 }
 
+/// Returns the selector's project if the short form `NAME.PROJECT` can express it exactly.
+fn project_suffix(selector: &Selector) -> Option<&str> {
+    let project = selector.labels.get(COMPOSE_PROJECT)?.as_str();
+    let is_label = project.parse::<Label>().is_ok_and(|label| label.as_str() == project);
+    (selector.name.is_some() && is_label).then_some(project)
+}
+
+/// Parses one condition and adds it to `selector`.
 fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
     match condition.split_once('=') {
         None if condition == "*" => Ok(()),
@@ -82,16 +93,23 @@ fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
 /// Adds the condition `NAME` or `SERVICE.PROJECT`.
 fn add_name(selector: &mut Selector, text: &str) -> Result<(), String> {
     let label = |text: &str| text.parse::<Label>().map_err(|why| why.to_string());
-    let (name, project) = text.split_once('.').map_or((text, None), |(a, b)| (a, Some(b)));
+    let (name, project) = match text.split_once('.') {
+        Some((name, project)) => (name, Some(project)),
+        None => (text, None),
+    };
     if project.is_some_and(|project| project.contains('.')) {
         return Err("expected NAME, SERVICE.PROJECT or KEY=VALUE".into());
     }
+
     if selector.name.replace(label(name)?).is_some() {
         return Err("all conditions must match, so there can be only one name; add a policy for \
                     each name"
             .into());
     }
-    project.map_or(Ok(()), |project| add_label(selector, COMPOSE_PROJECT, label(project)?.into()))
+    if let Some(project) = project {
+        add_label(selector, COMPOSE_PROJECT, label(project)?.into())?;
+    }
+    Ok(())
 }
 
 fn add_label(selector: &mut Selector, key: &str, value: String) -> Result<(), String> {

@@ -93,6 +93,7 @@ impl QualifiedName {
         let (project, rest) = rest.strip_prefix('-')?.split_at_checked(length(2)?)?;
         let namespace = rest.strip_prefix('-').map(str::parse).transpose().ok()?;
 
+        // Encode the result again to verify the checksum.
         let decoded =
             Self { service: service.parse().ok()?, project: project.parse().ok()?, namespace };
         (decoded.record_name().as_ref() == Some(name)).then_some(decoded)

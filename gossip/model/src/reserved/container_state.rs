@@ -67,7 +67,8 @@ pub fn stops_gracefully(condition: &Condition) -> bool {
     condition.draining && condition.verdicts.contains_key(&key(GRACEFUL_STOP))
 }
 
-/// `role` is the short name of a service, or `/NAME` for a container in the Docker API.
+/// Returns the entry which records that `successor` has taken over `role`. A role is the short name
+/// of a service, or `/NAME` for a container in the Docker API.
 pub fn withdrawal_entry(role: &str, successor: EndpointId) -> (Label, CheckResult) {
     (withdrawal_key(role), CheckResult::Unhealthy(successor.to_string()))
 }

@@ -29,7 +29,7 @@ pub trait Extension: DeserializeOwned + JsonSchema + Serialize {
 /// The behaviour of an agent that does not know an extension, also after a rollback.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum OlderAgents {
-    /// It allows nothing more without the extension.
+    /// Ignoring the extension grants no extra access, so such an agent may use the record as it is.
     MayIgnore,
     /// The extension narrows access. The record then hides everything that grants access from such
     /// an agent: a service's published ports, and a network's label ports and Docker API.
@@ -97,8 +97,11 @@ impl Extensions {
     }
 
     fn replace(&mut self, kind: &ExtensionKind, text: Option<String>) {
-        self.0.remove(kind.name());
-        self.0.extend(text.map(|text| (kind.name().to_owned(), text)));
+        if let Some(text) = text {
+            self.0.insert(kind.name().to_owned(), text);
+        } else {
+            self.0.remove(kind.name());
+        }
     }
 
     pub(super) fn from_labels(labels: &Labels) -> Self {
@@ -111,7 +114,7 @@ impl Extensions {
     }
 }
 
-/// A label holds a string as it is, and any other value as JSON.
+/// Returns the text of the label: a string as it is, and any other value as JSON.
 fn encode<E: Extension>(value: &E) -> String {
     match serde_json::to_value(value).expect("an extension has only string map keys") {
         Value::String(text) => text,

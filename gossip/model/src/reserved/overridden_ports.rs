@@ -51,17 +51,20 @@ impl OverriddenPorts {
     #[must_use]
     pub fn bounded(mut self) -> Self {
         let key: Label = OVERFLOW.parse().expect("the key is a label");
-        let mut rest = self.0.remove(&key).unwrap_or_default();
+        let mut overflow = self.0.remove(&key).unwrap_or_default();
+
         let mut count = 0;
-        self.0.retain(|_, ports| {
+        for ports in self.0.values_mut() {
             count += ports.len();
             if count > MAX_LISTED {
-                rest.append(ports);
+                overflow.append(ports);
             }
-            !ports.is_empty()
-        });
+        }
+        self.0.retain(|_, ports| !ports.is_empty());
+
+        // The ranges are sorted, so a protocol's first range has its lowest port.
         let mut spans = BTreeMap::new();
-        for range in rest {
+        for range in overflow {
             let span = spans.entry(range.protocol()).or_insert_with(|| range.span());
             span.last = span.last.max(range.span().last);
         }
@@ -88,7 +91,7 @@ impl OverriddenPorts {
         }
     }
 
-    /// Returns the other ports of `allowed`.
+    /// Returns `allowed` without the overridden ports.
     pub fn remove_from(&self, allowed: Vec<PortRange>) -> Vec<PortRange> {
         self.0.values().flatten().fold(allowed, |rest, hole| {
             rest.into_iter().flat_map(|range| without(range, hole)).flatten().collect()
@@ -96,6 +99,7 @@ impl OverriddenPorts {
     }
 }
 
+/// Returns the parts of `range` below and above `hole`.
 fn without(range: PortRange, hole: &PortRange) -> [Option<PortRange>; 2] {
     let Some(hole) = range.intersection(hole).map(|overlap| overlap.span()) else {
         return [Some(range), None];

@@ -11,9 +11,11 @@
 //! The names of a lookup policy are stored like domains, under their own label. Release 0.3.0 thus
 //! reads an egress policy that allows nothing, and refuses the names if it refused them before.
 //!
-//! So are the source's host as a destination, and the expiry of a learning policy.
+//! The source's host as a destination and the expiry of a learning policy are stored in the same
+//! way.
 //!
-//! A deny policy with such names dismisses their refusal. In every release, it denies no address.
+//! A deny policy with lookup names only marks their refusal as intended. It denies no address in
+//! any release.
 //!
 //! An allow policy with many ports has its ranges in a label, and only their first ports in `ports`.
 //! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
@@ -70,28 +72,35 @@ impl Policy {
         }
     }
 
-    /// Returns whether the [`rule`](Self::rule) is all that the policy says.
+    /// Returns whether the [`rule`](Self::rule) captures the whole policy.
     pub fn is_readable(&self) -> bool {
         Self::from(self.rule()) == *self
     }
 
+    /// Builds the rule from the parts that this release can read.
     fn readable_rule(&self) -> PolicyRule {
-        let has = |key| self.to.labels.contains_key(key);
         let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until } =
             self.clone().decode();
         let Self { action, from, mut to, ports, to_cidr, audit } = plain;
         to.labels.remove(PORTS);
-        let kinds = [
-            (!to_cidr.is_empty()).then_some(Egress::Ranges(to_cidr)),
-            has(DOMAINS).then_some(Egress::Domains(domains)),
-            has(RESOLVE).then_some(Egress::Lookups(lookups)),
-            to_host.then_some(Egress::Host),
-        ];
+
+        let mut destinations = Vec::new();
+        if !to_cidr.is_empty() {
+            destinations.push(Egress::Ranges(to_cidr));
+        }
+        if self.to.labels.contains_key(DOMAINS) {
+            destinations.push(Egress::Domains(domains));
+        }
+        if self.to.labels.contains_key(RESOLVE) {
+            destinations.push(Egress::Lookups(lookups));
+        }
+        if to_host {
+            destinations.push(Egress::Host);
+        }
+
         let target = match learn_until {
             Some(until) => PolicyTarget::Learning { until },
-            None if self.is_egress() => {
-                PolicyTarget::Outside(kinds.into_iter().flatten().collect())
-            }
+            None if self.is_egress() => PolicyTarget::Outside(destinations),
             None => PolicyTarget::Containers(to),
         };
         let ports = PolicyPorts::new(ports, port_ranges);
@@ -102,7 +111,9 @@ impl Policy {
         self.to_cidr.is_empty() && self.to.labels.keys().eq([RESOLVE])
     }
 
-    /// No release gives another deny policy a reserved label besides those that deserialisation removes.
+    /// Builds the rule of a deny policy. Deserialisation has removed the reserved labels that this
+    /// release writes, so any that remains is unreadable, and its part is widened to match
+    /// everything.
     fn deny_rule(&self) -> PolicyRule {
         let Self { action, mut from, mut to, ports, to_cidr, audit } = self.clone();
         let is_unreadable =
@@ -140,6 +151,7 @@ impl Policy {
         DecodedPolicy { plain: self, port_ranges, domains, lookups, to_host, learn_until }
     }
 
+    /// Parses the list in the label `key`, and removes the label unless no item is readable.
     fn take<T: FromStr>(&mut self, key: &str) -> Vec<T> {
         let texts = self.to.labels.get(key).into_iter().flat_map(|text| text.split(','));
         let items = Vec::from_iter(texts.filter_map(|text| text.parse().ok()));
@@ -170,13 +182,17 @@ impl Policy {
 
     #[must_use]
     pub fn with_host(mut self, is_to_host: bool) -> Self {
-        self.to.labels.extend(is_to_host.then(|| (HOST.into(), "true".into())));
+        if is_to_host {
+            self.to.labels.insert(HOST.into(), "true".into());
+        }
         self
     }
 
     #[must_use]
     pub fn with_learning(mut self, until: Option<u64>) -> Self {
-        self.to.labels.extend(until.map(|until| (LEARN.into(), until.to_string())));
+        if let Some(until) = until {
+            self.to.labels.insert(LEARN.into(), until.to_string());
+        }
         self
     }
 
@@ -196,13 +212,14 @@ impl Policy {
         self.ports = match (ports, self.action) {
             (PolicyPorts::All, _) => Vec::new(),
             (PolicyPorts::Listed(ports), _) => ports,
-            (PolicyPorts::Ranges(all), PolicyAction::Deny) => {
-                all.into_iter().flat_map(PortRange::ports).collect()
+            (PolicyPorts::Ranges(ranges), PolicyAction::Deny) => {
+                ranges.into_iter().flat_map(PortRange::ports).collect()
             }
-            (PolicyPorts::Ranges(all), PolicyAction::Allow) => {
-                let texts = Vec::from_iter(all.iter().map(ToString::to_string));
+            (PolicyPorts::Ranges(ranges), PolicyAction::Allow) => {
+                let texts = Vec::from_iter(ranges.iter().map(ToString::to_string));
                 self.to.labels.insert(PORTS.into(), texts.join(","));
-                all.iter().map(|range| range.ends().0).collect()
+                // Older releases read only `ports`, and would take an empty list for all ports.
+                ranges.iter().map(|range| range.ends().0).collect()
             }
         };
         self
@@ -223,7 +240,8 @@ impl From<PolicyRule> for Policy {
                     Egress::Lookups(names) => policy.with_lookups(names),
                     Egress::Host => policy.with_host(true),
                 });
-                // Without a readable destination, it must not become a policy for all containers.
+                // If no destination is left, add an unroutable one. The policy would otherwise
+                // apply to all containers.
                 if policy.is_egress() {
                     policy
                 } else {
@@ -235,7 +253,7 @@ impl From<PolicyRule> for Policy {
     }
 }
 
-/// Returns the range of an egress policy that has none.
+/// Returns the unroutable range that keeps a policy without real ranges an egress policy.
 pub fn nowhere() -> Cidr {
     NOWHERE.parse().expect("a valid range")
 }
@@ -294,10 +312,11 @@ impl From<StoredPolicy> for Policy {
         let to_cidr: Vec<_> = ranges.and_then(Result::ok).unwrap_or_default();
         let audit = to.labels.get(AUDIT).is_some_and(|value| value == "true");
 
-        for (key, is_decoded) in [(EGRESS, !to_cidr.is_empty()), (AUDIT, audit)] {
-            if is_decoded {
-                to.labels.remove(key);
-            }
+        if !to_cidr.is_empty() {
+            to.labels.remove(EGRESS);
+        }
+        if audit {
+            to.labels.remove(AUDIT);
         }
         Self { action, from, to, ports, to_cidr, audit }
     }

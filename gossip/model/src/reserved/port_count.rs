@@ -6,7 +6,8 @@ impl Publication {
     /// Returns the number of host ports.
     #[doc(hidden)]
     pub fn count(&self) -> u16 {
-        self.allow_from.further_ports.min(u16::MAX - self.port.max(self.target).get()) + 1
+        let highest_start = self.port.max(self.target).get();
+        self.allow_from.further_ports.min(u16::MAX - highest_start) + 1
     }
 
     /// Returns the publication with `count` ports, or with as many as exist below 65536.
@@ -14,6 +15,7 @@ impl Publication {
     #[must_use]
     pub fn with_count(mut self, count: u16) -> Self {
         self.allow_from.further_ports = count.saturating_sub(1);
+        // Store the clamped value, so that publications with the same ports are equal.
         self.allow_from.further_ports = self.count() - 1;
         self
     }

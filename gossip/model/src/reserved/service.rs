@@ -74,7 +74,8 @@ impl Closed {
             extensions.kinds().filter(|kind| kind.older_agents == OlderAgents::MustClose);
         let needs: Vec<_> = narrowing.map(|kind| kind.name().to_owned()).collect();
         let overridden = OverriddenPorts::read(&extensions);
-        if needs.is_empty() && overridden.0.is_empty() || service.is_closed() {
+        let is_narrowed = !needs.is_empty() || !overridden.0.is_empty();
+        if !is_narrowed || service.is_closed() {
             return;
         }
 
@@ -91,6 +92,7 @@ impl Closed {
         service.labels.insert(CLOSED.into(), text);
     }
 
+    /// Reverses [`Self::hide`] if this release can apply every extension in `needs`.
     fn reveal(service: &mut Service) {
         let closed = service.labels.get(CLOSED).and_then(|text| serde_json::from_str(text).ok());
         let Some(Self { needs, published, labels }) = closed else { return };
@@ -133,19 +135,25 @@ struct Fields {
 
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let is_label = |port: &Publication| port.is_restricted() || port.is_range();
+        let needs_label = |port: &Publication| port.is_restricted() || port.is_range();
         let has_extensions = self.labels.keys().any(|key| is_reserved_label(key));
-        if self.prefer.is_none() && !has_extensions && !self.published.iter().any(is_label) {
+        if self.prefer.is_none() && !has_extensions && !self.published.iter().any(needs_label) {
             return Fields::serialize(self, serializer);
         }
+
         let mut stored = self.clone();
         Closed::hide(&mut stored);
         if !self.prefer.is_none() {
             stored.labels.insert(PREFER.into(), self.prefer.as_str().into());
         }
-        let others = stored.published.iter().enumerate().filter(|(_, port)| is_label(port));
-        stored.labels.extend(others.map(|(at, port)| to_label(at, port)));
-        stored.published.retain(|port| !is_label(port));
+
+        for (position, port) in stored.published.iter().enumerate() {
+            if needs_label(port) {
+                let (key, value) = to_label(position, port);
+                stored.labels.insert(key, value);
+            }
+        }
+        stored.published.retain(|port| !needs_label(port));
         Fields::serialize(&stored, serializer)
     }
 }
@@ -154,26 +162,37 @@ impl<'de> Deserialize<'de> for Service {
     /// A label that cannot be decoded stays a label, so its port stays closed.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut service = Fields::deserialize(deserializer)?;
+
         let prefer = service.labels.remove(PREFER);
-        let prefer = Prefer::ALL.into_iter().find(|one| Some(one.as_str()) == prefer.as_deref());
+        let prefer =
+            Prefer::ALL.into_iter().find(|choice| Some(choice.as_str()) == prefer.as_deref());
         service.prefer = prefer.unwrap_or_default();
-        let mut restricted = Vec::new();
-        service.labels.retain(|key, value| {
-            let port = from_label(key, value);
-            restricted.extend(port);
-            port.is_none()
-        });
-        // An older agent may have published the same port again. The restriction wins.
-        service
-            .published
-            .retain(|open| !restricted.iter().any(|(_, port)| open.listens_like(port)));
-        // 0.2.0 renumbers the restricted ports but not the ranges, so two may share a position.
-        restricted.sort_by_key(|(at, _)| *at);
-        for (at, port) in restricted {
-            service.published.insert(at.min(service.published.len()), port);
-        }
+
+        restore_ports_from_labels(&mut service);
         Closed::reveal(&mut service);
         Ok(service)
+    }
+}
+
+/// Moves the restricted ports and the port ranges from their labels back into `published`.
+fn restore_ports_from_labels(service: &mut Service) {
+    let mut restored = Vec::new();
+    for (key, value) in std::mem::take(&mut service.labels) {
+        if let Some((position, port)) = from_label(&key, &value) {
+            restored.push((position, port));
+        } else {
+            service.labels.insert(key, value);
+        }
+    }
+
+    // An older agent may have published the same port again. Drop its copy, which is unrestricted.
+    service.published.retain(|open| !restored.iter().any(|(_, port)| open.listens_like(port)));
+
+    // Positions may repeat or lie past the end, because 0.2.0 renumbers the restricted ports but
+    // not the ranges. Insert each port as near to its position as possible.
+    restored.sort_by_key(|(position, _)| *position);
+    for (position, port) in restored {
+        service.published.insert(position.min(service.published.len()), port);
     }
 }
 

@@ -23,19 +23,21 @@ pub enum SiteRange {
 
 impl SiteRange {
     pub fn decode(route: IpNet) -> Self {
-        let embedded = |net: Ipv6Net| {
-            let bits = net.network().to_bits();
-            let len = net.prefix_len().checked_sub(96)?;
-            let net = Ipv4Net::new(Ipv4Addr::from_bits(bits as u32), len).ok()?;
-            match bits >> 32 {
-                POLICY_ROUTE => Some(Self::PolicyRoute(net)),
-                ENGINE => Some(Self::Engine(net)),
-                _ => None,
-            }
-        };
+        Self::embedded_in(route).unwrap_or(Self::Route(route))
+    }
 
-        let IpNet::V6(net) = route else { return Self::Route(route) };
-        embedded(net).unwrap_or(Self::Route(route))
+    /// Returns the IPv4 range in the last 32 bits of `route`, if that has a reserved prefix.
+    fn embedded_in(route: IpNet) -> Option<Self> {
+        let IpNet::V6(route) = route else { return None };
+        let bits = route.network().to_bits();
+        let prefix_len = route.prefix_len().checked_sub(96)?;
+        let range = Ipv4Net::new(Ipv4Addr::from_bits(bits as u32), prefix_len).ok()?;
+
+        match bits >> 32 {
+            POLICY_ROUTE => Some(Self::PolicyRoute(range)),
+            ENGINE => Some(Self::Engine(range)),
+            _ => None,
+        }
     }
 
     pub fn encode(self) -> IpNet {

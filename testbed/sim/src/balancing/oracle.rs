@@ -55,7 +55,10 @@ impl Oracle {
         };
 
         for replica in site.replicas.iter().filter(|replica| replica.host != drain.host) {
-            if self.is_available(site, drain.host, replica) && replica.health == Health::Passing {
+            if self.is_available(site, drain.host, replica)
+                && replica.health == Health::Passing
+                && site.may_vouch_for(replica)
+            {
                 self.successors.entry(replica.name.clone()).or_insert(now);
             } else {
                 self.successors.remove(&replica.name);

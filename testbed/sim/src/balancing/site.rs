@@ -108,6 +108,15 @@ impl Site {
         };
         is_broken.then_some(failure)
     }
+
+    /// Returns whether the agent of `replica` runs, or the replica can be a successor without it.
+    pub(super) fn may_vouch_for(&self, replica: &Replica) -> bool {
+        let has_no_agent = self.failure.is_some_and(|failure| {
+            failure.host == replica.host
+                && matches!(failure.kind, FailureKind::StoppedAgent | FailureKind::StalledAgent)
+        });
+        !has_no_agent || replica.service.is_standby && self.transport == Transport::Plain
+    }
 }
 
 impl Service {

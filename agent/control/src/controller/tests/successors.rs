@@ -94,6 +94,28 @@ fn replica_must_pass_the_check_of_its_engine() {
 }
 
 #[test]
+fn only_a_plain_standby_succeeds_behind_a_stopped_agent() {
+    for (prefer, is_encrypted, succeeds) in
+        [("none", false, false), ("standby", true, false), ("standby", false, true)]
+    {
+        let mut site = Site::new(prefer);
+        if is_encrypted {
+            site.lab.ask(9, Request::EncryptNetwork { network: "app".into() }).unwrap().unwrap();
+        }
+        site.start_replica();
+        let listing = Record::Listings(ContainerListing::default().split(site.replica.id).unwrap());
+        site.lab.others.stopped = Arc::new([node_id(2)].into());
+        site.publish_on_h2(Key::Listings(site.app.id, Bucket::FIRST), &listing);
+
+        site.drain();
+        site.lab.tick_after(60);
+
+        assert_eq!(site.is_withdrawn(), succeeds, "{prefer}, encrypted: {is_encrypted}");
+        assert_eq!(site.listed_successors().contains(&site.replica.id), succeeds);
+    }
+}
+
+#[test]
 fn replica_from_an_earlier_boot_never_succeeds() {
     for prefer in ["none", "standby"] {
         let mut site = Site::after_outage_of_h2(prefer);

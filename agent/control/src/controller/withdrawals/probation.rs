@@ -127,12 +127,26 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
     let mut candidates = Vec::new();
     for service in cluster.services(network) {
         for backend in service.backends().filter(|backend| service.can_take_over(backend)) {
+            if !is_vouched_for(cluster, network, backend.node, backend.prefer() == Prefer::Standby)
+            {
+                continue;
+            }
+
             let role = Role::Backend { service: service.name.clone() };
             let term = Term { node: backend.node, network, ends: now + term_length(&backend) };
             candidates.push((Candidate { endpoint: backend.endpoint.id, role }, term));
         }
     }
     candidates
+}
+
+/// Returns whether a replica on `node` that looks ready may count as ready.
+///
+/// A stopped agent reports no failed check and no exit. A standby on a plain network counts anyway,
+/// because clients reach it, and must then never return to the former primary.
+fn is_vouched_for(cluster: &Cluster, network: NetworkId, node: NodeId, is_standby: bool) -> bool {
+    cluster.agent(node).is_running()
+        || is_standby && cluster.network(network).is_some_and(|network| !network.encrypted)
 }
 
 /// Returns the time for which a new `backend` must stay ready. A standby service cannot wait, because
@@ -164,8 +178,13 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
         }
 
         let endpoint = placed.endpoint.id;
+        let is_standby = in_standby_services.contains(&endpoint);
+        if !is_vouched_for(cluster, network, placed.node, is_standby) {
+            continue;
+        }
+
         let role = Role::Listing { version: part.version };
-        let ends = if in_standby_services.contains(&endpoint) { now } else { now + PROBATION };
+        let ends = if is_standby { now } else { now + PROBATION };
         candidates.push((Candidate { endpoint, role }, Term { node: placed.node, network, ends }));
     }
     candidates

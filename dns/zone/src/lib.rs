@@ -12,6 +12,7 @@ mod view;
 mod directory;
 mod engine;
 mod network;
+mod cutoff;
 mod project;
 mod former;
 mod reverse;
@@ -25,6 +26,8 @@ pub use answer::{
     Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, answer_in_engine, denial,
     is_truncated, nxdomain, refused, servfail, truncated,
 };
+#[doc(hidden)]
+pub use cutoff::{AddressRank, Cutoff};
 pub use directory::{Attachment, Client, Directory, LINKS_LABEL};
 pub use engine::{EngineNetwork, EngineView};
 pub use former::{Ended, FormerNames};

@@ -12,6 +12,7 @@ use hashbrown::{DefaultHashBuilder, HashTable};
 use weft_model::{DnsName, Endpoint, Label, Subnet};
 
 use crate::{
+    cutoff::{AddressRank, Cutoff},
     key::{Key, below},
     service::{NamedPort, Service},
     top_level::is_top_level_domain,
@@ -45,8 +46,8 @@ pub struct NetworkNames {
     /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
     spanning: SpanningServices,
-    /// The ranks of the addresses that answer only for names without a better one.
-    demoted: BTreeMap<IpAddr, usize>,
+    /// The rank of each container's address. Empty while traffic reaches all of them.
+    ranks: BTreeMap<IpAddr, AddressRank>,
     /// Whether any entry has a project.
     has_projects: bool,
 }
@@ -115,7 +116,7 @@ impl NetworkNames {
             pointers,
             services,
             spanning: SpanningServices::new(),
-            demoted: BTreeMap::new(),
+            ranks: BTreeMap::new(),
         }
     }
 
@@ -138,21 +139,27 @@ impl NetworkNames {
         Self { spanning, ..self }
     }
 
-    /// Ranks the addresses that traffic may not reach. An answer includes one of them only if it has
-    /// no unranked address, and none of a lower rank.
+    /// Ranks the containers' addresses, so that answers can leave out those that traffic may not reach.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_demoted(self, demoted: BTreeMap<IpAddr, usize>) -> Self {
-        Self { demoted, ..self }
+    pub fn with_ranks(self, ranks: BTreeMap<IpAddr, AddressRank>) -> Self {
+        Self { ranks, ..self }
     }
 
-    /// Keeps those of `ips` that have the best [rank](Self::with_demoted).
+    /// Chooses among the addresses of one answer, if any of them is impaired.
+    ///
+    /// A service's backends have passed the same [`Cutoff`] already, so they all stay.
     pub(crate) fn retain_best(&self, ips: &mut Vec<IpAddr>) {
-        if self.demoted.is_empty() {
+        let ranked = ips.iter().filter_map(|ip| self.ranks.get(ip));
+        if self.ranks.is_empty() || !ranked.clone().any(|address| address.is_impaired) {
             return;
         }
-        let best = ips.iter().map(|ip| self.demoted.get(ip)).min().flatten();
-        ips.retain(|ip| self.demoted.get(ip) == best);
+
+        let mut cutoff = Cutoff::default();
+        for address in ranked {
+            cutoff.add(address.rank, address.weight);
+        }
+        ips.retain(|ip| self.ranks.get(ip).is_none_or(|address| cutoff.admits(&address.rank)));
     }
 
     /// Returns the projects of the backends of `name`, if that service answers for every project.

@@ -16,13 +16,13 @@ use weft_model::{
     CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId,
 };
 use weft_zone::{
-    Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
+    AddressRank, Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
     SpanningServices,
 };
 
 use self::owned::OwnedProjection;
 use crate::{
-    cluster::{self, Cluster, NetworkState, Precedence, Reach, ServiceView, Tier},
+    cluster::{self, Cluster, Marks, NetworkState, Precedence, Reach, ServiceView, Tier},
     request::Sandbox,
     services::{view::choice::Replicas, weight::weight},
     state::{LocalEndpoint, LocalState, Orphan, stale::Stale},
@@ -75,7 +75,7 @@ struct Contents {
     entries: Vec<Arc<Entry>>,
     services: Vec<Service>,
     spanning: SpanningServices,
-    demoted: BTreeMap<IpAddr, usize>,
+    ranks: BTreeMap<IpAddr, AddressRank>,
 }
 
 impl NamesProjection {
@@ -314,7 +314,7 @@ impl DnsBuilder<'_> {
             name: name.clone(),
             backends: backends.into_values().collect(),
         });
-        Contents { entries, services: services.collect(), spanning, demoted: self.demoted(network) }
+        Contents { entries, services: services.collect(), spanning, ranks: self.ranks(network) }
     }
 
     fn may_reach(&self, network: NetworkId, node: NodeId) -> bool {
@@ -325,24 +325,33 @@ impl DnsBuilder<'_> {
         }
     }
 
-    /// Ranks the addresses behind failed paths and on lost hosts. The containers that share a name
-    /// depend on the client's project, so the DNS server applies the ranks to each answer.
-    fn demoted(&self, network: NetworkId) -> BTreeMap<IpAddr, usize> {
+    /// Ranks the addresses of an impaired network by their [`Precedence`]. The containers that share a
+    /// name depend on the client's project, so the DNS server chooses among them for each answer.
+    fn ranks(&self, network: NetworkId) -> BTreeMap<IpAddr, AddressRank> {
         if !self.cluster.is_impaired(network) {
             return BTreeMap::new();
         }
 
-        let mut classes: BTreeMap<Precedence, Vec<IpAddr>> = BTreeMap::new();
+        let mut by_precedence: BTreeMap<Precedence, Vec<_>> = BTreeMap::new();
         for placed in self.cluster.endpoints(network) {
+            let marks = self.cluster.condition(&placed).map(Marks::of).unwrap_or_default();
+            let tier = if marks.is_paused { Tier::Paused } else { Tier::Regular };
             let reach = self.cluster.reach(network, placed.node);
-            let precedence = Precedence::new(Tier::Regular, reach);
-            if precedence != Precedence::default() {
-                classes.entry(precedence).or_default().extend(placed.endpoint.ips());
-            }
+            by_precedence
+                .entry(Precedence::new(tier, reach))
+                .or_default()
+                .push((placed.endpoint, reach));
         }
 
-        let ranked = classes.into_values().enumerate();
-        ranked.flat_map(|(rank, ips)| ips.into_iter().map(move |ip| (ip, rank))).collect_tree()
+        let mut ranks = BTreeMap::new();
+        for (rank, endpoints) in by_precedence.into_values().enumerate() {
+            for (endpoint, reach) in endpoints {
+                let is_impaired = reach == Reach::PathFailed || reach.is_in_grace();
+                let address = AddressRank { rank, weight: weight(endpoint), is_impaired };
+                ranks.extend(endpoint.ips().map(|ip| (ip, address)));
+            }
+        }
+        ranks
     }
 
     /// Returns a test for the backends that the service's own name may resolve to. A service from
@@ -456,7 +465,7 @@ fn index(network: &Network, contents: &Contents) -> NetworkNames {
     NetworkNames::sharing(name, network.internal, subnets, entries)
         .with_services(contents.services.iter().cloned())
         .with_spanning(contents.spanning.clone())
-        .with_demoted(contents.demoted.clone())
+        .with_ranks(contents.ranks.clone())
 }
 
 /// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched

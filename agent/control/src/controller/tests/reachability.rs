@@ -67,6 +67,34 @@ fn paused_replica_replaces_a_lost_backend_but_not_a_failed_path() {
 }
 
 #[test]
+fn paused_replica_does_not_take_an_alias_from_a_failed_path() {
+    let mut site = Site::new(&[2, 3], Prefer::None);
+    site.change_condition(3, |condition| condition.verdicts.extend([paused_entry()]));
+
+    site.set_path(PLAIN, 2, PathState::Failed);
+    assert_eq!(site.resolve(PLAIN, "alias"), [2]);
+
+    site.set_liveness(2, Liveness::Suspect);
+    assert_eq!(site.resolve(PLAIN, "alias"), [3]);
+}
+
+#[test]
+fn replica_of_weight_0_displaces_no_backend() {
+    let mut site = Site::new(&[2, 3], Prefer::None);
+    site.change_endpoint(3, |endpoint| {
+        endpoint.labels.insert("weft.weight".into(), "0".into());
+    });
+
+    site.set_path(PLAIN, 2, PathState::Failed);
+    site.assert_uses(PLAIN, &[2, 3]);
+    assert_eq!(site.resolve(PLAIN, "alias"), [2, 3]);
+
+    site.set_liveness(2, Liveness::Suspect);
+    site.assert_uses(PLAIN, &[2, 3]);
+    assert_eq!(site.resolve(PLAIN, "alias"), [2, 3]);
+}
+
+#[test]
 fn last_backend_and_its_names_stay_for_15_s() {
     for network in [PLAIN, ENCRYPTED] {
         let mut site = Site::new(&[2], Prefer::None);

@@ -12,6 +12,7 @@ use std::{
 };
 
 use weft_model::{ClusterView, CollectTree as _, NetworkId};
+use weft_zone::Cutoff;
 
 use super::{
     Backend, DerivedBackend, DerivedService, ServiceView, Services, backend_state::BackendState,
@@ -60,38 +61,36 @@ impl Replicas {
 pub(crate) struct Choice<'a> {
     service: ServiceView<'a>,
     replicas: Replicas,
-    /// The best precedence in each group of replicas.
-    best: BTreeMap<Option<String>, Precedence>,
+    /// The cutoff of each group of replicas. Empty if all backends have the same precedence.
+    cutoffs: BTreeMap<Option<String>, Cutoff<Precedence>>,
 }
 
 impl Choice<'_> {
     /// Returns whether no other candidate replaces `candidate`.
     pub(crate) fn includes(&self, candidate: &Backend<'_>) -> bool {
-        if self.best.is_empty() {
+        if self.cutoffs.is_empty() {
             return true;
         }
-        let best = self.best.get(&self.replicas.group(candidate));
-        best.is_none_or(|best| self.service.precedence(candidate) <= *best)
+        let cutoff = self.cutoffs.get(&self.replicas.group(candidate));
+        cutoff.is_none_or(|cutoff| cutoff.admits(&self.service.precedence(candidate)))
     }
 }
 
 impl<'a> ServiceView<'a> {
-    /// Chooses the best of `candidates` in each group of `replicas`. A backend of weight 0 takes no
-    /// connections, so it replaces no other.
+    /// Chooses the best of `candidates` in each group of `replicas`.
     pub(crate) fn choose(
         &self,
         replicas: Replicas,
         candidates: impl Iterator<Item = Backend<'a>>,
     ) -> Choice<'a> {
-        let mut choice = Choice { service: *self, replicas, best: BTreeMap::new() };
+        let mut choice = Choice { service: *self, replicas, cutoffs: BTreeMap::new() };
         if self.backends().all(|backend| self.precedence(&backend) == Precedence::default()) {
             return choice;
         }
 
-        for candidate in candidates.filter(|candidate| weight(candidate.endpoint) > 0) {
-            let precedence = self.precedence(&candidate);
-            let best = choice.best.entry(replicas.group(&candidate)).or_insert(precedence);
-            *best = precedence.min(*best);
+        for candidate in candidates {
+            let cutoff = choice.cutoffs.entry(replicas.group(&candidate)).or_default();
+            cutoff.add(self.precedence(&candidate), weight(candidate.endpoint));
         }
         choice
     }

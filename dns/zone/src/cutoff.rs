@@ -1,0 +1,29 @@
+//! The rule by which DNS and the load balancer choose among replicas.
+
+/// The worst rank that is still in use among some replicas. Lower ranks are better.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Cutoff<R>(Option<R>);
+
+impl<R: Ord> Cutoff<R> {
+    /// Adds a replica, which replaces all those of a worse rank. One of weight 0 takes no
+    /// connections, so it replaces none.
+    pub fn add(&mut self, rank: R, weight: u16) {
+        if weight > 0 && self.admits(&rank) {
+            self.0 = Some(rank);
+        }
+    }
+
+    /// Returns whether no replica replaces those of `rank`.
+    pub fn admits(&self, rank: &R) -> bool {
+        self.0.as_ref().is_none_or(|best| rank <= best)
+    }
+}
+
+/// The place of a container's address among the others in a DNS answer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct AddressRank {
+    pub rank: usize,
+    pub weight: u16,
+    /// Whether the address is behind a failed path or on a lost host.
+    pub is_impaired: bool,
+}

@@ -23,8 +23,7 @@ impl Controller {
                 self.find_all_local(endpoint, network.as_deref())?
             }
             DrainTarget::Node => {
-                self.store.state_mut().endpoints.drains_all = draining;
-                self.accept_ready_successors();
+                self.set_host_drain(draining);
                 return Ok(self.state().endpoints.by_id.keys().copied().collect_tree());
             }
         };

@@ -53,10 +53,17 @@ impl Controller {
         self.store_withdrawals(&withdrawals);
     }
 
-    /// Accepts the replicas that are ready now as successors, because the operator has chosen this
-    /// moment to drain the host.
-    pub(super) fn accept_ready_successors(&mut self) {
+    /// Starts, repeats or ends the drain of this host. The replicas that are ready now skip their
+    /// probation, because the operator has chosen this moment.
+    pub(super) fn set_host_drain(&mut self, draining: bool) {
+        let was_drained = self.state().endpoints.drains_all;
+        self.store.state_mut().endpoints.drains_all = draining;
+
         self.follow_successors();
+        // A repeated drain changes no record, so it would get no ack.
+        if !was_drained {
+            self.probation.await_acks(&self.cache.cluster);
+        }
         self.probation.waive();
     }
 

@@ -14,15 +14,51 @@ use crate::{
 };
 
 #[test]
-fn replica_that_is_ready_at_the_drain_succeeds_at_once() {
-    for prefer in ["none", "standby"] {
-        let mut site = Site::new(prefer);
-        site.start_replica();
+fn standby_that_is_ready_at_the_drain_succeeds_at_once() {
+    let mut site = Site::new("standby");
+    site.start_replica();
 
-        site.drain();
+    site.drain();
 
-        assert!(site.is_withdrawn(), "{prefer}");
-    }
+    assert!(site.is_withdrawn());
+}
+
+#[test]
+fn replica_that_is_ready_at_the_drain_succeeds_with_its_ack() {
+    let mut site = Site::new("none");
+    site.start_replica();
+
+    site.drain();
+    assert!(!site.keeps_serving());
+    site.publish_on_h2(Key::Drained(site.app.id), &Record::Drained([site.web].into()));
+
+    assert!(site.is_withdrawn());
+}
+
+#[test]
+fn replica_that_is_ready_at_the_drain_needs_no_ack_after_10_seconds() {
+    let mut site = Site::new("none");
+    site.start_replica();
+    site.drain();
+
+    site.lab.tick_after(9);
+    assert!(!site.is_withdrawn());
+    site.lab.tick_after(1);
+    assert!(site.is_withdrawn());
+}
+
+#[test]
+fn replica_that_lost_power_just_before_the_drain_never_succeeds() {
+    let mut site = Site::new("none");
+    site.start_replica();
+
+    site.drain();
+    site.drain();
+    site.lab.tick_after(3);
+    site.change_h2(|h2| h2.liveness = Liveness::Suspect);
+    site.lab.tick_after(60);
+
+    assert!(site.keeps_serving());
 }
 
 #[test]

@@ -3,19 +3,26 @@
 //! A broken replica can look ready for a moment. One that appears during the drain must therefore stay
 //! ready for a while, and any interruption starts that time again. The times are kept only in memory,
 //! so a restart of the agent can delay a withdrawal, but cannot cause one.
+//!
+//! A host that has just lost power looks ready too. A replica that is ready when the drain begins
+//! therefore waits for its host's drain ack, or until the loss would have been detected. A standby
+//! does not, because it may accept writes before its host's ack arrives.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
-use weft_model::{CollectTree as _, EndpointId, Label, NetworkId, NodeId, Prefer};
+use weft_model::{CollectTree as _, EndpointId, Label, Member, NetworkId, NodeId, Prefer};
 
-use super::returning_hosts::ReturningHosts;
+use super::returning_hosts::{ReturningHosts, has_new_ack};
 use crate::cluster::{Backend, Cluster, Tier};
 
 /// The time for which a replica that appears during the drain must stay ready.
 const PROBATION: Duration = Duration::from_secs(30);
+/// The time after which a host that has sent no drain ack counts as alive, unless it is suspect.
+const ACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that a host gets to publish the pending `HEALTHCHECK` of a container after its record.
 const ENGINE_DELAY: Duration = Duration::from_secs(1);
 
@@ -54,6 +61,21 @@ struct Term {
     node: NodeId,
     network: NetworkId,
     ends: Duration,
+    is_standby: bool,
+    /// The latest records of `node`, if its next drain ack ends the term.
+    before_ack: Option<Arc<Member>>,
+}
+
+impl Term {
+    /// Continues the `running` term of the same candidate, whose host now has `records`.
+    fn resume(&mut self, running: &Self, records: &Arc<Member>, now: Duration) {
+        self.ends = self.ends.min(running.ends);
+        match &running.before_ack {
+            Some(before) if has_new_ack(before, records) => self.ends = self.ends.min(now),
+            Some(_) => self.before_ack = Some(Arc::clone(records)),
+            None => {}
+        }
+    }
 }
 
 impl Probation {
@@ -80,15 +102,23 @@ impl Probation {
 
         for (candidate, term) in &mut terms {
             if let Some(running) = self.terms.get(candidate) {
-                term.ends = term.ends.min(running.ends);
+                term.resume(running, &cluster.view.members[&term.node], now);
             }
         }
         self.terms = terms;
     }
 
-    /// Ends the terms of the present candidates.
+    /// Lets each present candidate, except for standbys, pass with its host's next drain ack.
+    pub(super) fn await_acks(&mut self, cluster: &Cluster) {
+        for term in self.terms.values_mut().filter(|term| !term.is_standby) {
+            term.ends = self.now + ACK_TIMEOUT;
+            term.before_ack = cluster.view.members.get(&term.node).cloned();
+        }
+    }
+
+    /// Ends the terms of the present candidates that await no ack.
     pub(super) fn waive(&mut self) {
-        for term in self.terms.values_mut() {
+        for term in self.terms.values_mut().filter(|term| term.before_ack.is_none()) {
             term.ends = self.now;
         }
     }
@@ -133,7 +163,13 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
             }
 
             let role = Role::Backend { service: service.name.clone() };
-            let term = Term { node: backend.node, network, ends: now + term_length(&backend) };
+            let term = Term {
+                node: backend.node,
+                network,
+                ends: now + term_length(&backend),
+                is_standby: backend.prefer() == Prefer::Standby,
+                before_ack: None,
+            };
             candidates.push((Candidate { endpoint: backend.endpoint.id, role }, term));
         }
     }
@@ -185,7 +221,8 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
 
         let role = Role::Listing { version: part.version };
         let ends = if is_standby { now } else { now + PROBATION };
-        candidates.push((Candidate { endpoint, role }, Term { node: placed.node, network, ends }));
+        let term = Term { node: placed.node, network, ends, is_standby, before_ack: None };
+        candidates.push((Candidate { endpoint, role }, term));
     }
     candidates
 }

@@ -72,7 +72,8 @@ impl Outage {
     }
 }
 
-fn has_new_ack(before: &Member, after: &Member) -> bool {
+/// Returns whether a host has published a drain ack between two versions of its records.
+pub(super) fn has_new_ack(before: &Member, after: &Member) -> bool {
     after.drained.iter().any(|(network, acks)| match before.drained.get(network) {
         Some(earlier) => !acks.is_subset(earlier),
         None => !acks.is_empty(),

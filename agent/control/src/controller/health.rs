@@ -27,6 +27,11 @@ impl Controller {
 
         let mut changed = Vec::new();
         for (id, local) in &endpoints.by_id {
+            // Most endpoints have no check, and this runs in every pass.
+            if !endpoints.verdicts.contains_key(id) && !reported.contains_key(id) {
+                continue;
+            }
+
             let before = endpoints.health(*id);
             let checks =
                 self.merge_checks(&local.endpoint, &before.checks, reported.get(id).copied());

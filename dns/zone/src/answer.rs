@@ -22,7 +22,7 @@ use domain::{
     rdata::{A, Aaaa, Ptr, Soa, Srv},
 };
 use rand::Rng;
-use weft_model::{CollectTree as _, DnsName, Label, NetworkId};
+use weft_model::{CollectTree as _, DnsName, Family, Label, NetworkId};
 
 use crate::{
     directory::Directory,
@@ -96,32 +96,10 @@ pub enum Outcome {
 /// overlay's MTU (dnsflagday.net 2020).
 pub const UDP_PAYLOAD: u16 = 1232;
 
-/// Answers one query from `directory`, or decides to forward, defer or drop it.
+/// Answers one query from `directory`, or decides to forward, defer or drop it. Also returns the
+/// short name on which projects collide, if any.
 ///
 /// `ttl` applies to all records and to negative caching.
-pub fn answer(
-    packet: &[u8],
-    asker: &Asker,
-    directory: &Directory,
-    ttl: Duration,
-    rng: &mut impl Rng,
-) -> Reply {
-    answer_in_engine(packet, asker, directory, EngineView::default(), ttl, rng)
-}
-
-/// Like [`answer`], for a sandbox whose container engine has its own DNS server.
-pub fn answer_in_engine(
-    packet: &[u8],
-    asker: &Asker,
-    directory: &Directory,
-    engine: EngineView<'_>,
-    ttl: Duration,
-    rng: &mut impl Rng,
-) -> Reply {
-    answer_with_collision(packet, asker, directory, engine, ttl, rng).0
-}
-
-/// Like [`answer_in_engine`], and also returns the short name on which projects collide, if any.
 pub fn answer_with_collision(
     packet: &[u8],
     asker: &Asker,
@@ -153,6 +131,7 @@ fn reply(
             };
         }
     };
+
     let forwards = asker.falls_through || view.is_some_and(View::forwards);
     let response =
         ResponseBuilder { query: &query, forwards, limit: query.limit(asker.transport), ttl };
@@ -161,12 +140,13 @@ fn reply(
         return response.empty(rcode, Outcome::Refused);
     }
     let Some(view) = view else { return Reply::Wait };
+
     let name = query.key();
-    let found = match query.question.qtype() {
+    let lookup = match query.question.qtype() {
         Rtype::SRV => view.find_backends(&name, rng),
         _ => view.find(&name, rng),
     };
-    match found {
+    match lookup {
         Lookup::Pending => Reply::Wait,
         Lookup::External(scope) if forwards => {
             Reply::Forward(query.forward(asker.transport, scope, view.exists(name.as_str())))
@@ -175,7 +155,7 @@ fn reply(
             response.empty(OptRcode::NOERROR, Outcome::NoData)
         }
         Lookup::External(_) => response.empty(OptRcode::NXDOMAIN, Outcome::NxDomain),
-        lookup => response.found(lookup, view.domain(), asker.transport),
+        lookup => response.authoritative(lookup, view.domain(), asker.transport),
     }
 }
 
@@ -229,11 +209,13 @@ fn without_records(packet: &[u8], rcode: OptRcode, truncated: bool) -> Vec<u8> {
 fn bare(packet: &[u8], rcode: Rcode) -> Vec<u8> {
     let mut section = HeaderSection::new();
     if let Ok(message) = Message::from_slice(packet) {
-        let (asked, header) = (message.header(), section.header_mut());
-        header.set_id(asked.id());
-        header.set_opcode(asked.opcode());
-        header.set_rd(asked.rd());
+        let query = message.header();
+        let header = section.header_mut();
+        header.set_id(query.id());
+        header.set_opcode(query.opcode());
+        header.set_rd(query.rd());
     }
+
     section.header_mut().set_qr(true);
     section.header_mut().set_rcode(rcode);
     section.as_slice().to_vec()
@@ -278,6 +260,7 @@ impl<'a> Query<'a> {
         if (counts.qdcount(), counts.ancount(), counts.nscount()) != (1, 0, 0) {
             return None;
         }
+
         let question = message.sole_question().ok()?;
         // The question holds the first name in the packet, so a compression pointer has no valid
         // target.
@@ -314,7 +297,8 @@ impl<'a> Query<'a> {
 
     /// Returns the error code for an unsupported EDNS version, class or record type.
     fn refusal(&self) -> Option<OptRcode> {
-        let (class, rtype) = (self.question.qclass(), self.question.qtype());
+        let class = self.question.qclass();
+        let rtype = self.question.qtype();
         match (class, rtype) {
             _ if self.edns.is_some_and(|edns| edns.version > 0) => Some(OptRcode::BADVERS),
             (_, Rtype::OPT) => Some(OptRcode::FORMERR),
@@ -371,46 +355,59 @@ impl ResponseBuilder<'_> {
         Reply::Answer { message, outcome, truncated: false, withheld: false }
     }
 
-    fn found(&self, lookup: Lookup, domain: &DnsName, transport: Transport) -> Reply {
-        let rtype = self.query.question.qtype();
-        let any = rtype == Rtype::ANY;
+    /// Builds the reply for a name inside the cluster.
+    fn authoritative(&self, lookup: Lookup, domain: &DnsName, transport: Transport) -> Reply {
         let mut answer = self.start(OptRcode::NOERROR);
         answer.header_mut().set_aa(true);
-        let pushed = match &lookup {
-            Lookup::Addresses { ips, .. } => {
-                let family = match rtype {
-                    Rtype::A => Some(true),
-                    Rtype::AAAA => Some(false),
-                    // One record set is a valid answer to an ANY query (RFC 8482 §4.1).
-                    Rtype::ANY => Some(ips.iter().any(IpAddr::is_ipv4)),
-                    _ => None,
-                };
-                let mut chosen = ips.iter().filter(|ip| Some(ip.is_ipv4()) == family);
-                chosen.try_for_each(|ip| self.push_address(&mut answer, *ip))
-            }
-            Lookup::Pointers { names, .. } if any || rtype == Rtype::PTR => names
-                .iter()
-                .try_for_each(|name| self.push(&mut answer, Ptr::new(wire(name.as_str())))),
-            Lookup::Targets { targets, .. } => {
-                targets.iter().try_for_each(|target| self.push(&mut answer, srv(target)))
-            }
-            Lookup::Apex { zone } if any || rtype == Rtype::SOA => {
-                answer.push(self.soa(*zone, domain))
-            }
-            _ => Ok(()),
-        };
+        let pushed = self.push_records(&mut answer, &lookup, domain);
         if pushed.is_ok() && answer.counts().ancount() == 0 {
             return self.negative_reply(&lookup, domain);
         }
-        // TCP answers cannot exceed 64 KiB, so a retry would not help.
+
+        // Only a UDP client can get a larger answer by retrying over TCP.
         let truncated = pushed.is_err() && transport == Transport::Udp;
         answer.header_mut().set_tc(truncated);
+
         let mut additional = answer.additional();
-        if let (Lookup::Targets { targets, .. }, false) = (&lookup, truncated) {
+        if !truncated && let Lookup::Targets { targets, .. } = &lookup {
             self.push_addresses(&mut additional, targets);
         }
         let message = self.finish(additional, OptRcode::NOERROR);
         Reply::Answer { message, outcome: Outcome::Answered, truncated, withheld: false }
+    }
+
+    /// Adds the records of `lookup` that have the queried type. Fails at the first that does not fit.
+    fn push_records(
+        &self,
+        answer: &mut AnswerBuilder<Target>,
+        lookup: &Lookup,
+        domain: &DnsName,
+    ) -> Result<(), PushError> {
+        let rtype = self.query.question.qtype();
+        match lookup {
+            Lookup::Addresses { ips, .. } => {
+                let family = match rtype {
+                    Rtype::A => Family::V4,
+                    // One record set is a valid answer to an ANY query (RFC 8482 §4.1).
+                    Rtype::ANY if ips.iter().any(IpAddr::is_ipv4) => Family::V4,
+                    Rtype::AAAA | Rtype::ANY => Family::V6,
+                    _ => return Ok(()),
+                };
+                ips.iter()
+                    .filter(|ip| Family::of(**ip) == family)
+                    .try_for_each(|ip| self.push_address(answer, *ip))
+            }
+            Lookup::Pointers { names, .. } if matches!(rtype, Rtype::PTR | Rtype::ANY) => {
+                names.iter().try_for_each(|name| self.push(answer, Ptr::new(wire(name.as_str()))))
+            }
+            Lookup::Targets { targets, .. } => {
+                targets.iter().try_for_each(|target| self.push(answer, srv(target)))
+            }
+            Lookup::Apex { zone } if matches!(rtype, Rtype::SOA | Rtype::ANY) => {
+                answer.push(self.soa(*zone, domain))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Adds the addresses of SRV targets to the additional section. Records that do not fit are
@@ -468,6 +465,7 @@ impl ResponseBuilder<'_> {
         let mut answer = builder
             .start_answer(self.query.message, rcode.rcode())
             .expect("a question is at most 259 bytes and no size limit is set yet");
+
         answer.header_mut().set_ra(self.forwards);
         answer.header_mut().set_cd(self.query.message.header().cd());
         let reserved = if self.query.edns.is_some() { OPT_LEN } else { 0 };
@@ -513,7 +511,8 @@ impl ResponseBuilder<'_> {
     /// Returns an SOA record owned by the rightmost `labels` labels of the queried name.
     fn soa(&self, labels: usize, domain: &DnsName) -> impl ComposeRecord {
         let ttl = self.ttl();
-        let (mname, rname) = (wire(domain.as_str()), wire("nobody.invalid"));
+        let mname = wire(domain.as_str());
+        let rname = wire("nobody.invalid");
         let soa = Soa::new(mname, rname, Serial(1), ttl, ttl, ttl, ttl);
         (self.query.zone(labels), Class::IN, ttl, soa)
     }

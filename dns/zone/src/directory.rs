@@ -42,9 +42,10 @@ impl Directory {
     /// Creates an empty directory for the cluster domain `domain`.
     pub fn new(domain: DnsName) -> Self {
         let host = Key::of(["host"].into_iter().chain(domain.labels()));
-        let docker =
+        let engine_names =
             ["host.docker.internal", "gateway.docker.internal", "host.containers.internal"];
-        let usual = docker.map(|name| Key::of(name.split('.')));
+        let engine_keys = engine_names.map(|name| Key::of(name.split('.')));
+
         Self {
             networks: BTreeMap::new(),
             clients: BTreeMap::new(),
@@ -54,7 +55,7 @@ impl Directory {
             former: FormerNames::default(),
             owned: Arc::default(),
             domain_key: Key::of(domain.labels()),
-            host_keys: [host].into_iter().chain(usual).collect(),
+            host_keys: [host].into_iter().chain(engine_keys).collect(),
             domain,
         }
     }
@@ -105,6 +106,7 @@ impl Client {
         self.attachments.push(Attachment { network: endpoint.network, addresses });
         self.project = self.project.take().or_else(|| endpoint.project());
         self.lacks_aliases |= Pending::of(&endpoint.labels) == Some(Pending::Aliases);
+
         let links = endpoint.labels.get(LINKS_LABEL).into_iter().flat_map(|text| text.split(','));
         self.links.extend(links.filter_map(|link| {
             let (alias, name) = link.split_once('=')?;

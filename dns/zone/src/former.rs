@@ -36,14 +36,17 @@ impl FormerNames {
         if keys.is_empty() {
             return;
         }
+
         let names = Arc::make_mut(self.0.entry(network).or_default());
         names.extend(keys.into_iter().map(|key| (key.to_owned(), until)));
+
         if names.len() > MAX_FORMER_NAMES {
             // Evict down to 90% of the limit, so that the sort runs rarely.
             let excess = names.len() - MAX_FORMER_NAMES * 9 / 10;
-            let mut ends: Vec<_> = names.iter().map(|(key, end)| (*end, key.clone())).collect();
-            ends.sort_unstable();
-            for (_, key) in ends.drain(..excess) {
+            let mut by_expiry: Vec<_> =
+                names.iter().map(|(key, end)| (*end, key.clone())).collect();
+            by_expiry.sort_unstable();
+            for (_, key) in by_expiry.drain(..excess) {
                 names.remove(&key);
             }
         }

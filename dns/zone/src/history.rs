@@ -33,25 +33,27 @@ impl NameHistory {
     /// Records the names removed since the previous directory and sets `directory.former`. Returns
     /// whether any name was removed.
     pub fn follow(&mut self, directory: &mut Directory, now: u64) -> bool {
-        let mut ended = false;
+        let mut has_removals = false;
         for (&id, before) in &self.current {
             let names = directory.networks.get(&id);
             if names.is_some_and(|names| Arc::ptr_eq(names, before)) {
                 continue;
             }
+
             let gone = before
                 .keys()
                 .filter(|key| names.is_none_or(|names| names.entries(key).next().is_none()));
             let gone: Vec<&str> = gone.collect();
-            ended |= !gone.is_empty();
+            has_removals |= !gone.is_empty();
             self.former.add(id, gone.into_iter(), now + DAY);
         }
+
         self.current.clone_from(&directory.networks);
-        if ended {
+        if has_removals {
             self.former.expire(now);
         }
         directory.former = self.former.clone();
-        ended
+        has_removals
     }
 
     /// Returns the names to persist. Current names are included, because their containers may be

@@ -2,8 +2,9 @@
 //! clock.
 //!
 //! The agent builds a [`Directory`] from the cluster state. The server in `weft-dns` calls
-//! [`answer()`] for each packet and acts on the resulting [`Reply`].
+//! [`answer_with_collision`] for each packet and acts on the resulting [`Reply`].
 
+mod compat;
 mod answer;
 mod history;
 mod negative;
@@ -23,9 +24,10 @@ mod top_level;
 #[doc(hidden)]
 pub use answer::answer_with_collision;
 pub use answer::{
-    Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, answer_in_engine, denial,
-    is_truncated, nxdomain, refused, servfail, truncated,
+    Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, denial, is_truncated, nxdomain,
+    refused, servfail, truncated,
 };
+pub use compat::{answer, answer_in_engine};
 #[doc(hidden)]
 pub use cutoff::{AddressRank, Cutoff};
 pub use directory::{Attachment, Client, Directory, LINKS_LABEL};

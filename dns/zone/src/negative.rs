@@ -43,17 +43,17 @@ pub fn shorten_denial(reply: &mut [u8], max_ttl: Duration) {
 fn ttl_offsets(reply: &[u8]) -> Option<Vec<usize>> {
     let message = Message::from_slice(reply).ok()?;
     let mut authority = message.authority().ok()?;
-    let mut found = Vec::new();
+    let mut offsets = Vec::new();
     while let Some(record) = authority.next() {
         let record = record.ok()?;
         let end = authority.pos();
         // RDATA is preceded by the TTL (4 bytes) and RDLENGTH (2 bytes).
-        found.push(end.checked_sub(usize::from(record.rdlen()) + 6)?);
+        offsets.push(end.checked_sub(usize::from(record.rdlen()) + 6)?);
         if record.rtype() == Rtype::SOA {
-            found.push(end.checked_sub(4)?);
+            offsets.push(end.checked_sub(4)?);
         }
     }
-    Some(found)
+    Some(offsets)
 }
 
 const TTL_LEN: usize = 4;

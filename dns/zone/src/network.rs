@@ -77,7 +77,9 @@ impl NetworkNames {
         let entries: Vec<Arc<Entry>> =
             entries.into_iter().filter(|entry| !entry.names.is_empty()).collect();
 
-        let (mut text, mut spans, mut pointers) = (String::new(), Vec::new(), Vec::new());
+        let mut text = String::new();
+        let mut spans = Vec::new();
+        let mut pointers = Vec::new();
         for (index, entry) in (0..).zip(&entries) {
             for name in &entry.names {
                 let start = text.len();
@@ -86,22 +88,15 @@ impl NetworkNames {
             }
             pointers.extend(entry.addresses.iter().map(|&ip| (ip, index)));
         }
+
         spans.sort_unstable_by(|a, b| (a.key(&text), a.entry).cmp(&(b.key(&text), b.entry)));
         spans.dedup_by(|a, b| a.entry == b.entry && a.key(&text) == b.key(&text));
-        let hasher = DefaultHashBuilder::default();
-        let hash = |at: &u32| hasher.hash_one(spans[*at as usize].key(&text));
-        let mut first = HashTable::with_capacity(spans.len());
-        for (at, span) in (0..).zip(&spans) {
-            let before = (at as usize).checked_sub(1).map(|before| spans[before].key(&text));
-            if before != Some(span.key(&text)) {
-                first.insert_unique(hash(&at), at, hash);
-            }
-        }
         pointers.sort_unstable();
         pointers.dedup_by_key(|(ip, _)| *ip);
 
+        let hasher = DefaultHashBuilder::default();
+        let first = index_first_spans(&spans, &text, &hasher);
         let is_public = is_top_level_domain(name.as_str());
-        let services = BTreeMap::new();
         Self {
             has_projects: entries.iter().any(|entry| entry.project.is_some()),
             name,
@@ -114,7 +109,7 @@ impl NetworkNames {
             hasher,
             entries,
             pointers,
-            services,
+            services: BTreeMap::new(),
             spanning: SpanningServices::new(),
             ranks: BTreeMap::new(),
         }
@@ -219,31 +214,52 @@ impl NetworkNames {
     /// Returns whether `key`, read as `<name>` or `<name>.<network>`, has subdomains and therefore
     /// exists (RFC 8020 §2). The network's own name always exists.
     pub(crate) fn has_below(&self, key: &str) -> bool {
-        let has = |key: &str| {
+        let is_parent = |key: &str| {
             let parent = format!("{key}.");
             let from = self.spans.partition_point(|span| span.key(&self.text) < parent.as_str());
             self.spans.get(from).is_some_and(|span| span.key(&self.text).starts_with(&parent))
         };
-        has(key) || below(key, self.name.as_str()).is_some_and(|rest| rest.is_empty() || has(rest))
+        is_parent(key)
+            || below(key, self.name.as_str()).is_some_and(|rest| rest.is_empty() || is_parent(rest))
     }
 
     /// Returns the name for the PTR record of `ip`: its entry's first name, or if that is shared, the
     /// last one that is not.
     pub(crate) fn canonical(&self, ip: IpAddr) -> Option<&DnsName> {
         let at = self.pointers.binary_search_by_key(&ip, |(ip, _)| *ip).ok()?;
-        let own = &self.entries[self.pointers[at].1 as usize];
+        let (_, entry) = self.pointers[at];
+        let owner = &self.entries[entry as usize];
+
         // A replica that is unreachable has no addresses, but still shares the name.
-        let is_same = |other: &Entry| {
+        let leads_to_owner = |other: &Entry| {
             !other.addresses.is_empty()
-                && other.addresses.iter().all(|ip| own.addresses.contains(ip))
+                && other.addresses.iter().all(|ip| owner.addresses.contains(ip))
         };
         let is_unique =
-            |name: &&DnsName| self.entries_of(Key::of(name.labels()).as_str()).all(is_same);
-        let first = own.names.first();
-        first.into_iter().chain(own.names.iter().rev()).find(is_unique).or(first)
+            |name: &&DnsName| self.entries_of(Key::of(name.labels()).as_str()).all(leads_to_owner);
+
+        let first = owner.names.first();
+        first.into_iter().chain(owner.names.iter().rev()).find(is_unique).or(first)
     }
 }
 
+/// Builds a hash table with the position of each key's first span. `spans` must be sorted by key.
+fn index_first_spans(spans: &[Span], text: &str, hasher: &DefaultHashBuilder) -> HashTable<u32> {
+    let hash = |position: &u32| hasher.hash_one(spans[*position as usize].key(text));
+
+    let mut first = HashTable::with_capacity(spans.len());
+    let mut previous_key = None;
+    for (position, span) in (0..).zip(spans) {
+        let key = Some(span.key(text));
+        if key != previous_key {
+            first.insert_unique(hash(&position), position, hash);
+        }
+        previous_key = key;
+    }
+    first
+}
+
+/// The place of one key in the index's text, and the entry that has this name.
 #[derive(Clone, Copy, Debug)]
 struct Span {
     start: usize,
@@ -284,10 +300,12 @@ impl Entry {
         let mut names: Vec<DnsName> = endpoint.names().collect();
         let container = endpoint.labels.get("weft.engine.container").and_then(|id| id.get(..12));
         let hostname = container.filter(|id| id.bytes().all(|byte| byte.is_ascii_hexdigit()));
-        if let Some(name) = hostname.and_then(|id| id.parse().ok()).filter(|it| !names.contains(it))
+        if let Some(name) = hostname.and_then(|id| id.parse().ok())
+            && !names.contains(&name)
         {
             names.insert(1, name);
         }
+
         let project = endpoint.project();
         let named_ports = NamedPort::all(&endpoint.labels);
         Self { names, addresses: endpoint.ips().collect(), project, pending: false, named_ports }
@@ -306,10 +324,10 @@ impl Entry {
     /// Returns whether the entry of a [replica](Self::replica) is certainly current for `node`.
     #[doc(hidden)]
     pub fn is_named_after(&self, node: Option<&Label>) -> bool {
-        let rest = || {
+        let node_in_name = || {
             self.names.last()?.as_str().strip_prefix(self.names[0].as_str())?.strip_prefix("-on-")
         };
-        node.is_some_and(|node| rest() == Some(node.as_str()))
+        node.is_some_and(|node| node_in_name() == Some(node.as_str()))
     }
 
     /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and

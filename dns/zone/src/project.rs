@@ -34,10 +34,11 @@ pub(crate) enum Distance {
 
 impl Distance {
     pub(crate) fn between(client: Option<&str>, entry: Option<&str>) -> Self {
-        let own = client.and_then(job).map_or(DEFAULT_NAMESPACE, |(namespace, _)| namespace);
+        let client_namespace =
+            client.and_then(job).map_or(DEFAULT_NAMESPACE, |(namespace, _)| namespace);
         match entry.and_then(job) {
             _ if client.is_some() && client == entry => Self::SameProject,
-            Some((namespace, _)) if namespace != own => Self::OtherNamespace,
+            Some((namespace, _)) if namespace != client_namespace => Self::OtherNamespace,
             _ => Self::SameNamespace,
         }
     }
@@ -50,10 +51,13 @@ impl Distance {
 pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
     let Some((_, job)) = client.and_then(job) else { return true };
     let key = key.strip_suffix(".tasks").unwrap_or(key);
-    let mut job: Vec<&str> = job.split('.').collect();
-    job.reverse();
-    let in_own_job = below(key, &job.join(".").to_ascii_lowercase());
-    is_short_id(key) || key.contains('.') && in_own_job.is_none_or(|group| group.contains('.'))
+
+    // A key has its labels in reverse order.
+    let job_key = job.rsplit('.').collect::<Vec<_>>().join(".").to_ascii_lowercase();
+    let is_group_of_own_job = below(key, &job_key).is_some_and(|group| !group.contains('.'));
+    let is_qualified = key.contains('.');
+
+    is_short_id(key) || is_qualified && !is_group_of_own_job
 }
 
 /// Splits the project of a Nomad job into its namespace and job ID.

@@ -24,6 +24,7 @@ impl Reverse {
         let ("arpa", family @ ("in-addr" | "ip6")) = (labels.next()?, labels.next()?) else {
             return None;
         };
+
         let digits: Vec<&str> = labels.collect();
         let (range, used) = match family {
             "in-addr" => ipv4(&digits),
@@ -67,6 +68,7 @@ fn ipv4(digits: &[&str]) -> (IpNet, usize) {
         .take(4)
         .map_while(|text| text.parse().ok().filter(|octet: &u8| octet.to_string() == *text))
         .collect();
+
     let mut bytes = [0; 4];
     bytes[..octets.len()].copy_from_slice(&octets);
     let bits = u8::try_from(octets.len() * 8).expect("an IPv4 address has at most four octets");
@@ -83,6 +85,7 @@ fn ipv6(digits: &[&str]) -> (IpNet, usize) {
         .take(32)
         .map_while(|text| u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 1))
         .collect();
+
     let value = (0..).zip(&nibbles).fold(0, |value, (at, nibble)| value | nibble << (124 - 4 * at));
     let bits = u8::try_from(nibbles.len() * 4).expect("an IPv6 address has at most 32 nibbles");
     (

@@ -95,26 +95,34 @@ pub(crate) fn ports_of(
     named: &[NamedPort],
     wanted: Option<&SrvPort<'_>>,
 ) -> Vec<BackendPort> {
-    let own: BTreeSet<BackendPort> = named.iter().map(|named| named.port).collect_tree();
+    let named_ports: BTreeSet<BackendPort> = named.iter().map(|named| named.port).collect_tree();
     let Some(wanted) = wanted else {
         return if backend.ports.is_empty() {
-            own.into_iter().collect()
+            named_ports.into_iter().collect()
         } else {
             backend.ports.clone()
         };
     };
-    let has = |number: u16| wanted.numbers.contains(&number);
+
     let by_name = named.iter().filter(|named| named.name == wanted.name).map(|named| &named.port);
-    let steps: [&mut dyn Iterator<Item = &BackendPort>; 4] = [
-        &mut { by_name },
-        &mut backend.ports.iter().filter(|port| has(port.port)),
-        &mut backend.ports.iter().filter(|port| has(port.target)),
-        &mut own.iter().filter(|port| has(port.port)),
-    ];
-    let mut found = steps.into_iter().map(|ports| -> Vec<BackendPort> {
-        ports.filter(|port| port.protocol == wanted.protocol).copied().collect()
-    });
-    found.find(|ports| !ports.is_empty()).unwrap_or_default()
+    let by_service_port = backend.ports.iter().filter(|port| wanted.numbers.contains(&port.port));
+    let by_target_port = backend.ports.iter().filter(|port| wanted.numbers.contains(&port.target));
+    let by_named_port = named_ports.iter().filter(|port| wanted.numbers.contains(&port.port));
+
+    with_protocol(by_name, wanted.protocol)
+        .or_else(|| with_protocol(by_service_port, wanted.protocol))
+        .or_else(|| with_protocol(by_target_port, wanted.protocol))
+        .or_else(|| with_protocol(by_named_port, wanted.protocol))
+        .unwrap_or_default()
+}
+
+/// Returns those of `ports` that use `protocol`, if there are any.
+fn with_protocol<'a>(
+    ports: impl Iterator<Item = &'a BackendPort>,
+    protocol: Protocol,
+) -> Option<Vec<BackendPort>> {
+    let matching: Vec<_> = ports.filter(|port| port.protocol == protocol).copied().collect();
+    (!matching.is_empty()).then_some(matching)
 }
 
 /// Returns the space-separated port numbers of a registered service name.

@@ -13,9 +13,9 @@ use std::{cell::Cell, collections::BTreeMap, net::IpAddr};
 use rand::{Rng, seq::SliceRandom};
 use weft_model::{DnsName, Label, NetworkId};
 
-use self::source::Source;
+use self::source::{Search, Source};
 use crate::{
-    directory::Directory,
+    directory::{Attachment, Directory},
     engine::{EngineNetwork, EngineView},
     key::{Key, below},
     network::NetworkNames,
@@ -41,6 +41,38 @@ struct Attached<'a> {
     /// `None` for a network of the container engine's own.
     id: Option<NetworkId>,
     names: &'a NetworkNames,
+}
+
+impl<'a> Attached<'a> {
+    fn of_cluster(directory: &'a Directory, id: NetworkId) -> Option<Self> {
+        Some(Self { id: Some(id), names: directory.networks.get(&id)? })
+    }
+
+    /// Returns a client's networks in the order of its `engine`, followed by its other `attachments`.
+    fn in_lookup_order(
+        directory: &'a Directory,
+        attachments: &[Attachment],
+        engine: EngineView<'a>,
+    ) -> Vec<Self> {
+        let mut networks = Vec::new();
+        for listed in engine.networks {
+            match listed {
+                EngineNetwork::Own(names) => networks.push(Self { id: None, names }),
+                EngineNetwork::Cluster(id) => {
+                    if attachments.iter().any(|attachment| attachment.network == *id) {
+                        networks.extend(Self::of_cluster(directory, *id));
+                    }
+                }
+            }
+        }
+
+        for attachment in attachments {
+            if networks.iter().all(|listed| listed.id != Some(attachment.network)) {
+                networks.extend(Self::of_cluster(directory, attachment.network));
+            }
+        }
+        networks
+    }
 }
 
 /// The result of looking up a name in the directory.
@@ -111,29 +143,16 @@ impl<'a> View<'a> {
         asker: IpAddr,
         engine: EngineView<'a>,
     ) -> Option<Self> {
-        let asked = directory.networks.get(&network)?;
+        let listener_names = directory.networks.get(&network)?;
         let client = directory.client(network, asker).map(AsRef::as_ref);
-        let attached = || client.into_iter().flat_map(|client| &client.attachments);
-        let of_cluster =
-            |id: NetworkId| Some(Attached { id: Some(id), names: directory.networks.get(&id)? });
-        let mut networks: Vec<_> = engine
-            .networks
-            .iter()
-            .filter_map(|listed| match listed {
-                EngineNetwork::Own(names) => Some(Attached { id: None, names }),
-                EngineNetwork::Cluster(id) => {
-                    of_cluster(attached().find(|own| own.network == *id)?.network)
-                }
-            })
-            .collect();
-        for own in attached() {
-            if networks.iter().all(|listed| listed.id != Some(own.network)) {
-                networks.extend(of_cluster(own.network));
-            }
-        }
+        let attachments = client.map_or(&[][..], |client| &client.attachments);
+
+        let mut networks = Attached::in_lookup_order(directory, attachments, engine);
+        // An unknown client sees only the network whose listener it has queried.
         if networks.iter().all(|listed| listed.id.is_none()) {
-            networks.push(Attached { id: Some(network), names: asked });
+            networks.push(Attached { id: Some(network), names: listener_names });
         }
+
         let project = client.and_then(|client| client.project.as_deref());
         Some(Self {
             directory,
@@ -165,7 +184,7 @@ impl<'a> View<'a> {
     pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         let linked = self.linked(name);
         let name = linked.as_ref().unwrap_or(name);
-        let found = match Reverse::parse(name) {
+        let lookup = match Reverse::parse(name) {
             Some(reverse) => return self.find_reverse(&reverse),
             None if self.directory.host_keys.contains(name) => self.find_host(name),
             None => match name.below(&self.directory.domain_key) {
@@ -173,8 +192,9 @@ impl<'a> View<'a> {
                 None => self.find_outside(name, rng),
             },
         };
-        match found {
-            Lookup::External(Scope::Public) => found,
+
+        match lookup {
+            Lookup::External(Scope::Public) => lookup,
             _ if self.is_starting => Lookup::Pending,
             // While the directory is incomplete, a missing name may still arrive from a peer.
             Lookup::Missing { .. } | Lookup::External(Scope::Single | Scope::Shared)
@@ -182,7 +202,7 @@ impl<'a> View<'a> {
             {
                 Lookup::Pending
             }
-            found => found,
+            lookup => lookup,
         }
     }
 
@@ -209,8 +229,8 @@ impl<'a> View<'a> {
         if rest.is_empty() {
             return Lookup::Apex { zone };
         }
-        match self.look_up(self.source(rest, false), rest, zone, rng) {
-            Some(found) => found,
+        match self.look_up(self.source(rest, Search::ClusterOnly), rest, zone, rng) {
+            Some(lookup) => lookup,
             None if self.exists(rest) || self.exists_without_port(rest) => Lookup::Empty { zone },
             None => Lookup::Missing { zone, former: self.is_former_name(rest) },
         }
@@ -223,14 +243,18 @@ impl<'a> View<'a> {
     fn find_outside(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         let text = name.as_str();
         let labels = name.label_count();
+
+        // The network in `<name>.<network>` or `tasks.<name>.<network>`.
         let network = self.names().find(|network| {
             below(text, network.name().as_str())
                 .is_some_and(|rest| !rest.is_empty() && (labels == 2 || rest.ends_with(".tasks")))
         });
         let zone = if network.is_some() { 1 } else { labels };
-        if let Some(found) = self.look_up(self.source(text, true), text, zone, rng) {
-            return found;
+        if let Some(lookup) = self.look_up(self.source(text, Search::WithEngine), text, zone, rng) {
+            return lookup;
         }
+
+        // No entry has the name. Deny it if it belongs to the cluster, and otherwise forward it.
         match network {
             _ if self.exists_without_port(text) => Lookup::Empty { zone },
             Some(_) if self.exists(text) => Lookup::Empty { zone },
@@ -249,10 +273,12 @@ impl<'a> View<'a> {
     /// Queries for overlay addresses are never forwarded. Overlay subnets do not overlap the hosts'
     /// routes, so no upstream server can know them.
     fn find_reverse(&self, reverse: &Reverse) -> Lookup {
-        let ours = self.directory.networks.values().flat_map(|network| network.subnets());
-        let Some(subnet) = ours.copied().find(|s| s.net().contains(&reverse.range())) else {
+        let subnets = self.directory.networks.values().flat_map(|network| network.subnets());
+        let Some(subnet) = subnets.copied().find(|subnet| subnet.net().contains(&reverse.range()))
+        else {
             return Lookup::External(Scope::Public);
         };
+
         let zone = Reverse::zone_labels(subnet);
         let Some(ip) = reverse.address() else {
             return if reverse.is_exact() {
@@ -261,10 +287,11 @@ impl<'a> View<'a> {
                 Lookup::Missing { zone, former: false }
             };
         };
-        let full = |network: &NetworkNames| {
+
+        let full_name = |network: &NetworkNames| {
             Some(format!("{}.{}.{}", network.canonical(ip)?, network.name(), self.domain()))
         };
-        match self.names().find_map(full).map(|name| name.parse()) {
+        match self.names().find_map(full_name).map(|name| name.parse()) {
             Some(Ok(name)) => Lookup::Pointers { names: vec![name], zone },
             // The address is known, but its fully qualified name exceeds the DNS length limit.
             Some(Err(_)) => Lookup::Empty { zone },
@@ -288,7 +315,9 @@ impl<'a> View<'a> {
             Source::Hidden if self.directory.incomplete => return Some(Lookup::Pending),
             Source::Hidden => return Some(Lookup::Empty { zone }),
         };
-        let (mut ips, mut pending) = (Vec::new(), false);
+
+        let mut ips = Vec::new();
+        let mut pending = false;
         for entry in selection.entries(key) {
             ips.extend_from_slice(&entry.addresses);
             pending |= entry.pending;
@@ -297,6 +326,7 @@ impl<'a> View<'a> {
             let pending = pending || self.directory.incomplete;
             return Some(if pending { Lookup::Pending } else { Lookup::Empty { zone } });
         }
+
         selection.network.retain_best(&mut ips);
         ips.sort_unstable();
         ips.dedup();

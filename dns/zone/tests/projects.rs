@@ -14,8 +14,8 @@ use domain::{
 use proptest::prelude::*;
 use weft_model::{Label, NetworkId};
 use weft_zone::{
-    Asker, Attachment, Client, Container, Directory, Entry, NetworkNames, OwnedNames,
-    ProjectHistory, ProjectList, ProjectNames, Reply, Transport, answer,
+    Asker, Attachment, Client, Container, Directory, EngineView, Entry, NetworkNames, OwnedNames,
+    ProjectHistory, ProjectList, ProjectNames, Reply, Transport, answer_with_collision,
 };
 
 const HOSTS: usize = 3;
@@ -137,7 +137,14 @@ fn resolve(directory: &Directory, address: IpAddr, name: &str) -> BTreeSet<IpAdd
     query.push((Name::vec_from_str(name).expect("a name"), Rtype::A)).expect("a short query");
     let asker =
         Asker { network: NETWORK, address, transport: Transport::Tcp, falls_through: false };
-    let reply = answer(query.as_slice(), &asker, directory, Duration::ZERO, &mut rand::rng());
+    let (reply, _) = answer_with_collision(
+        query.as_slice(),
+        &asker,
+        directory,
+        EngineView::default(),
+        Duration::ZERO,
+        &mut rand::rng(),
+    );
     let Reply::Answer { message, .. } = reply else { return BTreeSet::new() };
     let message = Message::from_octets(message).expect("a message");
     let records = message.answer().expect("an answer section").limit_to::<A>();

@@ -1,5 +1,9 @@
 //! Remembers a project's names for as long as a local container from their time exists.
 //!
+//! Each local container is a *witness*, and starts a new *generation* of its project. Each name has
+//! the last generation in which it existed. A name is remembered while some witness is at least as
+//! old as that generation.
+//!
 //! A container never inherits another's memory. A project can therefore move to a shared service by
 //! removing its own and recreating its other containers.
 
@@ -65,55 +69,79 @@ impl ProjectHistory {
             by_project.entry(&container.project).or_default().push(container);
             self.0.entry(container.project.clone()).or_default();
         }
+
         let mut project_list = ProjectList::default();
-        self.0.retain(|name, project| {
-            let here = by_project.remove(name.as_str()).unwrap_or_default();
-            project.set_witnesses(&here, now);
-            let present: BTreeSet<_> = here.iter().flat_map(|it| &it.names).cloned().collect_tree();
-            if !here.is_empty() {
+        for (name, project) in &mut self.0 {
+            let local = by_project.remove(name.as_str()).unwrap_or_default();
+            project.set_witnesses(&local, now);
+            project.expire_witnesses(now);
+
+            let present: BTreeSet<_> =
+                local.iter().flat_map(|container| &container.names).cloned().collect_tree();
+            if !local.is_empty() {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
-            if let Some(mut seen) = project.seen(now) {
-                seen.extend(here.iter().flat_map(|it| &it.dependencies).cloned());
-                seen.retain(|name| !present.contains(name));
-                project_list.seen.extend((!seen.is_empty()).then(|| (name.clone(), seen)));
-                project_list.present.insert(name.clone(), present);
+
+            let Some(mut seen) = project.seen(now) else { continue };
+            seen.extend(local.iter().flat_map(|container| &container.dependencies).cloned());
+            seen.retain(|name| !present.contains(name));
+            if !seen.is_empty() {
+                project_list.seen.insert(name.clone(), seen);
             }
-            !project.witnesses.is_empty()
-        });
-        let missing = self.0.iter().filter(|(name, _)| !project_list.present.contains_key(*name));
-        let last_seen =
-            |project: &Project| project.witnesses.values().map(|it| it.missing_since).max();
-        let mut missing: Vec<_> = missing.map(|(name, it)| (last_seen(it), name.clone())).collect();
+            project_list.present.insert(name.clone(), present);
+        }
+
+        self.expire_projects(&project_list.present);
+        project_list
+    }
+
+    /// Deletes the projects without witnesses, and the oldest of too many that are not `present`.
+    fn expire_projects(&mut self, present: &ProjectNames) {
+        self.0.retain(|_, project| !project.witnesses.is_empty());
+
+        let mut missing = Vec::new();
+        for (name, project) in self.0.iter().filter(|(name, _)| !present.contains_key(*name)) {
+            let last_seen = project.witnesses.values().map(|witness| witness.missing_since).max();
+            missing.push((last_seen, name.clone()));
+        }
         missing.sort_unstable();
+
         for (_, name) in missing.iter().rev().skip(MAX_MISSING) {
             self.0.remove(name);
         }
-        project_list
     }
 
     /// Returns whether the project list will change with time alone.
     pub fn has_lingering(&self, now: u64) -> bool {
-        let mut all = self.0.values().flat_map(|project| project.witnesses.values());
-        all.any(|witness| witness.missing_since.is_some() && witness.counts(now))
+        let mut witnesses = self.0.values().flat_map(|project| project.witnesses.values());
+        witnesses.any(|witness| witness.missing_since.is_some() && witness.counts(now))
     }
 }
 
 impl Project {
-    fn set_witnesses(&mut self, here: &[&Container], now: u64) {
+    /// Makes each `local` container a witness, and marks all other witnesses as missing.
+    fn set_witnesses(&mut self, local: &[&Container], now: u64) {
         for witness in self.witnesses.values_mut() {
             witness.missing_since.get_or_insert(now);
         }
-        for Container { id, lingers, .. } in here {
+        for Container { id, lingers, .. } in local {
             let witness = self.witnesses.entry(id.clone()).or_insert_with(|| {
                 self.generation += 1;
                 Witness { since: self.generation, lingers: *lingers, missing_since: None }
             });
             witness.missing_since = None;
         }
-        let missing = self.witnesses.iter().filter_map(|(id, it)| Some((it.missing_since?, id)));
-        let mut missing: Vec<_> = missing.map(|(since, id)| (since, id.clone())).collect();
+    }
+
+    /// Deletes the witnesses that have been missing for too long, and the oldest of too many.
+    fn expire_witnesses(&mut self, now: u64) {
+        let mut missing: Vec<_> = self
+            .witnesses
+            .iter()
+            .filter_map(|(id, witness)| Some((witness.missing_since?, id.clone())))
+            .collect();
         missing.sort_unstable();
+
         let excess = missing.len().saturating_sub(MAX_MISSING);
         for (at, (since, id)) in missing.iter().enumerate() {
             if at < excess || now.saturating_sub(*since) > MISSING_SECONDS {
@@ -122,25 +150,34 @@ impl Project {
         }
     }
 
+    /// Records that names exist now. Deletes those that no witness has seen, or that exceed the limit.
     fn record<'a>(&mut self, existing: impl Iterator<Item = &'a Label>) {
         self.names.extend(existing.map(|name| (name.clone(), self.generation)));
+
         let mut generations: Vec<u64> = self.names.values().copied().collect();
         generations.sort_unstable();
-        let kept = generations[generations.len().saturating_sub(MAX_NAMES)..].first().copied();
-        let oldest = self.witnesses.values().map(|witness| witness.since).min();
-        self.names.retain(|_, generation| Some(*generation) >= kept.max(oldest));
+        let oldest_within_limit =
+            generations[generations.len().saturating_sub(MAX_NAMES)..].first().copied();
+        let oldest_witness = self.witnesses.values().map(|witness| witness.since).min();
+        self.names
+            .retain(|_, generation| Some(*generation) >= oldest_within_limit.max(oldest_witness));
     }
 
     /// Returns the names that a witness has seen, or `None` if no witness counts.
     fn seen(&self, now: u64) -> Option<BTreeSet<Label>> {
-        let oldest =
-            self.witnesses.values().filter(|it| it.counts(now)).map(|it| it.since).min()?;
+        let oldest = self
+            .witnesses
+            .values()
+            .filter(|witness| witness.counts(now))
+            .map(|witness| witness.since)
+            .min()?;
         let seen = self.names.iter().filter(|(_, generation)| **generation >= oldest);
         Some(seen.map(|(name, _)| name.clone()).collect_tree())
     }
 }
 
 impl Witness {
+    /// Returns whether the container exists, or still lingers.
     fn counts(&self, now: u64) -> bool {
         let is_recent = |since: u64| since.abs_diff(now) < ProjectHistory::LINGER_SECONDS;
         self.missing_since.is_none_or(|since| self.lingers && is_recent(since))

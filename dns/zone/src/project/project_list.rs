@@ -43,8 +43,13 @@ impl OwnedNames {
         let mut owned = Self { names: own.present.clone(), ..Self::default() };
         for endpoint in local {
             let is_starting = Pending::of(&endpoint.labels) == Some(Pending::Aliases);
-            let service = endpoint.service.iter().filter(|_| is_starting && !endpoint.is_one_off());
-            owned.starting.extend(service.map(|name| (name.clone(), endpoint.project())));
+            if let Some(service) = &endpoint.service
+                && is_starting
+                && !endpoint.is_one_off()
+            {
+                owned.starting.insert((service.clone(), endpoint.project()));
+            }
+
             if let Some(project) = endpoint.project() {
                 let names = short_names(endpoint).into_iter().chain(dependencies(&endpoint.labels));
                 owned.names.entry(project).or_default().extend(names);
@@ -52,8 +57,10 @@ impl OwnedNames {
                 owned.unidentified.extend(endpoint.ips().map(|ip| (endpoint.network, ip)));
             }
         }
-        for (project, names) in peers.chain([own]).flat_map(|it| it.present.iter().chain(&it.seen))
-        {
+
+        // Only the projects on this host matter, because its DNS server has no other clients.
+        let lists = peers.chain([own]);
+        for (project, names) in lists.flat_map(|list| list.present.iter().chain(&list.seen)) {
             if let Some(known) = owned.names.get_mut(project) {
                 known.extend(names.iter().cloned());
             }
@@ -72,11 +79,16 @@ impl OwnedNames {
 
     /// Returns the projects that have `name`.
     pub(crate) fn owners<'a>(&'a self, name: &'a Label) -> impl Iterator<Item = &'a str> {
-        self.names.iter().filter(|it| it.1.contains(name)).map(|(project, _)| project.as_str())
+        self.names
+            .iter()
+            .filter(|(_, names)| names.contains(name))
+            .map(|(project, _)| project.as_str())
     }
 
     pub(crate) fn is_starting_in_other_project(&self, project: &str, name: &Label) -> bool {
-        self.starting.iter().any(|(own, other)| own == name && other.as_deref() != Some(project))
+        self.starting
+            .iter()
+            .any(|(service, owner)| service == name && owner.as_deref() != Some(project))
             && self.has(project, name)
     }
 
@@ -98,12 +110,20 @@ pub fn lasting_names<'a>(
     service: Option<&Label>,
     names: impl Iterator<Item = &'a str>,
 ) -> BTreeSet<Label> {
-    let is_generated = |name: &str| {
-        let Some(service) = service.map(Label::as_str) else { return false };
-        let allocation = name.strip_prefix(service).and_then(|rest| rest.strip_prefix('-'));
-        allocation.is_some_and(|id| id.len() == 8 && id.bytes().all(|it| it.is_ascii_hexdigit()))
-            || ['-', '_'].iter().any(|it| name.contains(&format!("{project}{it}{service}{it}")))
-    };
-    let lasting = names.filter(|name| !is_short_id(name) && !is_generated(name));
-    lasting.filter_map(|name| name.parse().ok()).chain(service.cloned()).collect_tree()
+    names
+        .filter(|name| !is_short_id(name))
+        .filter(|name| service.is_none_or(|service| !is_generated(name, project, service.as_str())))
+        .filter_map(|name| name.parse().ok())
+        .chain(service.cloned())
+        .collect_tree()
+}
+
+/// Returns whether `name` is Nomad's `SERVICE-ALLOCATION`, or Compose's `PROJECT-SERVICE-N`.
+fn is_generated(name: &str, project: &str, service: &str) -> bool {
+    let allocation = name.strip_prefix(service).and_then(|rest| rest.strip_prefix('-'));
+    if allocation.is_some_and(|id| id.len() == 8 && id.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    {
+        return true;
+    }
+    ['-', '_'].iter().any(|dash| name.contains(&format!("{project}{dash}{service}{dash}")))
 }

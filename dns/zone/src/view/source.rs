@@ -1,5 +1,9 @@
 //! Selects the entries that answer for a name, so that a project's own name never leads to another
 //! project.
+//!
+//! The network with the entries closest to the client's project answers. Entries of the client's own
+//! project always apply. Another project's `db` is hidden from a client whose project also has a
+//! `db`, even while that one is stopped.
 
 use weft_model::Label;
 
@@ -9,6 +13,14 @@ use crate::{
     network::{Entry, NetworkNames},
     project::{Collision, Distance, may_leave_namespace},
 };
+
+/// The networks in which a name is looked up.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Search {
+    ClusterOnly,
+    /// Also the container engine's own networks, for a name outside the cluster domain.
+    WithEngine,
+}
 
 /// The source of the answer for a name that exists.
 pub(super) enum Source<'a> {
@@ -43,24 +55,27 @@ impl<'a> Selection<'a> {
     fn is_mixed(self, key: &str) -> bool {
         let mut projects = self
             .entries(key)
-            .filter(|it| !it.addresses.is_empty())
-            .filter_map(|it| it.project.as_ref());
+            .filter(|entry| !entry.addresses.is_empty())
+            .filter_map(|entry| entry.project.as_ref());
         projects.next().is_some_and(|first| projects.any(|project| project != first))
     }
 }
 
 impl<'a> View<'a> {
     /// Selects the network that answers for `<name>` or `<name>.<network>`. Returns `None` if no
-    /// attached network has the name. The engine's own networks count only if `with_engine` is set.
-    pub(super) fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
-        let (distance, network) = self.closest(key, with_engine)?;
-        // Below the cluster domain, the last label is the network, as in a search domain.
-        if with_engine
+    /// attached network has the name.
+    pub(super) fn source(&self, key: &str, search: Search) -> Option<Source<'a>> {
+        let (distance, network) = self.closest(key, search)?;
+
+        // The last label may name a project, except below the cluster domain. There it is always the
+        // network, because a search domain appends it.
+        if search == Search::WithEngine
             && network.id.is_some()
             && let Some(source) = self.project_source(network.names, key)
         {
             return Some(source);
         }
+
         let mut selection = Selection {
             network: network.names,
             client: self.project,
@@ -72,6 +87,7 @@ impl<'a> View<'a> {
         if network.id.is_some() && (distance == Distance::SameProject || !has_projects) {
             return Some(Source::Entries(selection));
         }
+
         let bare = below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
         let bare = bare.unwrap_or(key);
         if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
@@ -80,68 +96,102 @@ impl<'a> View<'a> {
         if distance != Distance::SameProject
             && let Some(name) = short_name(bare)
         {
-            // `<name>.<network>` can select another project's service over the client's running one.
-            let is_explicit = bare != key
-                && self
-                    .closest(name.as_str(), true)
-                    .is_some_and(|it| it.0 == Distance::SameProject);
-            let is_own =
-                !is_explicit && self.project.is_some_and(|it| self.directory.owned.has(it, &name));
-            let spanned = network.names.spanned(&name);
-            selection.is_spanning = spanned.is_some();
-            match spanned {
-                Some(projects)
-                    if is_own
-                        && projects
-                            .iter()
-                            .flatten()
-                            .any(|it| Some(it.as_str()) != self.project) =>
-                {
-                    self.collision.set(Some((Collision::Ambiguous, name)));
-                }
-                None if is_own => {
-                    self.collision.set(Some((Collision::Withheld, name)));
-                    return Some(Source::Hidden);
-                }
-                None if self.may_be_own(key, &name) => return Some(Source::Undecided),
-                None if network.id.is_some() && selection.is_mixed(key) => {
-                    self.collision.set(Some((Collision::Ambiguous, name)));
-                }
-                Some(_) | None => {}
+            selection.is_spanning = network.names.spanned(&name).is_some();
+            let is_own = self.means_own_service(&name, bare != key);
+            if let Some(source) = self.check_collision(key, name, is_own, network, selection) {
+                return Some(source);
             }
         }
-        // The engine does not prefer the client's project.
-        let is_left_to_engine = || {
-            distance != Distance::SameProject
-                || self.all_entries(key).all(|entry| self.distance(entry) == distance)
-                    && !self.is_starting_in_other_project(key)
-                || network.names.entries(key).any(|entry| entry.addresses.is_empty())
+
+        if network.id.is_none() && self.is_left_to_engine(key, selection) {
+            return Some(Source::Engine);
+        }
+        Some(Source::Entries(selection))
+    }
+
+    /// Returns whether a query for `name` is for a service of the client's own project.
+    ///
+    /// While that service runs on another network, a query that `names_network` is for the other
+    /// project's service in the network that it names.
+    fn means_own_service(&self, name: &Label, names_network: bool) -> bool {
+        if names_network
+            && let Some((Distance::SameProject, _)) =
+                self.closest(name.as_str(), Search::WithEngine)
+        {
+            return false;
+        }
+        self.project.is_some_and(|project| self.directory.owned.has(project, name))
+    }
+
+    /// Records the collision, if any, of answering the short `name` from other projects' entries.
+    /// Returns another source if the `selection` must not answer.
+    fn check_collision(
+        &self,
+        key: &str,
+        name: Label,
+        is_own: bool,
+        network: &Attached<'a>,
+        selection: Selection<'a>,
+    ) -> Option<Source<'a>> {
+        let is_ambiguous = match network.names.spanned(&name) {
+            // A service that is declared for all projects answers in any case.
+            Some(projects) => {
+                is_own
+                    && projects
+                        .iter()
+                        .flatten()
+                        .any(|project| Some(project.as_str()) != self.project)
+            }
+            None if is_own => {
+                self.collision.set(Some((Collision::Withheld, name)));
+                return Some(Source::Hidden);
+            }
+            None if self.may_be_own(key, &name) => return Some(Source::Undecided),
+            None => network.id.is_some() && selection.is_mixed(key),
         };
-        Some(match network.id {
-            None if is_left_to_engine() => Source::Engine,
-            _ => Source::Entries(selection),
-        })
+
+        if is_ambiguous {
+            self.collision.set(Some((Collision::Ambiguous, name)));
+        }
+        None
+    }
+
+    /// Returns whether the engine answers for a name in one of its own networks.
+    ///
+    /// The engine does not prefer the client's project. If another project has the name too, weft
+    /// therefore answers instead, provided that it knows the addresses.
+    fn is_left_to_engine(&self, key: &str, selection: Selection<'a>) -> bool {
+        if selection.distance != Distance::SameProject {
+            return true;
+        }
+
+        let is_shared =
+            self.all_entries(key).any(|entry| self.distance(entry) != Distance::SameProject)
+                || self.is_starting_in_other_project(key);
+        !is_shared || selection.network.entries(key).any(|entry| entry.addresses.is_empty())
     }
 
     /// Reads `<name>.<network>` as `<name>.<project>` if a project with the network's name has that name.
     fn project_source(&self, network: &'a NetworkNames, key: &str) -> Option<Source<'a>> {
         let project = network.name().as_str();
         let name = short_name(below(key, project).filter(|_| network.has_projects())?)?;
-        // The VIP of such a service leads to no other project.
+
+        // Let a service for all projects answer with its VIP, if all its backends are in this project.
         if network
             .spanned(&name)
-            .is_some_and(|all| all.iter().all(|it| it.as_deref() == Some(project)))
+            .is_some_and(|owners| owners.iter().all(|owner| owner.as_deref() == Some(project)))
         {
             return None;
         }
-        let own = Selection {
+
+        let selection = Selection {
             network,
             client: Some(project),
             distance: Distance::SameProject,
             is_spanning: false,
         };
-        if own.entries(key).next().is_some() {
-            return Some(Source::Entries(own));
+        if selection.entries(key).next().is_some() {
+            return Some(Source::Entries(selection));
         }
         self.directory.owned.has(project, &name).then_some(Source::Hidden)
     }
@@ -150,8 +200,8 @@ impl<'a> View<'a> {
     /// engine answers with that container before the directory has its names.
     pub(super) fn is_starting_in_other_project(&self, key: &str) -> bool {
         let owned = &self.directory.owned;
-        self.project.is_some_and(|own| {
-            short_name(key).is_some_and(|it| owned.is_starting_in_other_project(own, &it))
+        self.project.is_some_and(|project| {
+            short_name(key).is_some_and(|name| owned.is_starting_in_other_project(project, &name))
         })
     }
 
@@ -159,8 +209,12 @@ impl<'a> View<'a> {
         Distance::between(self.project, entry.project.as_deref())
     }
 
-    fn closest(&self, key: &str, with_engine: bool) -> Option<(Distance, &Attached<'a>)> {
-        let candidates = self.networks.iter().filter(|network| with_engine || network.id.is_some());
+    /// Returns the first of the networks whose entries for `key` are closest to the client.
+    fn closest(&self, key: &str, search: Search) -> Option<(Distance, &Attached<'a>)> {
+        let candidates = self
+            .networks
+            .iter()
+            .filter(|network| search == Search::WithEngine || network.id.is_some());
         let with_distance = candidates.filter_map(|network| {
             Some((network.names.entries(key).map(|entry| self.distance(entry)).min()?, network))
         });

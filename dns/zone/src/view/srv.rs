@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 use rand::{Rng, seq::SliceRandom};
 use weft_model::{CollectTree as _, DnsName};
 
-use super::{Lookup, Source, Target, View, split_srv_prefix};
+use super::{Lookup, Search, Source, Target, View, split_srv_prefix};
 use crate::{
     key::Key,
     network::NetworkNames,
@@ -32,10 +32,12 @@ impl<'a> View<'a> {
             None => (key, None),
         };
         let (network, backends) = self.backends(owner)?;
+
         let mut targets = Vec::new();
         for backend in backends {
             let full = format!("{}.{}.{}", backend.target, network.name(), self.domain());
             let Ok(name) = full.parse::<DnsName>() else { continue };
+
             let entry = network.entries(backend.target.as_str()).next();
             let named = entry.map_or(&[][..], |entry| &entry.named_ports);
             let ports = ports_of(backend, named, wanted.as_ref());
@@ -54,20 +56,25 @@ impl<'a> View<'a> {
     fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
         let owner = key.strip_suffix(".tasks").unwrap_or(key);
         let tasks = format!("{owner}.tasks");
-        let selection = match self.source(&tasks, false) {
+        let selection = match self.source(&tasks, Search::ClusterOnly) {
             Some(Source::Entries(selection)) => selection,
             Some(Source::Engine | Source::Hidden | Source::Undecided) => return None,
             None => {
-                let mut all = self.names().filter_map(|it| Some((it, it.services(key).next()?)));
-                return all.next().map(|(network, it)| (network, it.backends.iter().collect()));
+                return self.names().find_map(|network| {
+                    let service = network.services(key).next()?;
+                    Some((network, service.backends.iter().collect()))
+                });
             }
         };
+
         // The service is the last label of the key, after the network and the project.
         let network = selection.network;
         let service = network.services(owner.rsplit('.').next()?).next()?;
+
         let mut ips: Vec<IpAddr> =
             selection.entries(&tasks).flat_map(|entry| &entry.addresses).copied().collect();
         network.retain_best(&mut ips);
+
         let visible: BTreeSet<&IpAddr> = ips.iter().collect_tree();
         let is_visible =
             |backend: &&Backend| backend.addresses.iter().any(|ip| visible.contains(ip));

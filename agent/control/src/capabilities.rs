@@ -54,17 +54,28 @@ pub fn require_for_removal(cluster: &Cluster, removed: NodeId) -> Result<(), Ref
 ///
 /// `has_statements` is whether a node was ever removed, an issuer appointed or the CA replaced.
 pub fn outdated(cluster: &Cluster, has_statements: bool) -> Vec<(&Node, Vec<Capability>)> {
-    let is_old = |node: &&Node| !Capability::ALL.iter().all(|one| node.supports(*one));
+    let is_old =
+        |node: &&Node| !Capability::ALL.iter().all(|capability| node.supports(*capability));
     let old: Vec<&Node> = present(cluster.members()).filter(is_old).collect();
     // Skips the scan of all endpoints in a fully upgraded cluster.
     if old.is_empty() {
         return Vec::new();
     }
+
     let mut used = in_use(cluster);
-    used.extend(has_statements.then_some(Capability::Membership));
-    let missing = |node: &Node| used.iter().copied().filter(|one| !node.supports(*one)).collect();
-    let old = old.into_iter().map(|node| (node, missing(node)));
-    old.filter(|(_, missing): &(_, Vec<_>)| !missing.is_empty()).collect()
+    if has_statements {
+        used.insert(Capability::Membership);
+    }
+
+    let mut outdated = Vec::new();
+    for node in old {
+        let missing: Vec<_> =
+            used.iter().copied().filter(|capability| !node.supports(*capability)).collect();
+        if !missing.is_empty() {
+            outdated.push((node, missing));
+        }
+    }
+    outdated
 }
 
 /// Returns the capabilities that other nodes need for a network definition.
@@ -83,7 +94,33 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
 
 /// Returns the capabilities that other nodes need for a policy in `network`.
 pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability> {
-    let of_egress = |egress: &Egress| match egress {
+    // A deny policy needs no support for ranges, because its record lists each of their ports.
+    let has_ranges =
+        rule.action == PolicyAction::Allow && matches!(rule.ports, PolicyPorts::Ranges(_));
+    let selects_no_project = rule
+        .selectors()
+        .flat_map(|selector| selector.conditions())
+        .any(|(key, value)| (key.as_str(), value.as_str()) == NO_PROJECT);
+
+    let general = [
+        (Capability::Policies, true),
+        (Capability::EgressPolicies, rule.is_egress()),
+        (Capability::AuditPolicies, rule.audit),
+        (Capability::PolicyRanges, has_ranges),
+        (Capability::Learning, rule.is_learning()),
+        (Capability::ExactSelectors, selects_no_project),
+    ];
+    let special = rule
+        .egress()
+        .iter()
+        .flat_map(|egress| of_egress(rule, egress))
+        .map(|needed| (needed, true));
+    shared(network, general.into_iter().chain(special), None)
+}
+
+/// Returns the capabilities for one of the external destinations of `rule`.
+fn of_egress(rule: &PolicyRule, egress: &Egress) -> Vec<Capability> {
+    match egress {
         Egress::Ranges(_) => Vec::new(),
         Egress::Domains(domains) if domains.iter().any(Domain::is_underscored) => {
             vec![Capability::DomainPolicies, Capability::LookupPolicies]
@@ -92,25 +129,7 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         Egress::Lookups(_) if rule.is_dismissal() => Vec::new(),
         Egress::Lookups(_) => vec![Capability::LookupPolicies],
         Egress::Host => vec![Capability::HostPolicies],
-    };
-    // A deny policy lists each port of its ranges.
-    let has_ranges =
-        rule.action == PolicyAction::Allow && matches!(rule.ports, PolicyPorts::Ranges(_));
-    let general = [
-        (Capability::Policies, true),
-        (Capability::EgressPolicies, rule.is_egress()),
-        (Capability::AuditPolicies, rule.audit),
-        (Capability::PolicyRanges, has_ranges),
-        (Capability::Learning, rule.is_learning()),
-        (
-            Capability::ExactSelectors,
-            rule.selectors()
-                .flat_map(|it| it.conditions())
-                .any(|(key, value)| (key.as_str(), value.as_str()) == NO_PROJECT),
-        ),
-    ];
-    let special = rule.egress().iter().flat_map(of_egress).map(|needed| (needed, true));
-    shared(network, general.into_iter().chain(special), None)
+    }
 }
 
 /// Returns the capabilities that other nodes need for an endpoint with these names and labels.
@@ -124,6 +143,7 @@ pub(crate) fn of_endpoint(
     let mut names = names.chain(aliases.iter().flat_map(DnsName::labels));
     let forwards = labels.get("weft.forward").is_some_and(|value| value == "true");
     let of_service = ServiceLabels::parse(labels).ok().flatten().unwrap_or_default();
+
     shared(
         network,
         [
@@ -171,7 +191,8 @@ pub(crate) fn of_settings(
     )
 }
 
-/// Selects the capabilities that are needed. Other nodes never see a host-local network.
+/// Returns the `needs` that are true, and those of the `extensions`. A host-local network needs none,
+/// because other nodes never see it.
 fn shared(
     network: &Network,
     needs: impl IntoIterator<Item = (Capability, bool)>,
@@ -191,16 +212,19 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     if present(cluster.members()).any(|node| is_relaxed(node.name.as_str())) {
         used.insert(Capability::RelaxedNames);
     }
+
     for network in cluster.networks() {
         used.extend(of_network(network));
         let extensions = cluster.network_extensions(network.id);
         used.extend(of_settings(network, cluster.settings(network.id), extensions));
+
         for (_, rule) in cluster.rules(network.id) {
             used.extend(of_policy(network, rule));
         }
         for service in cluster.services(network.id).filter_map(|view| view.definition()) {
             used.extend(of_service(network, service));
         }
+
         for endpoint in cluster.endpoints(network.id).map(|placed| placed.endpoint) {
             let names = (&endpoint.name, endpoint.service.as_ref());
             used.extend(of_endpoint(network, names, &endpoint.aliases, &endpoint.labels));
@@ -229,6 +253,7 @@ fn check<'a>(
         [node] => format!("node {node} does"),
         nodes => format!("nodes {} do", nodes.join(", ")),
     };
+
     let message = format!(
         "{nodes} not support {}: upgrade weft there, or run `weft node rm NODE` for a host that is gone",
         capability.description()

@@ -66,14 +66,23 @@ pub struct Cluster {
 /// changes, or the reach to one of its hosts, so pointer equality detects changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
-    /// The endpoints, sorted by id, each with its node and whether that is alive.
-    endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
+    /// The endpoints, sorted by id.
+    endpoints: Vec<GrantedEndpoint>,
     impaired: Impaired,
     has_floating: bool,
     pub(crate) services: Services,
     pub(crate) policies: Arc<Policies>,
     has_draining: bool,
     refused: OnceLock<BTreeMap<NodeId, u64>>,
+}
+
+/// An endpoint whose addresses the allocation tables confirm.
+#[derive(Clone, Debug)]
+struct GrantedEndpoint {
+    node: NodeId,
+    /// Whether `node` is alive.
+    alive: bool,
+    endpoint: Arc<Endpoint>,
 }
 
 /// The key of an endpoint in the [`ClusterView`].
@@ -94,7 +103,8 @@ pub struct Placed<'a> {
 /// An endpoint's claim to a floating address. The greatest claim owns the address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct FloatingHolder {
-    /// Whether the endpoint has the address and its node is alive. A failed node cannot release it.
+    /// Whether the endpoint has the address and its node is alive. This ranks first, because a failed
+    /// node cannot release its claim.
     is_serving: bool,
     /// The time of the claim in Unix seconds, raised if needed to exceed the previous claim.
     pub(crate) taken: u64,
@@ -140,21 +150,29 @@ impl Cluster {
         removed.extend(ended);
         let networks = networks(&view, known, &removed);
         let (names, conflicts) = resolve_conflicts(&networks);
+
         let changes = Changes::between(&self.view, &view);
-        let part = |network: &Arc<Network>| {
+        let mut parts = BTreeMap::new();
+        for network in networks.values() {
             let before = self.parts.get(&network.id);
             let impaired = reachability.impaired_in(&view, network);
-            let same = before.filter(|before| {
+            let unchanged = before.filter(|before| {
                 before.impaired == impaired
                     && self.network(network.id) == Some(network)
                     && self.conflict(network.id)
                         == conflicts.get(&network.id).map(|id| &networks[id])
                     && !changes.affect(network.id)
             });
-            let derive = || part(&view, network, impaired, before.map(AsRef::as_ref), &changes);
-            same.map_or_else(|| Arc::new(derive()), Arc::clone)
-        };
-        let parts = networks.values().map(|network| (network.id, part(network))).collect_tree();
+
+            let state = match unchanged {
+                Some(state) => Arc::clone(state),
+                None => {
+                    Arc::new(part(&view, network, impaired, before.map(AsRef::as_ref), &changes))
+                }
+            };
+            parts.insert(network.id, state);
+        }
+
         let cluster = Self { view, networks, removed, unused, names, conflicts, parts };
         cluster.award_declared_ports().award_label_ports()
     }
@@ -207,7 +225,10 @@ impl Cluster {
     }
 
     pub fn alive(&self) -> BTreeSet<NodeId> {
-        self.members().filter(|m| m.liveness == Liveness::Alive).map(|m| m.id).collect()
+        self.members()
+            .filter(|member| member.liveness == Liveness::Alive)
+            .map(|member| member.id)
+            .collect()
     }
 
     /// Returns the state of the node's agent.
@@ -313,8 +334,8 @@ impl Cluster {
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = (Placed<'_>, &Arc<Endpoint>)> {
-        let all = self.parts.get(&network).into_iter().flat_map(|part| &part.endpoints);
-        all.map(|(node, alive, endpoint)| {
+        let endpoints = self.parts.get(&network).into_iter().flat_map(|part| &part.endpoints);
+        endpoints.map(|GrantedEndpoint { node, alive, endpoint }| {
             (Placed { node: *node, endpoint, alive: *alive }, endpoint)
         })
     }
@@ -332,6 +353,7 @@ impl Cluster {
             endpoint.ips().map(move |ip| (ip, (node, endpoint.id)))
         });
         view.endpoints = owners.collect();
+
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
             let owner = lease.map(|lease| (lease.node, lease.id));
@@ -358,6 +380,7 @@ impl Cluster {
         if self.part(network.id).is_none_or(|part| !part.has_floating) {
             return floating;
         }
+
         for Placed { node, endpoint, alive } in self.endpoints(network.id) {
             for ip in endpoint.may_take(network) {
                 let holder = floating.entry(ip).or_default();
@@ -392,9 +415,13 @@ fn part(
 ) -> NetworkState {
     let ipam_records = ipam_records(view, network.id);
     let endpoints = granted_endpoints(view, network, &ipam_records);
-    let places = endpoints.iter().map(|(node, _, it)| EndpointKey { node: *node, endpoint: it.id });
-    let places = Vec::from_iter(places);
-    let has_floating = endpoints.iter().any(|(.., it)| it.may_take(network).next().is_some());
+    let places: Vec<_> = endpoints
+        .iter()
+        .map(|granted| EndpointKey { node: granted.node, endpoint: granted.endpoint.id })
+        .collect();
+    let has_floating =
+        endpoints.iter().any(|granted| granted.endpoint.may_take(network).next().is_some());
+
     let same = before.filter(|_| changes.keep(network.id, |member| &member.services));
     let merged = same.map(|before| &before.services);
     let mut services = derive_services(view, network, &ipam_records, &places, &impaired, merged);
@@ -406,6 +433,7 @@ fn part(
         Some(same) => Arc::clone(&same.policies),
         None => Arc::new(merge_policies(view, network.id)),
     };
+
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
     let refused = OnceLock::new();
@@ -419,7 +447,9 @@ fn removed(view: &ClusterView) -> (BTreeSet<NetworkId>, BTreeSet<NetworkId>) {
         let mut endpoints = members().filter_map(|member| member.endpoints.get(id));
         endpoints.any(|endpoints| !endpoints.is_empty())
     };
-    let (mut removed, mut unused) = (BTreeSet::new(), BTreeSet::new());
+
+    let mut removed = BTreeSet::new();
+    let mut unused = BTreeSet::new();
     for (id, record) in members().flat_map(|member| &member.networks) {
         match record {
             NetworkRecord::Defined(_) => {}
@@ -427,11 +457,13 @@ fn removed(view: &ClusterView) -> (BTreeSet<NetworkId>, BTreeSet<NetworkId>) {
             NetworkRecord::Unused => drop(unused.insert(*id)),
         }
     }
+
     unused.retain(|id| !removed.contains(id) && !is_used(id));
     removed.extend(&unused);
     (removed, unused)
 }
 
+/// Merges the `known` and the published copies of each network's definition.
 fn networks(
     view: &ClusterView,
     known: &BTreeMap<NetworkId, Network>,
@@ -442,25 +474,27 @@ fn networks(
         NetworkRecord::Defined(network) => Some(network),
         NetworkRecord::Removed | NetworkRecord::Unused => None,
     });
-    let mut networks: BTreeMap<NetworkId, Arc<Network>> = BTreeMap::new();
     // Host-local networks are never gossiped, so ignore any that appear in a member's records.
     let published = published.filter(|network| !network.driver.is_local());
+
+    let mut networks: BTreeMap<NetworkId, Arc<Network>> = BTreeMap::new();
     for network in known.values().chain(published).filter(|network| !removed.contains(&network.id))
     {
-        let first = networks.entry(network.id).or_insert_with(|| Arc::new(network.clone()));
-        let is_disputed = host_access::is_marked(first) != host_access::is_marked(network);
+        let merged = networks.entry(network.id).or_insert_with(|| Arc::new(network.clone()));
+        let is_disputed = host_access::is_marked(merged) != host_access::is_marked(network);
+
         // Two hosts created the same network concurrently. The lower creator id wins.
-        if network.creator < first.creator {
-            *first = Arc::new(Network { encrypted: first.encrypted, ..network.clone() });
+        if network.creator < merged.creator {
+            *merged = Arc::new(Network { encrypted: merged.encrypted, ..network.clone() });
         }
         // Encryption wins, so that neither an outdated nor a forged copy makes a host send clear
         // text.
-        if network.encrypted && !first.encrypted && !first.driver.is_local() {
-            Arc::make_mut(first).encrypted = true;
+        if network.encrypted && !merged.encrypted && !merged.driver.is_local() {
+            Arc::make_mut(merged).encrypted = true;
         }
-        // Nor must a copy open an existing network to the hosts.
+        // If the copies disagree on host access, deny it, so that no copy can open an existing network.
         if is_disputed {
-            host_access::unmark(&mut Arc::make_mut(first).labels);
+            host_access::unmark(&mut Arc::make_mut(merged).labels);
         }
     }
     networks
@@ -479,10 +513,13 @@ fn resolve_conflicts(
     let mut vnis: BTreeMap<Vni, NetworkId> = BTreeMap::new();
     let mut tags: BTreeMap<[u8; 4], NetworkId> = BTreeMap::new();
     let mut conflicts = BTreeMap::new();
+
     let (local, mut shared): (Vec<_>, Vec<_>) =
         networks.values().partition(|network| network.driver.is_local());
     shared.sort_by_key(|network| !network.encrypted);
+
     for network in shared.into_iter().chain(local) {
+        // Each name, VNI and tag belongs to the first network that has it.
         let name = *names.entry(network.name.clone()).or_insert(network.id);
         let vni = if network.driver.is_local() {
             network.id
@@ -493,8 +530,9 @@ fn resolve_conflicts(
             Some(tag) => *tags.entry(tag).or_insert(network.id),
             None => network.id,
         };
-        if let Some(before) = [vni, tag, name].into_iter().find(|id| *id != network.id) {
-            conflicts.insert(network.id, before);
+
+        if let Some(winner) = [vni, tag, name].into_iter().find(|id| *id != network.id) {
+            conflicts.insert(network.id, winner);
         }
     }
     (names, conflicts)
@@ -524,28 +562,38 @@ fn granted_endpoints(
     view: &ClusterView,
     network: &Network,
     ipam_records: &weft_ipam::View<'_>,
-) -> Vec<(NodeId, bool, Arc<Endpoint>)> {
-    let members = view.members.values().filter(|member| member.liveness != Liveness::Left);
-    let endpoints = members.flat_map(|member| {
-        let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
-        endpoints.map(|endpoint| (member.id, member.liveness == Liveness::Alive, endpoint))
-    });
-    let granted = endpoints.filter(|(node, _, endpoint)| {
-        let mut grants = endpoint.addresses.iter();
-        grants.all(|grant| weft_ipam::accepts(network, *node, grant, ipam_records))
-    });
-    let mut all = Vec::from_iter(granted.map(|(node, alive, it)| (node, alive, Arc::clone(it))));
-    all.sort_by_key(|(node, _, endpoint)| (endpoint.id, *node));
-    all
+) -> Vec<GrantedEndpoint> {
+    let mut granted = Vec::new();
+    for member in view.members.values().filter(|member| member.liveness != Liveness::Left) {
+        let Some(endpoints) = member.endpoints.get(&network.id) else { continue };
+        let node = member.id;
+        let alive = member.liveness == Liveness::Alive;
+
+        for endpoint in endpoints.values() {
+            let mut grants = endpoint.addresses.iter();
+            if grants.all(|grant| weft_ipam::accepts(network, node, grant, ipam_records)) {
+                granted.push(GrantedEndpoint { node, alive, endpoint: Arc::clone(endpoint) });
+            }
+        }
+    }
+
+    granted.sort_by_key(|granted| (granted.endpoint.id, granted.node));
+    granted
 }
 
 /// Collects the IPAM records that all members have published for `network`.
 fn ipam_records(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
     weft_ipam::View {
-        loans: members().filter_map(|m| Some((m.id, &**m.loans.get(&network)?))).collect_tree(),
-        holds: members().filter_map(|m| Some((m.id, &**m.holds.get(&network)?))).collect_tree(),
-        wants: members().filter_map(|m| Some((m.id, &**m.wants.get(&network)?))).collect_tree(),
+        loans: members()
+            .filter_map(|member| Some((member.id, &**member.loans.get(&network)?)))
+            .collect_tree(),
+        holds: members()
+            .filter_map(|member| Some((member.id, &**member.holds.get(&network)?)))
+            .collect_tree(),
+        wants: members()
+            .filter_map(|member| Some((member.id, &**member.wants.get(&network)?)))
+            .collect_tree(),
         live: view.running().map(|member| member.id).collect_tree(),
         nodes: view.members.len(),
         revoked: BTreeSet::clone(&view.removed),

@@ -1,4 +1,4 @@
-//! Public names from earlier releases, re-exported from their current definitions.
+//! Public names from earlier releases: re-exports, and wrappers that the agent no longer calls.
 //!
 //! Each submodule is glob-imported by the module that it is named after. New code uses the
 //! current names.
@@ -17,5 +17,77 @@ pub(crate) mod limits {
 }
 
 pub(crate) mod projection {
+    use std::{collections::BTreeSet, sync::Arc};
+
+    use weft_desired::{Desired, DesiredServices};
+    use weft_model::{ClusterView, EndpointId, Network, NetworkId, Node, NodeId};
+
     pub use crate::projection::MIN_UNDERLAY_MTU as LEAST_UNDERLAY_MTU;
+    use crate::{
+        cluster::Cluster,
+        networks::projection::desired_state_reusing,
+        projection::{Aliases, HostContext, OwnRecords, PublishedPath, published_ranges},
+        records::projection::stale_records,
+        services::projection::ServicesProjection,
+        state::{LocalState, stale::Stale},
+    };
+
+    /// Computes this host's desired kernel state, excluding services.
+    ///
+    /// Set `provisional` while peers' records may be incomplete, so that the data plane keeps entries
+    /// that are not in the desired state.
+    pub fn desired_state(
+        context: HostContext,
+        cluster: &Cluster,
+        state: &LocalState,
+        provisional: bool,
+    ) -> Desired {
+        desired_state_reusing(context, cluster, state, provisional, |_| None)
+    }
+
+    /// Computes the desired load balancer state and the published ports of every network that this
+    /// host participates in.
+    ///
+    /// Parts that are equal to those in `before` reuse the same `Arc`. While `warming_up`, backends on
+    /// peers that have not been seen yet keep their cached state.
+    pub fn desired_services(
+        context: HostContext,
+        cluster: &Cluster,
+        state: &LocalState,
+        before: Option<&DesiredServices>,
+        warming_up: bool,
+    ) -> DesiredServices {
+        let mut projection = ServicesProjection::new(context, Aliases::default(), before.cloned());
+        projection.update(cluster, state, warming_up, |_| false).clone()
+    }
+
+    /// Returns the ports of the network's services on all hosts, and the ports of its containers on
+    /// the host `me`. Peers do not share the ports of their containers.
+    pub fn published_paths<'a>(
+        me: NodeId,
+        cluster: &'a Cluster,
+        state: &'a LocalState,
+        network: &Network,
+    ) -> Vec<PublishedPath<'a>> {
+        let ranges = published_ranges(me, cluster, state, network);
+        ranges.iter().flat_map(|range| (0..range.count).map(|offset| range.nth(offset))).collect()
+    }
+
+    /// Builds all of this node's records from its state.
+    pub fn own_records<'a>(
+        me: NodeId,
+        node: &Node,
+        state: &LocalState,
+        ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+        is_connected: impl Fn(EndpointId) -> bool,
+    ) -> OwnRecords {
+        stale_records(&Stale::All, me, node, state, ipam_records, is_connected, &BTreeSet::new())
+    }
+
+    /// Returns `view` with this node's member entry replaced by `own`, including the private records.
+    pub fn with_own(view: &ClusterView, me: NodeId, own: &OwnRecords) -> Arc<ClusterView> {
+        let mut whole = view.clone();
+        whole.members.insert(me, Arc::new(own.member(me)));
+        Arc::new(whole)
+    }
 }

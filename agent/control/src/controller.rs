@@ -63,7 +63,7 @@ use self::{
     default_route::Routes,
     endpoint_lifecycle::KernelOps,
     exits::Exits,
-    outputs::Outputs,
+    outputs::{Outputs, Pass},
     pending::{PendingRequest, WaitReason},
     requests::Requests,
     withdrawals::probation::Probation,
@@ -197,13 +197,15 @@ impl Controller {
         state.endpoints.orphans.extend(orphans);
         let me = config.host.me;
         state.resume(&ports, boot, now.unix);
+
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
         let adopted =
             ports.iter().filter_map(|id| Some(state.endpoints.get(*id)?.endpoint.network));
         let outputs = Outputs::new(&config, aliases.clone(), adopted.collect_tree());
         let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
-        let mut node = Self {
+
+        let mut controller = Self {
             now,
             random: StdRng::from_seed(config.seed),
             store: Store::new(Arc::new(state)),
@@ -226,15 +228,17 @@ impl Controller {
             config,
             aliases,
         };
+
         // Gossip starts with these records (see `records`), so discard the publish effect. The first
         // pass writes them again to learn whether gossip accepted them.
-        node.publish();
-        node.effects.clear();
-        node.publisher.write_all();
+        controller.publish();
+        controller.effects.clear();
+        controller.publisher.write_all();
+
         // The first snapshot must already include this node.
-        node.refresh_cluster();
-        node.remember_ended();
-        Ok(node)
+        controller.refresh_cluster();
+        controller.remember_ended();
+        Ok(controller)
     }
 
     /// Returns this node's public records, which seed gossip at start-up.
@@ -276,19 +280,7 @@ impl Controller {
             }
             Event::Node(node) => self.host.node = bounded(node),
             Event::Verdicts(results) => self.host.check_results = results,
-            Event::DataPlane(status) => {
-                let before = mem::replace(&mut self.host.data_plane, status);
-                self.resync_ports();
-                let taken = self.record_floating_claims(&before);
-                if !taken && before.services == self.host.data_plane.services {
-                    return Scope::Names;
-                }
-                let is_moving = self.outputs.is_handing_over();
-                let news = [taken, is_moving, self.acknowledge(), self.record_port_claims()];
-                if news == [false; 4] && !self.requests.has_port_changes() {
-                    return Scope::Names;
-                }
-            }
+            Event::DataPlane(status) => return self.follow_data_plane(status),
             Event::Paths(paths) => self.cache.set_paths(paths, self.now.uptime),
             Event::Kernel(result) => self.finish(result),
             Event::PortGone(endpoint) => self.port_gone(endpoint),
@@ -304,9 +296,29 @@ impl Controller {
         Scope::Everything
     }
 
+    /// Records a new status of the data plane. Most of them affect only DNS.
+    fn follow_data_plane(&mut self, status: Arc<Status>) -> Scope {
+        let before = mem::replace(&mut self.host.data_plane, status);
+        self.resync_ports();
+        let has_floating_claims = self.record_floating_claims(&before);
+        if !has_floating_claims && before.services == self.host.data_plane.services {
+            return Scope::Names;
+        }
+
+        let has_new_acks = self.acknowledge();
+        let has_port_claims = self.record_port_claims();
+        let awaits_status = self.outputs.is_handing_over() || self.requests.has_port_changes();
+        if has_floating_claims || has_new_acks || has_port_claims || awaits_status {
+            Scope::Everything
+        } else {
+            Scope::Names
+        }
+    }
+
+    /// Passes a request to its handler, and responds once the change is on disk.
     fn request(&mut self, id: RequestId, request: Request) {
         let done = |()| Answer::Done;
-        // The arms that return respond later, or without waiting for the disk.
+        // An arm that returns early responds by itself: later, or without waiting for the disk.
         let answer = match request {
             Request::CreateNetwork(request) => return self.begin_create(id, request),
             Request::RemoveNetwork { network, force } => {
@@ -329,6 +341,7 @@ impl Controller {
                 self.end_network(network);
                 Ok(Answer::Done)
             }
+
             Request::Attach(request) => {
                 return self.enqueue(id, PendingRequest::Attach(Box::new(request)));
             }
@@ -351,6 +364,7 @@ impl Controller {
                 }
                 Ok(Answer::Done)
             }
+
             Request::Describe(endpoint, description) => {
                 let admitted = self.check_description_fits(endpoint, &description);
                 admitted.and_then(|()| self.describe(endpoint, description)).map(done)
@@ -375,6 +389,7 @@ impl Controller {
                     Err(refusal) => Err(refusal),
                 }
             }
+
             Request::Drain { target, draining } => {
                 self.drain(&target, draining).map(Answer::Endpoints)
             }
@@ -390,12 +405,14 @@ impl Controller {
                 let proven = self.probation.proven_listings();
                 return self.answer_from_memory(id, Ok(Answer::Endpoints(proven)));
             }
+
             Request::Ports(endpoint, requests) => return self.change_ports(id, endpoint, requests),
             Request::Service(order) => {
                 return self.enqueue(id, PendingRequest::Service(Box::new(order)));
             }
             Request::Expose { network, addresses } => return self.expose(id, network, addresses),
             Request::Hide { network } => return self.hide(id, &network),
+
             Request::AddPolicy { network, policy } => {
                 self.add_policy(&network, policy, None).map(Answer::Policy)
             }
@@ -414,6 +431,7 @@ impl Controller {
                 let remove = |name| self.remove_policy(&network, name).ok();
                 Ok(Answer::Made(names.iter().map_while(remove).count()))
             }
+
             Request::Usage => {
                 let usage = self.spaces.usage(self.now.unix);
                 return self.effects.push(Effect::Answer(id, Ok(Answer::Usage(usage))));
@@ -435,8 +453,8 @@ impl Controller {
     /// Returns whether a tick needs a full reconcile pass. Walking every endpoint on every tick
     /// (twice a second) would be too expensive.
     fn is_due(&self) -> bool {
-        let (at, in_warm_up) = self.outputs.settled();
-        in_warm_up
+        let last_pass = self.outputs.last_pass;
+        last_pass.warming_up
             || self.cache.has_reach_timeout(self.now.uptime)
             || self.store.is_lagging(self.now.uptime)
             || self.probation.is_due(self.now.uptime)
@@ -446,17 +464,18 @@ impl Controller {
             || !self.expired_learning().is_empty()
             || self.spaces.has_released()
             || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused)
-            || self.now.uptime.saturating_sub(at) >= MAX_IDLE_INTERVAL
+            || self.now.uptime.saturating_sub(last_pass.uptime) >= MAX_IDLE_INTERVAL
     }
 
     /// Updates all outputs from the local state and the cluster's records.
     fn reconcile(&mut self) {
         let warming_up = self.is_warming_up();
-        // The keepers of a network change when the warm-up ends.
-        if self.outputs.settled().1 != warming_up {
+        // Derive the cluster again when the warm-up ends, because that changes each network's keepers.
+        if self.outputs.last_pass.warming_up != warming_up {
             self.cache.invalidate();
         }
-        self.outputs.begin(self.now.uptime, warming_up);
+        self.outputs.last_pass = Pass { uptime: self.now.uptime, warming_up };
+
         // One round can create work for the next: the node may delegate a block to itself, or
         // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
@@ -465,19 +484,23 @@ impl Controller {
             self.record_check_results();
             self.follow_exits();
             self.record_withdrawals();
+
             self.expire_drains();
             self.expire_learning();
             self.record_overridden_ports();
             self.drop_stale_listings();
             self.drop_removed_networks();
+
             self.step_spaces();
             self.reserve_for_orphans();
             self.grant_pending();
             self.elect_default_routes();
             self.release_unused_vips();
             self.acknowledge();
+
             self.write();
             self.emit_outputs();
+
             let ports_cleared = self.answer_port_changes();
             if !self.acknowledge()
                 && !self.cache.is_stale()
@@ -487,6 +510,7 @@ impl Controller {
                 break;
             }
         }
+
         self.emit_dns();
         self.resync_ports();
         self.start_kernel_work();
@@ -508,6 +532,7 @@ impl Controller {
         self.spaces.stage(|network, space| {
             store.state_mut().spaces.insert(network, space.clone());
         });
+
         match store.write(self.now.uptime, self.requests.is_waiting_for_disk()) {
             Write::Begin(state) => self.effects.push(Effect::Persist(state)),
             Write::Done => self.spaces.written(),

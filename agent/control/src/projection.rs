@@ -21,18 +21,14 @@ pub use crate::{
     names::projection::{Kernel, NamesProjection},
     networks::{
         host_context::{HostContext, SealedPorts},
-        projection::{
-            MIN_UNDERLAY_MTU, desired_state, gateway_ips, local_mtu, mtu, uplink_capacity,
-        },
+        projection::{MIN_UNDERLAY_MTU, gateway_ips, local_mtu, mtu, uplink_capacity},
     },
     policies::projection::{ISOLATION, Ruling, Target, decide, policies_of, refusing},
-    records::projection::{Drained, OwnRecords, own_records, with_own},
+    records::projection::{Drained, OwnRecords},
     services::{
         host_port::{host_ports, overlap},
-        projection::{
-            Acknowledged, carried, desired_services, drained, is_local_only, source_in_force,
-        },
-        published_paths::{PublishedPath, published_paths},
+        projection::{Acknowledged, carried, drained, is_local_only, source_in_force},
+        published_paths::PublishedPath,
         weight::weight,
     },
 };

@@ -592,12 +592,14 @@ impl Attach {
                 ),
             );
         }
+
         if self.ports.len() > MAX_PORTS {
             return refuse("ports", too_many_ports(self.ports.len()));
         }
         refuse_bulk("aliases", self.aliases.iter().map(|alias| alias.as_str().len()).sum())?;
         refuse_bulk("labels", label_bytes(&self.labels))?;
         self.service()?;
+
         match &self.ifname {
             Some(name) if !is_interface_name(name) => refuse(
                 "ifname",

@@ -74,6 +74,7 @@ impl LocalState {
     /// `now` is in Unix seconds.
     pub(crate) fn resume(&mut self, ports: &BTreeSet<EndpointId>, boot: String, now: u64) {
         self.endpoints.orphans.retain(|id, _| ports.contains(id));
+
         let rebooted = self.boot.as_ref().is_some_and(|before| *before != boot);
         self.boot = Some(boot);
         for (id, local) in &mut self.endpoints.by_id {
@@ -82,6 +83,8 @@ impl LocalState {
                 local.state = EndpointState::Detaching;
             }
         }
+
+        // Tombstones in the older format have no time, so their lifetime starts now.
         for since in self.networks.removed.values_mut().filter(|since| **since == 0) {
             *since = now;
         }
@@ -112,7 +115,8 @@ impl<'a> PortIndex<&'a Endpoint> {
     pub fn of_containers(state: &'a LocalState) -> Self {
         let ports = state.endpoints.by_id.values().flat_map(|local| {
             let ports = local.ports.iter();
-            let ports = ports.flat_map(|it| host_ports(it.host_ip, it.protocol, it.host_port));
+            let ports =
+                ports.flat_map(|port| host_ports(port.host_ip, port.protocol, port.host_port));
             ports.map(move |port| (port, &local.endpoint))
         });
         ports.collect()

@@ -24,9 +24,11 @@ pub fn publication(text: &str) -> Result<Publication, String> {
 }
 
 fn long_publication(text: &str) -> Result<Publication, String> {
-    let (mut port, mut target) = (None::<PortSpan>, None);
+    let mut port: Option<PortSpan> = None;
+    let mut target = None;
     let mut publication = unset(Protocol::Tcp);
     let mut seen = BTreeSet::new();
+
     for pair in text.split(',') {
         let (key, value) =
             pair.split_once('=').ok_or("expected comma-separated KEY=VALUE pairs")?;
@@ -34,6 +36,7 @@ fn long_publication(text: &str) -> Result<Publication, String> {
         if !seen.insert(key.clone()) && key != "allow-from" {
             return Err(format!("key {key:?} is specified more than once"));
         }
+
         match key.as_str() {
             "published" => port = Some(value.parse()?),
             "target" => target = Some(value.parse()?),
@@ -57,6 +60,7 @@ fn long_publication(text: &str) -> Result<Publication, String> {
             }
         }
     }
+
     let target = target.ok_or("missing target=PORT")?;
     publication.with_ports(port.unwrap_or(target), target)
 }
@@ -92,13 +96,14 @@ pub fn mode(name: &str) -> Result<PublishMode, String> {
 }
 
 pub fn source(name: &str) -> Result<Source, String> {
-    let all = [("preserve", Source::Preserve), ("snat", Source::Snat), ("local", Source::Local)];
-    Ok(keyword("source", name, &all)?)
+    let choices =
+        [("preserve", Source::Preserve), ("snat", Source::Snat), ("local", Source::Local)];
+    Ok(keyword("source", name, &choices)?)
 }
 
 /// Parses a backend preference.
 pub fn prefer(name: &str) -> Result<Prefer, String> {
-    Ok(keyword("preference", name, &Prefer::ALL.map(|one| (one.as_str(), one)))?)
+    Ok(keyword("preference", name, &Prefer::ALL.map(|prefer| (prefer.as_str(), prefer)))?)
 }
 
 /// Parses a PROXY protocol version. Only version 2 is supported.
@@ -112,6 +117,7 @@ pub fn probe(text: &str) -> Result<Probe, String> {
     let remedy = "expected tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine";
     let text = parse::trim(text);
     let parts = text.split_once(':').map(|(kind, rest)| (kind.to_ascii_lowercase(), rest));
+
     match parts.as_ref().map(|(kind, rest)| (kind.as_str(), *rest)) {
         None if text.eq_ignore_ascii_case("engine") => Ok(Probe::Engine),
         Some((_, rest)) if rest.starts_with("//") => Err(format!(

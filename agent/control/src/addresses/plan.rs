@@ -49,7 +49,7 @@ impl AddressPlan {
     /// Returns the plan for a range that only `carriers` use.
     pub fn of(cluster: &Cluster, carriers: Carriers) -> Self {
         let mut plan = Self::new(carriers.nodes(cluster), cluster.networks().map(AsRef::as_ref));
-        // The default route may lead to a peer.
+        // Avoid every peer's address too, because no listed route covers one behind the default route.
         plan.avoid(Carriers::All.nodes(cluster).map(|node| node.address.ip().into()));
         plan
     }
@@ -61,6 +61,7 @@ impl AddressPlan {
         let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
         let site = DOCKER_POOLS.map(|pool| (Fit::Pooled, pool.into())).into();
         let mut plan = Self { site, subnets: subnets.collect() };
+
         for node in nodes {
             plan.avoid(node.resolvers.iter().chain(&node.addresses).copied().map(IpNet::from));
             plan.site.extend(ranges(node).map(|range| match range {
@@ -99,12 +100,19 @@ impl AddressPlan {
         carriers: Carriers,
         start: usize,
     ) -> Option<Subnet> {
-        let all = OVERLAY_POOLS[0].subnets(LARGE_PREFIX).into_iter().flatten();
-        let is_large = matches!(carriers, Carriers::All)
+        if matches!(carriers, Carriers::All)
             && carriers.nodes(cluster).all(|node| node.supports(Capability::LargeSubnets))
-            && all.filter(|net| !self.has_network_in(*net)).nth(HALF_OF_POOL).is_some();
-        let large = is_large.then(|| self.subnet_of_size(carriers, LARGE_PREFIX, start));
-        large.flatten().or_else(|| self.subnet_of_size(carriers, SMALL_PREFIX, start))
+            && self.is_first_pool_mostly_free()
+            && let Some(large) = self.subnet_of_size(carriers, LARGE_PREFIX, start)
+        {
+            return Some(large);
+        }
+        self.subnet_of_size(carriers, SMALL_PREFIX, start)
+    }
+
+    fn is_first_pool_mostly_free(&self) -> bool {
+        let subnets = OVERLAY_POOLS[0].subnets(LARGE_PREFIX).into_iter().flatten();
+        subnets.filter(|net| !self.has_network_in(*net)).nth(HALF_OF_POOL).is_some()
     }
 
     /// Like [`subnet`](Self::subnet), for the prefix length `len`.
@@ -116,24 +124,29 @@ impl AddressPlan {
     ) -> Option<Subnet> {
         let candidates = carriers.pools().into_iter().flat_map(|pool| {
             let count = len.checked_sub(pool.prefix_len()).map_or(0, |bits| 1 << bits);
-            let all = pool.subnets(len).into_iter().flatten();
-            all.cycle().skip(start % count.max(1)).take(count)
+            let subnets = pool.subnets(len).into_iter().flatten();
+            subnets.cycle().skip(start % count.max(1)).take(count)
         });
         IpNet::V4(self.best(candidates)?).try_into().ok()
     }
 
     /// Returns the first of the candidates that fit best.
     fn best(&self, candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {
-        let mut best = (Fit::Taken, None);
+        let mut best = None;
+        let mut best_fit = Fit::Taken;
         for candidate in candidates.filter(|net| !self.has_network_in(*net)) {
+            // The site's ranges are sorted by fit, so the last overlapping one is the worst.
             let worst = self.site.iter().rfind(|(_, other)| overlaps(candidate.into(), *other));
             match worst.map_or(Fit::Free, |(fit, _)| *fit) {
                 Fit::Free => return Some(candidate),
-                fit if fit < best.0 => best = (fit, Some(candidate)),
+                fit if fit < best_fit => {
+                    best = Some(candidate);
+                    best_fit = fit;
+                }
                 Fit::Summarised | Fit::Pooled | Fit::Taken => {}
             }
         }
-        best.1
+        best
     }
 
     fn has_network_in(&self, range: Ipv4Net) -> bool {
@@ -146,8 +159,13 @@ impl AddressPlan {
 ///
 /// Different names then rarely get the same subnet, and one name still gets the same everywhere.
 pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> {
-    let nodes = || Carriers::All.nodes(cluster);
-    nodes().nth(1).filter(|_| nodes().all(|node| node.supports(Capability::SpreadSubnets)))?;
+    let has_peers = Carriers::All.nodes(cluster).nth(1).is_some();
+    if !has_peers
+        || !Carriers::All.nodes(cluster).all(|node| node.supports(Capability::SpreadSubnets))
+    {
+        return None;
+    }
+
     let start = usize::from(NetworkId::from([0; 16]).digest(name.as_str().as_bytes())[0]);
     AddressPlan::of(cluster, Carriers::All).subnet(cluster, Carriers::All, start % HALF_OF_POOL)
 }
@@ -173,16 +191,10 @@ impl Carriers {
 }
 
 impl Fit {
-    /// Like [`under`](Self::under), but a LAN of `node` is taken however wide it is. A LAN's route is
-    /// the most specific one to one of the node's addresses.
+    /// Like [`under`](Self::under), but a LAN of `node` is taken however wide it is.
     fn on(node: &Node, route: IpNet) -> Self {
-        let is_narrower = |other: &&IpNet| other.prefix_len() > route.prefix_len();
-        let is_on_link = |ip: &IpAddr| {
-            route.contains(ip) && !node.routes.iter().filter(is_narrower).any(|it| it.contains(ip))
-        };
-        let is_lan = || node.routes.contains(&route) && node.addresses.iter().any(is_on_link);
         match Self::under(route) {
-            Self::Summarised if is_lan() => Self::Taken,
+            Self::Summarised if is_lan(node, route) => Self::Taken,
             fit @ (Self::Free | Self::Summarised | Self::Pooled | Self::Taken) => fit,
         }
     }
@@ -197,6 +209,17 @@ impl Fit {
             IpNet::V4(_) | IpNet::V6(_) => Self::Taken,
         }
     }
+}
+
+/// Returns whether `route` is the most specific route to one of the addresses of `node`.
+fn is_lan(node: &Node, route: IpNet) -> bool {
+    let has_narrower_route = |ip: &IpAddr| {
+        node.routes
+            .iter()
+            .any(|other| other.prefix_len() > route.prefix_len() && other.contains(ip))
+    };
+    node.routes.contains(&route)
+        && node.addresses.iter().any(|ip| route.contains(ip) && !has_narrower_route(ip))
 }
 
 fn ranges(node: &Node) -> impl Iterator<Item = SiteRange> {

@@ -60,22 +60,23 @@ pub fn default_mac(
 ) -> MacAddr {
     let is_free = |mac: &MacAddr| {
         let local = state.endpoints.of(network).map(|local| &local.endpoint);
-        let mut all = local.chain(cluster.endpoints(network).map(|placed| placed.endpoint));
-        // An endpoint that has `ip` too is a predecessor whose removal is not visible yet.
-        !all.any(|other| other.mac == *mac && other.ips().all(|own| own != ip))
+        let mut endpoints = local.chain(cluster.endpoints(network).map(|placed| placed.endpoint));
+        // Ignore an endpoint that has `ip` too. It is a predecessor whose removal is not visible yet.
+        !endpoints.any(|other| other.mac == *mac && other.ips().all(|address| address != ip))
     };
+
     let substitutes = (1_u32..).filter_map(|attempt| {
         let [a, b, c, d, e, ..] = network.digest(format!("mac/{ip}/{attempt}").as_bytes());
         MacAddr::try_from([0x02, a, b, c, d, e]).ok()
     });
-    let mut all = [MacAddr::for_address(network, ip)].into_iter().chain(substitutes);
-    all.find(is_free).expect("there are more MAC addresses than endpoints")
+    let mut candidates = [MacAddr::for_address(network, ip)].into_iter().chain(substitutes);
+    candidates.find(is_free).expect("there are more MAC addresses than endpoints")
 }
 
 /// Describes `endpoint` for IPAM. `is_partial` omits the details that Docker reports only after
 /// the container has started.
 pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Predecessor {
-    // The agent adds these labels after the attach.
+    // Leave out the labels that the agent adds after the attach, because a new container lacks them.
     let late = if is_partial { "weft." } else { "weft.engine.shared." };
     let labels: Vec<_> = endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late)).collect();
     let aliases = (!is_partial).then_some(&endpoint.aliases);
@@ -83,13 +84,15 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
 
     // The digest is stored, so it covers the selectors in their stored form.
     let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
-    let selectors =
-        policies.flat_map(|it| [&it.from].into_iter().chain((!it.is_egress()).then_some(&it.to)));
+    let selectors = policies.flat_map(|policy| {
+        [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
+    });
     // Selectors that do not match count too: one that is added later may have matched the predecessor.
     let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
-        let found = selector.matches(cluster.identity(endpoint));
-        (&selector.name, &selector.labels, found != Match::No, found.is_certain())
+        let result = selector.matches(cluster.identity(endpoint));
+        (&selector.name, &selector.labels, result != Match::No, result.is_certain())
     });
+
     Predecessor {
         name: name(endpoint).to_owned(),
         replica: replica(endpoint),
@@ -102,11 +105,13 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
 /// `requesters`, so policies must treat all of them alike.
 pub(crate) fn reclaimable<'a>(
     cluster: &Cluster,
-    (network, space): (NetworkId, &'a State),
+    network: NetworkId,
+    space: &'a State,
     family: Family,
     requesters: &[Requester],
 ) -> Vec<Previous<'a>> {
-    let (mut found, mut treatments) = (Vec::new(), BTreeSet::new());
+    let mut addresses = Vec::new();
+    let mut treatments = BTreeSet::new();
     for requester in requesters {
         let pending = Pending::of(&requester.description.labels);
         let new = predecessor(cluster, &requester.endpoint(network), pending.is_some());
@@ -115,27 +120,30 @@ pub(crate) fn reclaimable<'a>(
             Some(Pending::Aliases) => requester.is_restart && old.description == new.description,
             Some(Pending::All) => requester.is_restart,
         };
+
         let previous = space.previous(family, &new.name, new.replica.as_deref()).into_iter();
-        found.extend(previous.filter(|it| {
-            it.predecessor.selectors == new.selectors || is_unchanged(it.predecessor)
+        addresses.extend(previous.filter(|address| {
+            address.predecessor.selectors == new.selectors || is_unchanged(address.predecessor)
         }));
         treatments.insert(new.selectors);
     }
-    if treatments.len() == 1 { found } else { Vec::new() }
+
+    if treatments.len() == 1 { addresses } else { Vec::new() }
 }
 
 /// Returns the container's name. If that is not a valid or unique DNS label, the endpoint is named
 /// after a short ID, and its first alias is the container's name.
 fn name(endpoint: &Endpoint) -> &str {
-    let own = endpoint.name.as_str();
-    let is_id = own.len() == 12 && own.bytes().all(|byte| byte.is_ascii_hexdigit());
-    endpoint.aliases.first().filter(|_| is_id).map_or(own, |alias| alias.as_str())
+    let name = endpoint.name.as_str();
+    let is_id = name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    endpoint.aliases.first().filter(|_| is_id).map_or(name, |alias| alias.as_str())
 }
 
 /// Returns the identity that outlasts the container's name. Nomad passes no index to CNI plugins,
 /// so the allocations of a group share one identity.
 fn replica(endpoint: &Endpoint) -> Option<String> {
-    let (project, labels) = (endpoint.project()?, &endpoint.labels);
+    let project = endpoint.project()?;
+    let labels = &endpoint.labels;
     if labels.contains_key(NOMAD_JOB) {
         return Some(format!("{project}/{}", endpoint.service.as_ref()?));
     }

@@ -24,11 +24,11 @@ impl Batch {
     /// deny overtakes the allows before it. Its size fits in the room that the record limits
     /// leave for unpublished records.
     pub fn first_of(changes: &[Change]) -> Option<Self> {
-        let mut bytes = 0;
-        let fitting = changes.iter().take_while(|change| {
-            bytes += json_bytes(change);
-            bytes <= MAX_RECORD_BYTES
+        let fitting = changes.iter().scan(0, |bytes, change| {
+            *bytes += json_bytes(change);
+            (*bytes <= MAX_RECORD_BYTES).then_some(change)
         });
+
         match changes.first()? {
             Change::AddPolicy { network, owner, policy } => {
                 let kind = (network, owner, policy.action);
@@ -36,7 +36,9 @@ impl Batch {
                     let Change::AddPolicy { network, owner, policy } = change else { return None };
                     ((network, owner, policy.action) == kind).then(|| policy.clone())
                 }));
-                let (len, network, owner) = (policies.len(), network.to_string(), owner.clone());
+                let len = policies.len();
+                let network = network.to_string();
+                let owner = owner.clone();
                 Some(Self { len, request: Request::AddPolicies { network, policies, owner } })
             }
             Change::RemovePolicy { network, name } => {
@@ -45,7 +47,8 @@ impl Batch {
                     let Change::RemovePolicy { network, name } = change else { return None };
                     ((network, action_in(name)) == kind).then(|| name.clone())
                 }));
-                let (len, network) = (names.len(), network.to_string());
+                let len = names.len();
+                let network = network.to_string();
                 Some(Self { len, request: Request::RemovePolicies { network, names } })
             }
             _ => None,

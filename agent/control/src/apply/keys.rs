@@ -35,14 +35,15 @@ pub(super) fn of_definition(network: &Network) -> Keys {
     let pools = || network.pools.iter();
     let gateways = pools().filter(|pool| pool.gateway != pool.subnet.first_host());
     let aux = pools().flat_map(|pool| &pool.aux).map(|(name, ip)| format!("{name}={ip}"));
-    let mode = macvlan.map(|it| it.mode).filter(|mode| *mode != Default::default());
+    let mode = macvlan.map(|macvlan| macvlan.mode).filter(|mode| *mode != Default::default());
     let options = [
         mtu.map(|mtu| format!("mtu={mtu}")),
         multicast.then(|| "multicast".to_owned()),
         transient.then(|| "transient".to_owned()),
-        macvlan.and_then(|it| it.parent).map(|parent| format!("parent={parent}")),
+        macvlan.and_then(|macvlan| macvlan.parent).map(|parent| format!("parent={parent}")),
         mode.map(|mode| format!("macvlan_mode={mode}")),
     ];
+
     Keys::default()
         .unless_default("driver", network.driver)
         .list("subnet", pools().map(|pool| pool.subnet))
@@ -69,14 +70,18 @@ pub fn of_service(service: &ServiceEntry) -> Keys {
             Some(ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
         }
     };
+
     let mut keys = Keys::default()
         .unless_default("vip", vip)
         .list("port", service.ports.iter().map(port))
         .list("publish", service.published.iter().map(publication));
+
     let options = Options::of(service);
-    keys.0.extend(
-        OPTIONS.iter().filter_map(|it| Some((it.name, it.syntax.format(options.get(it)?)))),
-    );
+    for option in OPTIONS {
+        if let Some(value) = options.get(option) {
+            keys.0.push((option.name, option.syntax.format(value)));
+        }
+    }
     service.check.iter().fold(keys, with_check).labels(&service.labels)
 }
 
@@ -96,6 +101,7 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
         }
         Probe::Engine => keys.unless_default("check", "engine"),
     };
+
     keys.unless_default("check-interval", changed(*interval, default.interval))
         .unless_default("check-timeout", changed(*timeout, default.timeout))
         .unless_default("check-rise", (*rise != default.rise).then_some(*rise))
@@ -132,20 +138,24 @@ fn suffix(protocol: Protocol) -> &'static str {
     }
 }
 
+/// Formats a published port in the short syntax of `--publish` if possible, and else in the long one.
 fn publication(published: &Publication) -> String {
     let Publication { protocol, mode, host_ip, source, proxy_protocol, allow_from, .. } =
         *published;
-    let (port, target) = (published.ports(), published.targets());
+    let port = published.ports();
+    let target = published.targets();
     let Keys(options) = Keys::default()
         .unless_default("protocol", protocol)
         .unless_default("mode", mode)
         .unless_default("host-ip", host_ip)
         .unless_default("source", source)
         .unless_default("proxy-protocol", proxy_protocol.then_some("v2"));
+
     if options.iter().all(|(key, _)| *key == "protocol") && allow_from.is_empty() {
         let target = if port == target { String::new() } else { format!(":{target}") };
         return format!("{port}{target}{}", suffix(protocol));
     }
+
     let mut text = format!("published={port},target={target}");
     for (key, value) in options {
         let _ = write!(text, ",{key}={}", value.as_str().unwrap_or_default());
@@ -194,9 +204,10 @@ impl Keys {
     }
 
     fn labels(self, labels: &Labels) -> Self {
-        let own = labels.iter().filter(|(key, _)| *key != OWNER_LABEL);
-        let own = own.map(|(key, value)| format!("{key}={value}"));
-        // Older releases export the mark, which then parses as a label with the key `weft`.
-        self.list("label", own.filter(|label| !label.starts_with(host_access::LABEL)))
+        let pairs = labels.iter().filter(|(key, _)| *key != OWNER_LABEL);
+        let pairs = pairs.map(|(key, value)| format!("{key}={value}"));
+        // Omit the mark for host access. Older releases export it, and it then parses as a label with
+        // the key `weft`.
+        self.list("label", pairs.filter(|label| !label.starts_with(host_access::LABEL)))
     }
 }

@@ -9,8 +9,7 @@ use std::{
 use serde::Serialize;
 use serde_json::Value;
 use weft_model::{
-    CollectTree as _, DockerMode, Family, Label, Labels, Network, NetworkSettings, Policy,
-    PolicyAction, Publication,
+    DockerMode, Family, Label, Labels, Network, NetworkSettings, Policy, PolicyAction, Publication,
 };
 
 use super::{
@@ -92,16 +91,17 @@ pub fn plan(
                        declared; to do that, apply a file that contains only owner = \"default\"";
         return Err(vec![Problem { line: None, message: message.to_owned() }]);
     }
-    let (steps, undeclared, problems) = Default::default();
+
     let mut planner = Planner {
         manifest,
         current,
         index: Index::new(manifest, current),
         options,
-        steps,
-        undeclared,
-        problems,
+        steps: Vec::new(),
+        undeclared: Vec::new(),
+        problems: Vec::new(),
     };
+
     for entry in &manifest.networks {
         planner.network(entry);
         planner.check_vips(entry);
@@ -110,6 +110,7 @@ pub fn plan(
     for existing in &current.0 {
         planner.prune(existing);
     }
+
     let Planner { mut steps, undeclared, problems, .. } = planner;
     steps.sort_by_key(|(phase, _)| *phase);
     let steps = steps.into_iter().map(|(_, step)| step).collect();
@@ -127,6 +128,7 @@ struct Planner<'a> {
 }
 
 /// The objects of the file and the cluster by name, so that planning takes linear time.
+#[derive(Default)]
 struct Index<'a> {
     entries: BTreeMap<&'a str, &'a NetworkEntry>,
     networks: BTreeMap<&'a Label, &'a Existing>,
@@ -146,23 +148,22 @@ struct Publishers<'a> {
 
 impl<'a> Index<'a> {
     fn new(manifest: &'a Manifest, current: &'a Current) -> Self {
-        let declared = || manifest.networks.iter().flat_map(|it| &it.services).map(|(_, it)| it);
-        let services = current.0.iter().flat_map(|existing| {
-            existing.services.iter().map(|it| ((&existing.network.name, &it.name), it))
-        });
-        let mut declared_ports = Publishers::default();
-        declared().for_each(|service| declared_ports.add(service));
-        Self {
-            entries: manifest
-                .networks
-                .iter()
-                .map(|it| (it.request.name.as_str(), it))
-                .collect_tree(),
-            networks: current.0.iter().map(|it| (&it.network.name, it)).collect_tree(),
-            services: services.collect_tree(),
-            declared: declared().map(|it| (it.network.as_str(), &it.name)).collect_tree(),
-            declared_ports,
+        let mut index = Self::default();
+        for entry in &manifest.networks {
+            index.entries.insert(entry.request.name.as_str(), entry);
+            for (_, service) in &entry.services {
+                index.declared.insert((service.network.as_str(), &service.name));
+                index.declared_ports.add(service);
+            }
         }
+
+        for existing in &current.0 {
+            index.networks.insert(&existing.network.name, existing);
+            for service in &existing.services {
+                index.services.insert((&existing.network.name, &service.name), service);
+            }
+        }
+        index
     }
 }
 
@@ -179,16 +180,18 @@ impl<'a> Publishers<'a> {
 
     /// Returns the services with a port that overlaps `port`.
     fn of(&self, port: &Publication) -> impl Iterator<Item = &'a ServiceEntry> {
-        let near = self.by_port.range(port.port..=port.ports().last).flat_map(|(_, all)| all);
+        let near =
+            self.by_port.range(port.port..=port.ports().last).flat_map(|(_, services)| services);
         near.chain(&self.with_ranges)
             .copied()
-            .filter(|service| service.published.iter().any(|it| clash(it, port)))
+            .filter(|service| service.published.iter().any(|other| clash(other, port)))
     }
 }
 
 impl<'a> Planner<'a> {
+    /// Plans one network of the file, with its settings, services and policies.
     fn network(&mut self, entry: &NetworkEntry) {
-        let (name, line) = (&entry.request.name, Some(entry.place.line));
+        let name = &entry.request.name;
         let existing = self.index.networks.get(name).copied();
         let network = match existing {
             Some(existing) => {
@@ -197,37 +200,21 @@ impl<'a> Planner<'a> {
                 self.docker(entry, &existing.network);
                 existing.network.clone()
             }
-            None => {
-                let mut request = entry.request.clone();
-                self.mark(&mut request.labels);
-                let network = match validate::network(&request) {
-                    Ok(network) => network,
-                    Err(refusal) => return self.problems.push(refused(&entry.place, &refusal)),
-                };
-                // Compose creates a transient network in Docker itself, so `docker` must become
-                // the setting, which gives it only the gateway.
-                let is_setting =
-                    network.options.transient && entry.place.keys.contains_key("docker");
-                if is_setting {
-                    DockerMode::unmark(&mut request.labels);
-                }
-                let created = Network { labels: request.labels.clone(), ..network };
-                let step = Step::new(name, line, Change::CreateNetwork(request));
-                self.steps.push((Phase::Networks, step));
-                if is_setting {
-                    self.docker(entry, &created);
-                }
-                created
-            }
+            None => match self.create_network(entry) {
+                Ok(network) => network,
+                Err(refusal) => return self.problems.push(refused(&entry.place, &refusal)),
+            },
         };
         self.settings(entry, existing);
+
         for (place, service) in &entry.services {
             match validate::extended_service(service, &network) {
                 Ok(()) => self.service(name, place, service.clone()),
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
-        let policies = existing.into_iter().flat_map(|it| &it.policies);
+
+        let policies = existing.into_iter().flat_map(|existing| &existing.policies);
         let policies: Vec<_> = policies.map(|(name, policy)| (name, of_policy(policy))).collect();
         for (place, policy) in &entry.policies {
             match validate::policy(policy.clone(), &network) {
@@ -235,6 +222,29 @@ impl<'a> Planner<'a> {
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
+    }
+
+    /// Plans the creation of a network, and returns the definition that it will have.
+    fn create_network(&mut self, entry: &NetworkEntry) -> Result<Network, Refusal> {
+        let mut request = entry.request.clone();
+        self.mark(&mut request.labels);
+        let network = validate::network(&request)?;
+
+        // Compose creates a transient network in Docker itself. Apply `docker` as a setting instead of
+        // a label, so that the agents only provide the gateway.
+        let is_setting = network.options.transient && entry.place.keys.contains_key("docker");
+        if is_setting {
+            DockerMode::unmark(&mut request.labels);
+        }
+
+        let created = Network { labels: request.labels.clone(), ..network };
+        let step =
+            Step::new(&entry.request.name, Some(entry.place.line), Change::CreateNetwork(request));
+        self.steps.push((Phase::Networks, step));
+        if is_setting {
+            self.docker(entry, &created);
+        }
+        Ok(created)
     }
 
     /// Adds an existing network to Docker. Only `docker = false` undoes that, because a file
@@ -254,9 +264,9 @@ impl<'a> Planner<'a> {
     }
 
     fn settings(&mut self, entry: &NetworkEntry, existing: Option<&Existing>) {
-        let from = existing.map(|it| it.settings.clone()).unwrap_or_default();
+        let from = existing.map(|existing| existing.settings.clone()).unwrap_or_default();
         // Several files can declare services on one network. Only its owner resets omitted keys.
-        let is_owner = existing.is_none_or(|it| self.owns(&it.network.labels));
+        let is_owner = existing.is_none_or(|existing| self.owns(&existing.network.labels));
         let source = |key: &str| {
             if is_owner || entry.place.keys.contains_key(key) { &entry.settings } else { &from }
         };
@@ -264,24 +274,28 @@ impl<'a> Planner<'a> {
             label_ports: source("label-ports").label_ports.clone(),
             docker_api: source("docker-api").docker_api.clone(),
         };
+
         let keys = of_settings(&to).differences(&of_settings(&from));
         if !keys.is_empty() {
-            let (label_ports, docker_api) = (Some(to.label_ports), Some(to.docker_api));
-            let update = UpdateNetwork { label_ports, docker_api };
+            let update = UpdateNetwork {
+                label_ports: Some(to.label_ports),
+                docker_api: Some(to.docker_api),
+            };
             let change = Change::UpdateNetwork { network: entry.request.name.clone(), update };
             let step = Step::new(&entry.request.name, Some(entry.place.line), change);
             self.steps.push((Phase::Settings, step.changing(keys)));
         }
     }
 
+    /// Plans the creation of the service `to`, or the update of the existing one.
     fn service(&mut self, network: &Label, place: &Place, mut to: ServiceEntry) {
         let line = Some(place.line);
-        let Some(from) = self.index.services.get(&(network, &to.name)).map(|it| (*it).clone())
-        else {
+        let Some(from) = self.index.services.get(&(network, &to.name)).copied().cloned() else {
             self.mark(&mut to.labels);
             let step = Step::new(network, line, Change::CreateService(to));
             return self.steps.push((Phase::Services, step));
         };
+
         let is_adopted = self.options.adopt && owner_of(&from).is_none();
         if let Some(owner) = owner_of(&from).or_else(|| is_adopted.then(|| self.manifest.owner())) {
             to.labels.insert(OWNER_LABEL.to_owned(), owner.to_owned());
@@ -289,12 +303,16 @@ impl<'a> Planner<'a> {
         if has_vips(&from.vip, &to.vip) {
             to.vip = from.vip.clone();
         }
+
         let mut keys = of_service(&to).differences(&of_service(&from));
-        keys.extend(is_adopted.then_some("owner"));
+        if is_adopted {
+            keys.push("owner");
+        }
         if keys.is_empty() {
             return;
         }
-        // An update would keep the `allow-from` ranges of a port that no longer has any.
+
+        // Close a port first if it loses all its `allow-from` ranges, because an update would keep them.
         let loses_ranges = |port: &Publication| {
             port.is_restricted()
                 && to.published.iter().any(|new| new.listens_like(port) && !new.is_restricted())
@@ -329,6 +347,7 @@ impl<'a> Planner<'a> {
         self.index.declared_ports.of(port).any(|other| !is_same(other, service))
     }
 
+    /// Plans the addition of `policy`, unless one of the `existing` policies serves in its place.
     fn policy(
         &mut self,
         network: &Label,
@@ -336,18 +355,22 @@ impl<'a> Planner<'a> {
         policy: Policy,
         existing: &[(&Label, Keys)],
     ) {
-        let (owner, adopt, keys) = (self.manifest.owner(), self.options.adopt, of_policy(&policy));
+        let owner = self.manifest.owner();
+        let adopt = self.options.adopt;
+        let keys = of_policy(&policy);
         let copies = existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
         // The owner is part of the name, so adopting a policy replaces it with a copy.
         let (adopted, others): (Vec<_>, Vec<_>) =
             copies.partition(|name| adopt && Policy::owner(name).is_none());
+
         // A named owner gets its own copy of a policy that another file could prune.
-        let counts = |name: &&Label| {
+        let suffices = |name: &&Label| {
             let is_shared = self.manifest.owner.is_none() && adopted.is_empty();
             is_shared || Policy::owner(name).is_none_or(|other| other == owner)
         };
+
         let phase = if policy.action == PolicyAction::Allow { Phase::Allow } else { Phase::Deny };
-        if !others.iter().any(counts) {
+        if !others.iter().any(suffices) {
             let owner = Label::standing_for(owner);
             let change =
                 Change::AddPolicy { network: network.clone(), owner, policy: policy.clone() };
@@ -377,11 +400,15 @@ impl<'a> Planner<'a> {
     fn check_ports(&mut self) {
         let existing = self.current.0.iter().flat_map(|existing| &existing.services);
         let mut earlier = Publishers::default();
-        existing.filter(|it| self.is_left_alone(it)).for_each(|it| earlier.add(it));
+        for service in existing.filter(|service| self.is_left_alone(service)) {
+            earlier.add(service);
+        }
+
         for (place, service) in self.declared() {
             for port in &service.published {
                 if let Some(other) = earlier.of(port).next() {
-                    let (name, network) = (other.name.as_service(), &other.network);
+                    let name = other.name.as_service();
+                    let network = &other.network;
                     let message = format!(
                         "host port {}/{} is also published by service {name} on network {network}",
                         port.ports(),
@@ -403,11 +430,16 @@ impl<'a> Planner<'a> {
         if entry.is_some() {
             return self.undeclared.extend(kept);
         }
+
         if !(self.options.prune && self.owns(&existing.network.labels)) {
             return;
         }
-        let mut kept: Vec<_> = kept.iter().map(|it| format!("{} {}", it.kind, it.name)).collect();
-        kept.extend((existing.endpoints > 0).then(|| "attached containers".to_owned()));
+
+        let mut kept: Vec<_> =
+            kept.iter().map(|object| format!("{} {}", object.kind, object.name)).collect();
+        if existing.endpoints > 0 {
+            kept.push("attached containers".to_owned());
+        }
         if kept.is_empty() {
             let change = Change::RemoveNetwork { network: name.clone() };
             self.steps.push((Phase::RemoveNetworks, Step::new(name, None, change)));
@@ -427,28 +459,30 @@ impl<'a> Planner<'a> {
         existing: &Existing,
         entry: Option<&NetworkEntry>,
     ) -> Vec<Undeclared> {
-        let (network, mut kept) = (&existing.network.name, Vec::new());
+        let network = &existing.network.name;
+        let mut kept = Vec::new();
         for service in &existing.services {
             if self.is_declared(service) {
                 continue;
             }
-            let (name, owner) = (service.name.clone(), owner_of(service));
+
+            let name = service.name.clone();
+            let owner = owner_of(service);
             let is_owned = self.may_remove(owner, entry.is_some());
             if is_owned && self.options.prune {
-                // An update that only released the port would conflict with the removal by a
-                // concurrent run.
+                // Remove the service early if another takes its port. An update that only released the
+                // port would conflict with the removal by a concurrent run.
                 let is_in_the_way = service.published.iter().any(|port| self.moves(service, port));
                 let phase = if is_in_the_way { Phase::ReleasePorts } else { Phase::RemoveServices };
                 let change = Change::RemoveService { network: network.clone(), service: name };
                 self.steps.push((phase, Step::new(network, None, change)));
             } else {
-                let (network, owner) = (network.clone(), owner.map(str::to_owned));
                 kept.push(Undeclared {
                     kind: "service",
-                    network,
+                    network: network.clone(),
                     name,
                     rule: None,
-                    owner,
+                    owner: owner.map(str::to_owned),
                     is_owned,
                     is_audit: false,
                 });
@@ -463,24 +497,37 @@ impl<'a> Planner<'a> {
         existing: &Existing,
         entry: Option<&NetworkEntry>,
     ) -> Vec<Undeclared> {
-        let (network, mut kept) = (&existing.network.name, Vec::new());
+        let network = &existing.network.name;
+        let mut kept = Vec::new();
         let declared = entry.iter().flat_map(|entry| &entry.policies);
         let declared: Vec<_> = declared.map(|(_, policy)| of_policy(policy)).collect();
-        let all = existing.policies.iter();
-        for (name, policy) in all.filter(|(_, policy)| !declared.contains(&of_policy(policy))) {
+
+        for (name, policy) in &existing.policies {
+            if declared.contains(&of_policy(policy)) {
+                continue;
+            }
+
             let owner = Policy::owner(name);
             let is_owned = self.may_remove(owner, entry.is_some());
-            let is_ended =
-                self.manifest.ends.iter().any(|it| (&it.network, &it.name) == (network, name));
+            let is_ended = self
+                .manifest
+                .ends
+                .iter()
+                .any(|audit| (&audit.network, &audit.name) == (network, name));
             if is_ended || is_owned && self.options.prune {
                 let is_allow = policy.action == PolicyAction::Allow;
                 let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
                 self.steps.push((phase, Step::remove_policy(network, name, policy)));
             } else {
-                let (network, name) = (network.clone(), name.clone());
-                let (rule, owner) = (Some(describe(policy)), owner.map(str::to_owned));
-                let (kind, is_audit) = ("policy", policy.audit);
-                kept.push(Undeclared { kind, network, name, rule, owner, is_owned, is_audit });
+                kept.push(Undeclared {
+                    kind: "policy",
+                    network: network.clone(),
+                    name: name.clone(),
+                    rule: Some(describe(policy)),
+                    owner: owner.map(str::to_owned),
+                    is_owned,
+                    is_audit: policy.audit,
+                });
             }
         }
         kept
@@ -525,66 +572,83 @@ pub fn describes(request: &CreateNetwork, network: &Network) -> bool {
 /// Reports the keys of `given` that contradict the existing `network`. Omitted keys match anything.
 fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network) -> Vec<Problem> {
     let mut network = network.clone();
-    // The Docker mode can change.
+    // Copy the requested Docker mode, because it can change and so is no contradiction.
     if let Some(mode) = DockerMode::of(&given.labels) {
         mode.mark(&mut network.labels);
     }
-    let (name, found, mut request) = (&network.name, of_definition(&network), given.clone());
-    // The name of a predefined network cannot be requested.
-    request.name = Label::unique(name.as_str());
-    if !place.keys.contains_key("driver") {
-        request.driver = network.driver;
-    }
-    let is_automatic = |family| match family {
-        Family::V4 => given.subnets.is_empty(),
-        Family::V6 => {
-            let given = &given.subnets;
-            (given.is_empty() || request.ipv6) && given.iter().all(|it| it.family() != Family::V6)
-        }
-    };
-    let subnets = network.pools.iter().map(|pool| pool.subnet);
-    let automatic: Vec<_> = subnets.filter(|subnet| is_automatic(subnet.family())).collect();
-    request.subnets.extend(automatic);
-    let wanted = match validate::network(&request) {
+
+    let actual = of_definition(&network);
+    let wanted = match validate::network(&with_omitted_keys(given, place, &network)) {
         Ok(wanted) => of_definition(&wanted),
         Err(refusal) => return vec![refused(place, &refusal)],
     };
-    let conflicts = |key: &&str| match (wanted.get(key), found.get(key)) {
-        // Container engines add labels, and macvlan networks reserve the host's addresses.
-        (Some(Value::Array(wanted)), Some(Value::Array(found)))
-            if ["label", "aux-address"].contains(key) =>
-        {
-            !wanted.iter().all(|item| found.contains(item))
+
+    let mut problems = Vec::new();
+    for key in wanted.differences(&actual) {
+        let contradicts = match (wanted.get(key), actual.get(key)) {
+            // Accept extra items: engines add labels, and macvlan networks reserve the host's addresses.
+            (Some(Value::Array(wanted)), Some(Value::Array(actual)))
+                if ["label", "aux-address"].contains(&key) =>
+            {
+                !wanted.iter().all(|item| actual.contains(item))
+            }
+            // Count only the explicit key, because a macvlan request without its parent is internal too.
+            (Some(_), _) if key == "internal" => given.internal,
+            (Some(_), _) => true,
+            (None, _) => place.keys.contains_key(key),
+        };
+        if contradicts {
+            problems.push(place.problem(key, cannot_change(&network, key, actual.get(key))));
         }
-        // A macvlan network is internal unless the file repeats its parent.
-        (Some(_), _) if *key == "internal" => given.internal,
-        (Some(_), _) => true,
-        (None, _) => place.keys.contains_key(*key),
-    };
-    let problem = |key: &str| {
-        if key == "encrypted" && !network.encrypted {
-            let update = weft_model::command!("weft network update {} --encrypted", name);
-            let message = format!(
-                "cannot change encrypted of network {name} from a file, because that cannot be \
-                 undone; run `{update}` first"
-            );
-            return place.problem(key, message);
+    }
+    problems
+}
+
+/// Returns `given` with the driver and subnets of `network` where the file leaves them open.
+fn with_omitted_keys(given: &CreateNetwork, place: &Place, network: &Network) -> CreateNetwork {
+    let mut request = given.clone();
+    // Use another name, because validation refuses that of a predefined network.
+    request.name = Label::unique(network.name.as_str());
+    if !place.keys.contains_key("driver") {
+        request.driver = network.driver;
+    }
+
+    let has_v6_subnet = given.subnets.iter().any(|subnet| subnet.family() == Family::V6);
+    for pool in &network.pools {
+        let is_automatic = given.subnets.is_empty()
+            || pool.subnet.family() == Family::V6 && given.ipv6 && !has_v6_subnet;
+        if is_automatic {
+            request.subnets.push(pool.subnet);
         }
-        let found = found.get(key).map_or_else(|| "the default".to_owned(), Value::to_string);
-        let message = format!(
-            "cannot change {key} of network {name} from {found}: a network's definition is fixed; \
-             correct the file, or declare a network with another name"
+    }
+    request
+}
+
+/// Explains why a file cannot change `key` of `network` from its `actual` value.
+fn cannot_change(network: &Network, key: &str, actual: Option<&Value>) -> String {
+    let name = &network.name;
+    if key == "encrypted" && !network.encrypted {
+        let update = weft_model::command!("weft network update {} --encrypted", name);
+        return format!(
+            "cannot change encrypted of network {name} from a file, because that cannot be \
+             undone; run `{update}` first"
         );
-        place.problem(key, message)
-    };
-    wanted.differences(&found).into_iter().filter(conflicts).map(problem).collect()
+    }
+
+    let actual = actual.map_or_else(|| "the default".to_owned(), Value::to_string);
+    format!(
+        "cannot change {key} of network {name} from {actual}: a network's definition is fixed; \
+         correct the file, or declare a network with another name"
+    )
 }
 
 /// Returns whether the `existing` VIPs satisfy the `wanted` ones.
 fn has_vips(existing: &Vip, wanted: &Vip) -> bool {
     match (existing, wanted) {
         (Vip::Addresses(_), Vip::Auto) => true,
-        (Vip::Addresses(all), Vip::Addresses(fixed)) => fixed.iter().all(|ip| all.contains(ip)),
+        (Vip::Addresses(assigned), Vip::Addresses(fixed)) => {
+            fixed.iter().all(|ip| assigned.contains(ip))
+        }
         _ => false,
     }
 }

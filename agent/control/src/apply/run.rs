@@ -51,8 +51,15 @@ pub enum Failure {
 
 impl Run {
     pub fn new(manifest: Manifest, options: Options) -> Self {
-        let (failed, shortest, done) = (None, usize::MAX, Vec::new());
-        Self { manifest, options, is_checked: false, failed, shortest, retries: 0, done }
+        Self {
+            manifest,
+            options,
+            is_checked: false,
+            failed: None,
+            shortest: usize::MAX,
+            retries: 0,
+            done: Vec::new(),
+        }
     }
 
     /// Plans again from `current`, which omits the steps that a concurrent run has made.
@@ -67,6 +74,7 @@ impl Run {
         } else {
             self.retries += 1;
         }
+
         let is_stuck = self.retries > MAX_RETRIES;
         if let Some((step, may_pass)) = self.failed.take()
             && (is_stuck || !may_pass)
@@ -74,6 +82,7 @@ impl Run {
         {
             return Err(Failure::Refused(Box::new(step)));
         }
+
         match plan.steps.first() {
             Some(step) if is_stuck => Err(Failure::Contested(Box::new(step.clone()))),
             _ if !self.is_checked => Ok(Next::Check(plan)),
@@ -84,7 +93,9 @@ impl Run {
 
     /// Records that the dry run accepted all steps.
     pub fn checked(&mut self) {
-        (self.is_checked, self.shortest, self.retries) = (true, usize::MAX, 0);
+        self.is_checked = true;
+        self.shortest = usize::MAX;
+        self.retries = 0;
     }
 
     /// Records that the agent accepted `step`.

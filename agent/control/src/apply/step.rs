@@ -119,9 +119,12 @@ impl Step {
             reset_after: to.reset_after.or(default),
             ..to.into()
         };
+
+        // Reset the options that `to` omits, by sending `null`.
         for field in from.more.0.keys() {
             more.0.entry(field).or_default();
         }
+
         let update = Extended { base, more };
         let change = Change::UpdateService { network: network.clone(), service, update };
         Self::new(network, line, change)

@@ -14,7 +14,10 @@ impl Cluster {
         if require(self, [Capability::PartialIdentity]).is_ok() {
             return Vec::new();
         }
-        endpoints.filter(|it| self.must_withhold(it)).map(|it| it.id).collect()
+        endpoints
+            .filter(|endpoint| self.must_withhold(endpoint))
+            .map(|endpoint| endpoint.id)
+            .collect()
     }
 
     /// Returns whether publishing `endpoint` now could let it bypass a deny policy on an older

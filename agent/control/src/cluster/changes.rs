@@ -15,10 +15,12 @@ pub(super) struct Changes<'a> {
 
 impl<'a> Changes<'a> {
     pub(super) fn between(before: &'a ClusterView, after: &'a ClusterView) -> Self {
-        let members = differences(&before.members, &after.members);
-        let members =
-            Vec::from_iter(members.map(|(_, old, new)| [old, new].map(|it| it.map(Arc::as_ref))));
-        let node = |member: Option<&'a Member>| member.map(|it| (it.liveness, &it.node));
+        let members: Vec<_> = differences(&before.members, &after.members)
+            .map(|(_, old, new)| [old.map(Arc::as_ref), new.map(Arc::as_ref)])
+            .collect();
+
+        let node =
+            |member: Option<&'a Member>| member.map(|member| (member.liveness, &member.node));
         let affects_all = before.stopped != after.stopped
             || before.removed != after.removed
             || before.successors != after.successors

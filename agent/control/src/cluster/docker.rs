@@ -22,7 +22,7 @@ impl Cluster {
     #[doc(hidden)]
     pub fn has_swarm_tasks(&self, network: NetworkId) -> bool {
         let mut endpoints = self.endpoints(network);
-        endpoints.any(|it| it.endpoint.labels.contains_key("com.docker.swarm.service.name"))
+        endpoints.any(|placed| placed.endpoint.labels.contains_key("com.docker.swarm.service.name"))
     }
 
     /// Returns whether every agent creates `network` in Docker.

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use weft_model::{ListingPart, NetworkId, Pending, Prefer};
+use weft_model::{EndpointId, ListingPart, NetworkId, NodeId, Pending, Prefer};
 
 use super::{BackendState, Cluster, Placed, RunState, Tier};
 
@@ -10,7 +10,7 @@ use super::{BackendState, Cluster, Placed, RunState, Tier};
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Standing {
-    /// The state apart from the tier.
+    /// The least usable state that any of its services gives the endpoint, ignoring its tier.
     pub state: RunState,
     /// The tier apart from a pause, which each container has in its listing.
     pub tier: Tier,
@@ -29,8 +29,9 @@ impl Cluster {
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = (Placed<'_>, Vec<Arc<ListingPart>>)> {
-        let all = self.listed_containers(network);
-        let ready = all.filter(|(_, it, _)| it.state.is_ready() && !it.is_spare);
+        let listed = self.listed_containers(network);
+        let ready =
+            listed.filter(|(_, standing, _)| standing.state.is_ready() && !standing.is_spare);
         ready.map(|(placed, _, parts)| (placed, parts))
     }
 
@@ -41,6 +42,43 @@ impl Cluster {
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = (Placed<'_>, Standing, Vec<Arc<ListingPart>>)> {
+        let backends = self.standings_in_services(network);
+        let known = self.endpoints(network).filter(move |placed| {
+            self.reach(network, placed.node).is_up()
+                && Pending::of(&placed.endpoint.labels).is_none()
+        });
+
+        known.filter_map(move |placed| {
+            let id = placed.endpoint.id;
+            let listings = self.member(placed.node)?.listings.get(&network)?;
+            let parts = listings.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| Arc::clone(part));
+
+            let standing = self.standing(&placed, backends.get(&(placed.node, id)));
+            Some((placed, standing, parts.collect()))
+        })
+    }
+
+    /// Combines the drain of an endpoint with its standing in the services that it backs, if any.
+    fn standing(&self, placed: &Placed<'_>, in_services: Option<&Standing>) -> Standing {
+        let tier = match self.condition(placed) {
+            Some(condition) if condition.draining => Tier::of_draining(&self.view, condition),
+            _ => Some(Tier::Regular),
+        };
+
+        match (tier, in_services) {
+            (None, _) => Standing { state: RunState::Stopped, tier: Tier::Regular, is_spare: true },
+            (Some(tier), Some(standing)) => Standing { tier, ..*standing },
+            (Some(tier), None) => {
+                Standing { state: RunState::Running, tier, is_spare: tier == Tier::HostDrained }
+            }
+        }
+    }
+
+    /// Returns the standing of each backend in `network`, without its tier.
+    fn standings_in_services(
+        &self,
+        network: NetworkId,
+    ) -> BTreeMap<(NodeId, EndpointId), Standing> {
         let mut backends = BTreeMap::new();
         for service in self.services(network) {
             for backend in service.backends() {
@@ -54,29 +92,15 @@ impl Cluster {
                         RunState::Stopped
                     }
                 };
-                let (worst, is_spare) =
-                    backends.entry((backend.node, backend.endpoint.id)).or_insert((state, true));
-                *worst = state.max(*worst);
-                *is_spare &= !service.is_used(&backend);
+
+                let unused = Standing { state, tier: Tier::Regular, is_spare: true };
+                let standing =
+                    backends.entry((backend.node, backend.endpoint.id)).or_insert(unused);
+                standing.state = state.max(standing.state);
+                standing.is_spare &= !service.is_used(&backend);
             }
         }
-        let is_known = move |placed: &Placed<'_>| {
-            self.reach(network, placed.node).is_up()
-                && Pending::of(&placed.endpoint.labels).is_none()
-        };
-        self.endpoints(network).filter(is_known).filter_map(move |placed| {
-            let (all, id) = (self.member(placed.node)?.listings.get(&network)?, placed.endpoint.id);
-            let parts = all.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| Arc::clone(part));
-            let drain = self.condition(&placed).filter(|condition| condition.draining);
-            let tier = drain.map_or(Some(Tier::Regular), |it| Tier::of_draining(&self.view, it));
-            let (state, is_spare) = match (tier, backends.get(&(placed.node, id))) {
-                (None, _) => (RunState::Stopped, true),
-                (Some(_), Some(of_services)) => *of_services,
-                (Some(tier), None) => (RunState::Running, tier == Tier::HostDrained),
-            };
-            let standing = Standing { state, tier: tier.unwrap_or_default(), is_spare };
-            Some((placed, standing, parts.collect()))
-        })
+        backends
     }
 }
 

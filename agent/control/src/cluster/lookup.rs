@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use weft_model::{Member, Network, NetworkId, NodeId, parse};
+use weft_model::{Endpoint, Member, Network, NetworkId, NodeId, parse};
 
 pub use super::reference::{Id, Reference};
 use crate::{
@@ -45,10 +45,11 @@ pub fn node<'a>(cluster: &'a Cluster, text: &str) -> Result<&'a Member, Refusal>
 /// Fails if several nodes match.
 pub fn optional_node<'a>(cluster: &'a Cluster, text: &str) -> Result<Option<&'a Member>, Refusal> {
     let wanted = Reference::new(text);
-    let found = cluster.members().filter(|member| {
-        wanted.is_id(member.id) || member.node.as_ref().is_some_and(|its| wanted.is_name(&its.name))
+    let matching = cluster.members().filter(|member| {
+        wanted.is_id(member.id)
+            || member.node.as_ref().is_some_and(|node| wanted.is_name(&node.name))
     });
-    match found.collect::<Vec<_>>().as_slice() {
+    match matching.collect::<Vec<_>>().as_slice() {
         [] => Ok(None),
         [one] => Ok(Some(*one)),
         several => {
@@ -66,34 +67,40 @@ pub fn endpoints<'a>(cluster: &'a Cluster, text: &str) -> Vec<(&'a Network, Plac
     let qualified = whole.as_str().rsplit_once('.');
     let qualified =
         qualified.map(|(name, network)| (Reference::new(name), Reference::new(network)));
-    let mut found = Vec::new();
+
+    let mut matching = Vec::new();
     for network in cluster.networks() {
-        let short = qualified.as_ref().filter(|(_, its)| its.matches(&network.name, network.id));
-        let is_match = |Placed { endpoint, .. }: &Placed<'_>| {
-            let is_called = |wanted: &Reference| {
-                wanted.matches(&endpoint.name, endpoint.id)
-                    || endpoint.aliases.iter().any(|alias| alias.as_str() == wanted.as_str())
-                    || wanted.is_service_of(endpoint)
-            };
-            is_called(&whole)
-                || short.is_some_and(|(name, _)| is_called(name))
-                || endpoint.ips().any(|ip| Some(ip) == address)
-        };
-        let matching = cluster.endpoints(network.id).filter(is_match);
-        found.extend(matching.map(|placed| (network.as_ref(), placed)));
+        let in_network =
+            qualified.as_ref().filter(|(_, suffix)| suffix.matches(&network.name, network.id));
+        for placed in cluster.endpoints(network.id) {
+            let is_match = is_called(placed.endpoint, &whole)
+                || in_network.is_some_and(|(name, _)| is_called(placed.endpoint, name))
+                || placed.endpoint.ips().any(|ip| Some(ip) == address);
+            if is_match {
+                matching.push((network.as_ref(), placed));
+            }
+        }
     }
-    found
+    matching
+}
+
+/// Returns whether `wanted` is the name, ID, alias or `SERVICE.PROJECT` of `endpoint`.
+fn is_called(endpoint: &Endpoint, wanted: &Reference) -> bool {
+    wanted.matches(&endpoint.name, endpoint.id)
+        || endpoint.aliases.iter().any(|alias| alias.as_str() == wanted.as_str())
+        || wanted.is_service_of(endpoint)
 }
 
 /// Returns the node of an endpoint that matches `text`, for the error when it is not on this host.
 pub fn endpoint_node(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Option<NodeId> {
     let wanted = Reference::new(text);
-    let networks = cluster.networks().filter(|its| network.is_none_or(|id| id == its.id));
-    let mut endpoints = networks.flat_map(|its| cluster.endpoints(its.id));
+    let networks =
+        cluster.networks().filter(|candidate| network.is_none_or(|id| id == candidate.id));
+    let mut endpoints = networks.flat_map(|candidate| cluster.endpoints(candidate.id));
     let is_wanted = |Placed { endpoint, .. }: &Placed<'_>| {
         wanted.matches(&endpoint.name, endpoint.id) || wanted.is_service_of(endpoint)
     };
-    endpoints.find(is_wanted).map(|its| its.node)
+    endpoints.find(is_wanted).map(|placed| placed.node)
 }
 
 /// Returns the error for text that matches no node.

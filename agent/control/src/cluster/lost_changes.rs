@@ -32,9 +32,10 @@ impl Cluster {
                 format!("service {}", name.as_service())
             }
         };
-        let services = self.service_records(network).flat_map(|one| describe(one, service));
+        let services = self.service_records(network).flat_map(|record| describe(record, service));
         let policies = self.policy_records(network);
-        let policies = policies.flat_map(|one| describe(one, |name| format!("policy {name}")));
+        let policies =
+            policies.flat_map(|record| describe(record, |name| format!("policy {name}")));
         services.chain(policies).collect()
     }
 }

@@ -46,10 +46,24 @@ pub(crate) struct Absences {
 
 #[derive(Debug)]
 struct Absence {
+    /// The start of the absence, or 0 if the member has not been present in this agent's run.
     since: u64,
     last_seen: u64,
     /// The time at which the member's agent was reached again, if it is running.
     back_since: Option<u64>,
+}
+
+impl Absence {
+    fn observe(&mut self, is_running: bool, now: u64) {
+        if is_running || self.back_since.is_some() {
+            self.last_seen = now;
+        }
+        self.back_since = is_running.then(|| self.back_since.unwrap_or(now));
+    }
+
+    fn has_ended(&self, now: u64) -> bool {
+        self.back_since.is_some_and(|since| since + CONVERGENCE_SECONDS <= now)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -83,29 +97,27 @@ impl Absences {
         now: Now,
     ) {
         let now = now.uptime.as_secs();
-        let absence = |since| Absence { since, last_seen: now, back_since: None };
         for id in known.filter(|id| !self.present.contains(id)) {
-            self.absent.entry(id).or_insert_with(|| absence(0));
+            self.absent.entry(id).or_insert(Absence { since: 0, last_seen: now, back_since: None });
         }
+
+        // A member becomes absent as soon as its agent stops.
         self.present.retain(|id| {
             let is_running = cluster.agent(*id).is_running();
             if !is_running {
-                self.absent.insert(*id, absence(now));
+                self.absent.insert(*id, Absence { since: now, last_seen: now, back_since: None });
             }
             is_running
         });
-        self.absent.retain(|id, absence| {
-            let is_running = cluster.agent(*id).is_running();
-            if is_running || absence.back_since.is_some() {
-                absence.last_seen = now;
-            }
-            absence.back_since = is_running.then(|| absence.back_since.unwrap_or(now));
-            let is_back = absence.back_since.is_some_and(|at| at + CONVERGENCE_SECONDS <= now);
-            if is_back {
+
+        // It becomes present again once its agent has run for long enough to catch up.
+        for (id, absence) in &mut self.absent {
+            absence.observe(cluster.agent(*id).is_running(), now);
+            if absence.has_ended(now) {
                 self.present.insert(*id);
             }
-            !is_back && !cluster.is_node_removed(*id)
-        });
+        }
+        self.absent.retain(|id, absence| !absence.has_ended(now) && !cluster.is_node_removed(*id));
     }
 
     /// Returns the absent members to persist, given those that are `stored` already.
@@ -116,7 +128,7 @@ impl Absences {
         };
         let absent = self.absent.iter();
         absent
-            .filter(|(id, one)| stored.contains(id) || lasts(one))
+            .filter(|(id, absence)| stored.contains(id) || lasts(absence))
             .map(|(id, _)| *id)
             .collect_tree()
     }
@@ -128,11 +140,13 @@ impl Absences {
             let objects = self.networks.entry(id).or_default();
             *objects = Objects { network: objects.network, ..Objects::default() };
         }
+
         for network in cluster.networks() {
             let objects = self.networks.entry(network.id).or_insert_with(|| Objects {
                 network: Created::at(network.created, now),
                 ..Objects::default()
             });
+
             let source = cluster.part(network.id);
             if objects.source.as_ref().map(Arc::as_ptr) != source.map(Arc::as_ptr) {
                 objects.source = source.cloned();
@@ -154,6 +168,7 @@ impl Absences {
     }
 }
 
+/// Makes `times` list exactly the `records`. Known objects keep their creation time.
 fn observe<'a, T: 'a>(
     times: &mut BTreeMap<Label, Created>,
     records: impl Iterator<Item = &'a Revised<T>>,

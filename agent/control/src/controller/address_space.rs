@@ -69,8 +69,16 @@ impl AddressSpaces {
                 None => space.check(&id.short(), *id, node)?,
             }
         }
-        let (writing, released, advanced) = (Vec::new(), false, BTreeMap::new());
-        Ok(Self { node, timing, machines, writing, released, advanced, changed: BTreeSet::new() })
+
+        Ok(Self {
+            node,
+            timing,
+            machines,
+            writing: Vec::new(),
+            released: false,
+            advanced: BTreeMap::new(),
+            changed: BTreeSet::new(),
+        })
     }
 
     /// Steps the IPAM machine of every network that changed or is due.
@@ -88,13 +96,16 @@ impl AddressSpaces {
             if self.advanced.get(&network.id).is_some_and(is_same) {
                 continue;
             }
-            let (node, timing) = (self.node, self.timing);
+
+            let node = self.node;
+            let timing = self.timing;
             let machine = self.machines.entry(network.id).or_insert_with(|| {
                 self.changed.insert(network.id);
                 machine(Arc::clone(network), state, node, timing, now)
                     .expect("stored IPAM state was validated at start-up")
             });
             let step = machine.step(&cluster.space_view(network.id), now);
+
             // Keep stepping while leases are fenced, so that they are reported until their
             // endpoints are gone.
             if step.fenced.is_empty() {
@@ -197,22 +208,10 @@ impl AddressSpaces {
 
     /// Returns this node's address usage in each network, with one entry per address family.
     pub(crate) fn usage(&self, now: u64) -> BTreeMap<NetworkId, Vec<SpaceStatus>> {
-        let rows = |machine: &Ipam| {
-            let families = machine.network().pools.iter().map(|pool| pool.subnet.family());
-            let row = |family| {
-                let usage = machine.usage(family, now);
-                SpaceStatus {
-                    family,
-                    owned: usage.owned as u64,
-                    free: usage.free as u64,
-                    leased: usage.leased as u64,
-                    quarantined: usage.quarantined as u64,
-                    resting: usage.quarantined as u64,
-                }
-            };
-            families.map(row).collect()
-        };
-        self.machines.iter().map(|(id, machine)| (*id, rows(machine))).collect_tree()
+        self.machines
+            .iter()
+            .map(|(id, machine)| (*id, usage_by_family(machine, now)))
+            .collect_tree()
     }
 }
 
@@ -267,6 +266,7 @@ impl Controller {
         self.lease(network, |machine, view, now| machine.reclaim(endpoint, ip, view, now))
     }
 
+    /// Runs `allocate` on the network's machine, and decides whether a failure is worth waiting for.
     fn lease(
         &mut self,
         network: &Network,
@@ -276,6 +276,7 @@ impl Controller {
         let view = cluster.space_view(network.id);
         let machine = self.spaces.of_mut(network.id);
         let machine = machine.expect("IPAM is stepped for every network before allocation");
+
         allocate(machine, &view, self.now.unix).map_err(|why| {
             let message = with_names(cluster, network.id, &why);
             let reason = Refusal::new(RefusalKind::Unavailable, message);
@@ -319,6 +320,23 @@ fn machine(
     Ok(machine)
 }
 
+fn usage_by_family(machine: &Ipam, now: u64) -> Vec<SpaceStatus> {
+    let mut rows = Vec::new();
+    for pool in &machine.network().pools {
+        let family = pool.subnet.family();
+        let usage = machine.usage(family, now);
+        rows.push(SpaceStatus {
+            family,
+            owned: usage.owned as u64,
+            free: usage.free as u64,
+            leased: usage.leased as u64,
+            quarantined: usage.quarantined as u64,
+            resting: usage.quarantined as u64,
+        });
+    }
+    rows
+}
+
 fn holders(machine: &Ipam) -> BTreeSet<EndpointId> {
     machine.leases().map(|lease| lease.endpoint).collect_tree()
 }
@@ -332,10 +350,12 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
     let text = cluster.members().fold(with_remedy(cluster, why), |text, member| {
         text.replace(&member.id.short(), &cluster.node_name(member.id))
     });
+
     let weft_ipam::Refusal::InUse { endpoint: owner, .. } = why else { return text };
-    if let Some(placed) = cluster.endpoints(network).find(|p| p.endpoint.id == *owner) {
+    if let Some(placed) = cluster.endpoints(network).find(|placed| placed.endpoint.id == *owner) {
         return text.replace(&owner.short(), placed.endpoint.name.as_str());
     }
+
     let holds = |view: &ServiceView<'_>| {
         let lease = view.definition().and_then(|service| service.lease);
         lease.is_some_and(|lease| lease.id == *owner)
@@ -356,7 +376,8 @@ fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
     use weft_ipam::Refusal::{HolderUnreachable, InUse, LenderUnreachable};
     let (problem, node) = match why {
         InUse { network, ip, node, endpoint } if !cluster.is_alive(*node) => {
-            let (endpoint, name) = (endpoint.short(), node.short());
+            let endpoint = endpoint.short();
+            let name = node.short();
             let problem = format!(
                 "address {ip} in network {network} is in use by endpoint {endpoint} on node \
                  {name}, which is unreachable"
@@ -370,6 +391,7 @@ fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
         }
         _ => return why.to_string(),
     };
+
     format!(
         "{problem}; if that host will not return, run `{}` on an issuer (see `weft issuer ls`) \
          and try again",

@@ -41,11 +41,13 @@ pub(super) fn wait_for_network(name: &str) -> WaitReason {
 pub(super) fn check_subnets(
     network: &Network,
     ips: &[IpAddr],
-    (field, noun): (&'static str, &str),
+    field: &'static str,
+    noun: &str,
 ) -> Result<(), Refusal> {
     let Some(ip) = ips.iter().find(|ip| network.pool_of(**ip).is_none()) else { return Ok(()) };
     let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.to_string()).collect();
-    let (subnets, name) = (subnets.join(", "), &network.name);
+    let subnets = subnets.join(", ");
+    let name = &network.name;
     let message = format!(
         "{noun} {ip} is outside the subnets ({subnets}) of network {name}; choose an address \
          inside a subnet"
@@ -56,7 +58,8 @@ pub(super) fn check_subnets(
 impl Controller {
     pub(super) fn grant_address(
         &mut self,
-        (id, waited): (EndpointId, Duration),
+        id: EndpointId,
+        waited: Duration,
         network: NetworkId,
         ask: Ask,
         requesters: &[Requester],
@@ -70,8 +73,9 @@ impl Controller {
         };
         let network = self.cache.cluster.network(network).cloned().ok_or_else(gone)?;
         self.check_network(&network)?;
+
         let grant = match ask {
-            Ask::Any(family) => self.allocate_for(&network, (id, waited), family, requesters),
+            Ask::Any(family) => self.allocate_for(&network, id, waited, family, requesters),
             Ask::Fixed(_) => self.allocate(&network, id, ask),
         };
         grant.map(|grant| grant.ip)
@@ -81,7 +85,8 @@ impl Controller {
     /// `Attaching`.
     pub(super) fn grant_endpoint(
         &mut self,
-        (id, waited): (EndpointId, Duration),
+        id: EndpointId,
+        waited: Duration,
         request: &AttachRequest,
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
@@ -94,10 +99,11 @@ impl Controller {
         };
         self.check_network(&network)?;
         self.check_conflicts(&network, request, sandbox)?;
+
         for reservation in reserved {
             self.release(None, *reservation);
         }
-        let addresses = self.addresses(&network, (id, waited), request)?;
+        let addresses = self.addresses(&network, id, waited, request)?;
         let mac = request.mac.unwrap_or_else(|| {
             default_mac(&self.cache.cluster, self.state(), network.id, addresses[0].ip)
         });
@@ -107,11 +113,12 @@ impl Controller {
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
-        // A container engine keeps the first route that it sets. For any other sandbox,
-        // `elect_default_routes` corrects the flag before it is persisted.
-        let is_holder = |it: &LocalEndpoint| it.default_route && it.route_rank().is_some();
+        // A container engine keeps the first route that it sets, so the first endpoint gets the flag.
+        // For any other sandbox, `elect_default_routes` corrects it before it is persisted.
+        let is_holder = |local: &LocalEndpoint| local.default_route && local.route_rank().is_some();
         let default_route =
             may_have_route && !self.state().endpoints.in_sandbox(sandbox).any(is_holder);
+
         let endpoint = Endpoint {
             id,
             network: network.id,
@@ -128,6 +135,7 @@ impl Controller {
         };
         self.check_endpoint_fits(&endpoint)?;
         self.protect_mac(&endpoint);
+
         if default_route {
             self.clear_default_route(sandbox);
         }
@@ -158,6 +166,7 @@ impl Controller {
             .flat_map(|local| &local.ports)
             .map(|port| (port.host_ip, Some(port.host_port), port.container_port, port.protocol))
             .collect_tree();
+
         let is_new = |port: &&PortRequest| {
             !published.contains(&(port.host_ip, port.host_port, port.container_port, port.protocol))
         };
@@ -178,6 +187,7 @@ impl Controller {
                 )
             });
         }
+
         match self.cache.cluster.conflict(network.id) {
             None => Ok(()),
             Some(other) => Err(Refusal::conflict(
@@ -207,7 +217,8 @@ impl Controller {
         let names = (&request.name, service.as_ref());
         let needed = capabilities::of_endpoint(network, names, &request.aliases, &request.labels);
         capabilities::require(&self.cache.cluster, needed)?;
-        check_subnets(network, &request.addresses, ("addresses", "address"))?;
+        check_subnets(network, &request.addresses, "addresses", "address")?;
+
         for local in self.state().endpoints.by_id.values() {
             match self.check_against(local, network, request, sandbox) {
                 Ok(()) => {}
@@ -223,9 +234,10 @@ impl Controller {
                 Err(refusal) => return Err(WaitReason::Refused(refusal)),
             }
         }
-        // An attach in progress may be taking the requested interface name.
-        let is_unnamed = |it: &LocalEndpoint| {
-            it.ifname.is_none() && self.kernel_ops.is_in_flight(it.endpoint.id)
+
+        // Wait for an attach in progress, because it may be taking the requested interface name.
+        let is_unnamed = |local: &LocalEndpoint| {
+            local.ifname.is_none() && self.kernel_ops.is_in_flight(local.endpoint.id)
         };
         if request.ifname.is_some() && self.state().endpoints.in_sandbox(sandbox).any(is_unnamed) {
             let message = "the container is still being attached to another network; try again";
@@ -250,9 +262,11 @@ impl Controller {
         if other.network == network.id && is_named {
             return Err(name_taken(&other.name, &name));
         }
+
         macvlan::check_against(network, other)?;
-        let others = self.state().networks.by_id.get(&other.network);
-        macvlan::check_mac(network, request, other, others)?;
+        let other_network = self.state().networks.by_id.get(&other.network);
+        macvlan::check_mac(network, request, other, other_network)?;
+
         if other.sandbox != *sandbox {
             return Ok(());
         }
@@ -283,7 +297,9 @@ impl Controller {
     fn check_overlap(&self, network: &Network, other: NetworkId) -> Result<(), Refusal> {
         let Some(other) = self.cache.cluster.network(other) else { return Ok(()) };
         for pool in &network.pools {
-            if let Some(same) = other.pools.iter().find(|o| pool.subnet.overlaps(o.subnet.net())) {
+            if let Some(same) =
+                other.pools.iter().find(|existing| pool.subnet.overlaps(existing.subnet.net()))
+            {
                 return Err(Refusal::conflict(
                     "network",
                     format!(
@@ -304,9 +320,13 @@ impl Controller {
         id: EndpointId,
         mac: MacAddr,
     ) -> Result<(), Refusal> {
-        let here =
-            self.state().endpoints.of(network.id).map(|l| (&l.endpoint, self.config.host.me));
-        let there = self.cache.cluster.endpoints(network.id).map(|p| (p.endpoint, p.node));
+        let on_this_host = self
+            .state()
+            .endpoints
+            .of(network.id)
+            .map(|local| (&local.endpoint, self.config.host.me));
+        let published =
+            self.cache.cluster.endpoints(network.id).map(|placed| (placed.endpoint, placed.node));
         let gateway = MacAddr::for_gateway(network.id);
         if mac == gateway {
             return Err(Refusal::conflict(
@@ -317,7 +337,8 @@ impl Controller {
                 ),
             ));
         }
-        let mut others = here.chain(there).filter(|(endpoint, _)| endpoint.id != id);
+
+        let mut others = on_this_host.chain(published).filter(|(endpoint, _)| endpoint.id != id);
         match others.find(|(endpoint, _)| endpoint.mac == mac) {
             None => Ok(()),
             Some((endpoint, node)) => Err(Refusal::conflict(
@@ -337,28 +358,35 @@ impl Controller {
     fn addresses(
         &mut self,
         network: &Network,
-        (id, waited): (EndpointId, Duration),
+        id: EndpointId,
+        waited: Duration,
         request: &Attach,
     ) -> Result<Vec<AddressGrant>, WaitReason> {
         let orphan = self.state().endpoints.orphans.get(&id);
-        let had = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
-        let asked = || request.addresses.iter().chain(&had).copied();
-        let fixed = |family| asked().find(|ip| Family::of(*ip) == family);
-        // Docker configures only the addresses that it names: none for IPv6 if that is disabled.
+        let orphan_ips = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
+        // Allocate only the addresses that Docker names, because it configures no others.
         let is_complete =
             matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();
+
         let Attach { name, aliases, labels, .. } = request.clone();
         let description = Description { name, aliases, service: request.service()?, labels };
         let requesters = [Requester { description, is_restart: false }];
+
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();
-            grants.push(match fixed(family) {
-                // Docker's reservation has recorded whether the address is fixed.
+            let fixed = request
+                .addresses
+                .iter()
+                .chain(&orphan_ips)
+                .copied()
+                .find(|ip| Family::of(*ip) == family);
+            grants.push(match fixed {
+                // Do not mark Docker's address as static. Its reservation has recorded whether it is.
                 Some(ip) if is_complete => self.reclaim(network, id, ip)?,
                 Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
                 None if is_complete => continue,
-                None => self.allocate_for(network, (id, waited), family, &requesters)?,
+                None => self.allocate_for(network, id, waited, family, &requesters)?,
             });
         }
         Ok(grants)
@@ -371,14 +399,17 @@ impl Controller {
         if self.state().networks.uplinks.contains_key(&network.id) {
             return Ok(());
         }
+
         let pool = self.config.host.uplink_pool;
         let capacity = uplink_capacity(pool);
         let aliased =
             self.aliases.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
-        // Networks left in the kernel by a previous identity of this host may still use the lowest
-        // uplink slots.
+
+        // Start in the middle if there are orphans. Networks left in the kernel by a previous identity
+        // of this host may still use the lowest uplink slots.
         let first =
             if self.state().endpoints.orphans.is_empty() { 0 } else { aliased.min(capacity) / 2 };
+
         if self.store.state_mut().networks.allocate_uplink(network.id, capacity, first) {
             return Ok(());
         }

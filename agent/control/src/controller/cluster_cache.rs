@@ -107,31 +107,17 @@ impl ClusterCache {
     /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
     pub(crate) fn set_view(&mut self, me: NodeId, view: Arc<ClusterView>) -> bool {
         let before = mem::replace(&mut self.view, view);
-        let others = |view: &Arc<ClusterView>| {
-            view.members.len() - usize::from(view.members.contains_key(&me))
-        };
-        let is_known = |(id, member): (&NodeId, &Arc<Member>)| {
-            *id == me || before.members.get(id).is_some_and(|known| Arc::ptr_eq(known, member))
-        };
-        let is_new = others(&before) != others(&self.view)
-            || !self.view.members.iter().all(is_known)
-            || before.removed != self.view.removed
-            || before.listed != self.view.listed
-            || before.stopped != self.view.stopped
-            || before.successors != self.view.successors;
-        if is_new {
-            self.peers.forget_heard(&self.view);
-            let is_suspect = |id: &NodeId| {
-                let member = self.view.members.get(id);
-                member.map_or_else(
-                    || self.peers.contains(*id),
-                    |member| member.liveness == Liveness::Suspect,
-                )
-            };
-            self.awaited.retain(is_suspect);
-            self.stale = true;
+        if has_same_peers(&before, &self.view, me) {
+            return false;
         }
-        is_new
+
+        self.peers.forget_heard(&self.view);
+        self.awaited.retain(|id| match self.view.members.get(id) {
+            Some(member) => member.liveness == Liveness::Suspect,
+            None => self.peers.contains(*id),
+        });
+        self.stale = true;
+        true
     }
 
     /// Returns the map from each removed node to the node that inherits its address blocks.
@@ -149,7 +135,8 @@ impl ClusterCache {
         let public = replace(&mut self.own.public, stale, fresh.public);
         let private = replace(&mut self.own.private, stale, fresh.private);
         if !public.is_empty() || !private.is_empty() {
-            (self.member, self.stale) = (None, true);
+            self.member = None;
+            self.stale = true;
         }
         public
     }
@@ -170,6 +157,22 @@ impl ClusterCache {
     }
 }
 
+/// Returns whether two views differ at most in the records of `me`.
+fn has_same_peers(before: &ClusterView, after: &ClusterView, me: NodeId) -> bool {
+    let peer_count =
+        |view: &ClusterView| view.members.len() - usize::from(view.members.contains_key(&me));
+    let has_same_records = peer_count(before) == peer_count(after)
+        && after.members.iter().all(|(id, member)| {
+            *id == me || before.members.get(id).is_some_and(|known| Arc::ptr_eq(known, member))
+        });
+
+    has_same_records
+        && before.removed == after.removed
+        && before.listed == after.listed
+        && before.stopped == after.stopped
+        && before.successors == after.successors
+}
+
 /// Replaces the `stale` ones of `records` with `fresh`, and returns the keys that have changed.
 fn replace(
     records: &mut BTreeMap<Key, Record>,
@@ -181,15 +184,18 @@ fn replace(
         if !stale.has_key(*key) {
             return true;
         }
-        let new = fresh.remove(key);
-        let is_kept = new.is_some();
-        // An equal record stays, so that its endpoints compare by pointer.
-        if new.as_ref() != Some(record) {
+        let Some(new) = fresh.remove(key) else {
             changed.push(*key);
-            new.into_iter().for_each(|new| *record = new);
+            return false;
+        };
+        // An equal record stays, so that its endpoints compare by pointer.
+        if new != *record {
+            changed.push(*key);
+            *record = new;
         }
-        is_kept
+        true
     });
+
     changed.extend(fresh.keys());
     records.extend(fresh);
     changed
@@ -202,17 +208,12 @@ fn without_unused_tombstones(
     state: &LocalState,
     now: u64,
 ) -> Arc<ClusterView> {
-    let is_declared = |id: &NetworkId| {
-        let members = view.members.values().map(|member| (&member.services, &member.policies));
-        members.chain([(&state.services.records, &state.policies)]).any(|(services, policies)| {
-            has_recent(services.get(id), now) || has_recent(policies.get(id), now)
-        })
-    };
     let records = view.members.values().flat_map(|member| &member.networks);
     let unused = records.filter(|(_, record)| **record == NetworkRecord::Unused);
     let mut used: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect_tree();
     let active = state.endpoints.networks();
-    used.retain(|id| active.contains(id) || is_declared(id));
+    used.retain(|id| active.contains(id) || has_recent_declaration(&view, state, id, now));
+
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
         *record == NetworkRecord::Unused && used.contains(id)
     };
@@ -226,9 +227,24 @@ fn without_unused_tombstones(
     view
 }
 
+/// Returns whether any node has recently written a service or policy of `network`.
+fn has_recent_declaration(
+    view: &ClusterView,
+    state: &LocalState,
+    network: &NetworkId,
+    now: u64,
+) -> bool {
+    let published = view.members.values().map(|member| (&member.services, &member.policies));
+    let stored = (&state.services.records, &state.policies);
+    published.chain([stored]).any(|(services, policies)| {
+        has_recent(services.get(network), now) || has_recent(policies.get(network), now)
+    })
+}
+
 fn has_recent<T>(records: Option<&BTreeMap<Label, Revised<T>>>, now: u64) -> bool {
     let mut records = records.into_iter().flat_map(BTreeMap::values);
-    records.any(|one| one.defined().is_some() && one.revision.abs_diff(now) < RECENT_SECONDS)
+    records
+        .any(|record| record.defined().is_some() && record.revision.abs_diff(now) < RECENT_SECONDS)
 }
 
 impl Controller {
@@ -248,12 +264,14 @@ impl Controller {
             let unused = networks.removed.keys().filter(|id| cluster.is_unused(**id)).copied();
             networks.unused.extend(unused.collect::<Vec<_>>());
         }
+
         // Undo the removal of an unused network if a node attached a container to it concurrently.
         let unused = self.store.state().networks.unused.iter();
         let used = unused.filter(|id| !cluster.is_removed(**id));
         for id in used.copied().collect::<Vec<_>>() {
             self.store.state_mut().networks.forget_removal(id);
         }
+
         self.cache.cluster = cluster;
         self.replicate();
         self.allocate_uplinks();

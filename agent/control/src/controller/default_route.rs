@@ -55,13 +55,15 @@ impl Routes {
         now: Duration,
     ) {
         match (self.sent.values_mut().find(|sent| sent.route == *route), outcome) {
-            // The operation was outdated, and may have overwritten a later one.
+            // The operation was outdated and may have overwritten a later one, so send the routes again.
             (None, _) => self.invalidate(&route.id),
             (Some(sent), Ok(())) => sent.failures = 0,
             (Some(sent), Err(error)) => {
-                // The first failure often means that an interface has just been deleted.
+                // Retry sooner after the first failure, which often means that an interface has just
+                // been deleted.
                 let pause = if sent.failures == 0 { RETRY_DELAY / 10 } else { RETRY_DELAY };
-                (sent.error, sent.retry_at) = (error, Some(now + pause));
+                sent.error = error;
+                sent.retry_at = Some(now + pause);
                 sent.failures = sent.failures.saturating_add(1);
             }
         }
@@ -82,21 +84,27 @@ impl Controller {
         if self.routes.elected.replace(revision) == Some(revision) {
             return;
         }
+
         let endpoints = &self.state().endpoints;
-        let (mut changed, mut rerouted) = (Vec::new(), BTreeSet::new());
-        for all in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
-            let sandbox = &all[0].endpoint.sandbox;
-            let holder = best(all.iter().copied()).map(|local| local.endpoint.id);
-            let mut is_rerouted = all.len() > 1 || endpoints.rerouted.contains(sandbox);
-            for local in all {
+        let mut changed = Vec::new();
+        let mut rerouted = BTreeSet::new();
+        for siblings in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
+            let sandbox = &siblings[0].endpoint.sandbox;
+            let holder = best(siblings.iter().copied()).map(|local| local.endpoint.id);
+            let mut is_rerouted = siblings.len() > 1 || endpoints.rerouted.contains(sandbox);
+            for local in siblings {
                 if local.default_route != (holder == Some(local.endpoint.id)) {
                     changed.push((local.endpoint.id, !local.default_route));
-                    // Release 0.2.0 could leave a sandbox's only endpoint without the route.
+                    // Set the route now, because release 0.2.0 could leave a sandbox's only endpoint
+                    // without it.
                     is_rerouted |= local.state == EndpointState::Attached;
                 }
             }
-            rerouted.extend(is_rerouted.then(|| sandbox.clone()));
+            if is_rerouted {
+                rerouted.insert(sandbox.clone());
+            }
         }
+
         if endpoints.rerouted != rerouted {
             self.store.state_mut().endpoints.rerouted = rerouted;
         }
@@ -108,21 +116,8 @@ impl Controller {
     /// Sends the routes that have changed or are due for a retry. Skips a sandbox while one of its
     /// interfaces is being created or deleted.
     pub(super) fn emit_default_routes(&mut self) {
-        let endpoints = &self.state().endpoints;
-        let mut wanted = Vec::new();
-        if !endpoints.rerouted.is_empty() {
-            for all in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
-                let is_busy = all.iter().any(|it| self.kernel_ops.is_in_flight(it.endpoint.id));
-                if endpoints.rerouted.contains(&all[0].endpoint.sandbox) && !is_busy {
-                    let route = |local: &&LocalEndpoint| {
-                        Some((local.endpoint.id, self.default_route(local, all)?))
-                    };
-                    wanted.extend(all.iter().filter(|it| self.is_connected(it)).filter_map(route));
-                }
-            }
-        }
         let mut before = mem::take(&mut self.routes.sent);
-        for (id, route) in wanted {
+        for (id, route) in self.wanted_routes() {
             let mut sent = before.remove(&id).filter(|sent| sent.route == route).unwrap_or(Sent {
                 route,
                 failures: 0,
@@ -136,28 +131,48 @@ impl Controller {
         }
     }
 
+    /// Returns the routes of the connected endpoints in each rerouted sandbox that is not busy.
+    fn wanted_routes(&self) -> Vec<(EndpointId, DefaultRoute)> {
+        let endpoints = &self.state().endpoints;
+        if endpoints.rerouted.is_empty() {
+            return Vec::new();
+        }
+
+        let mut wanted = Vec::new();
+        for siblings in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
+            let is_busy =
+                siblings.iter().any(|local| self.kernel_ops.is_in_flight(local.endpoint.id));
+            if is_busy || !endpoints.rerouted.contains(&siblings[0].endpoint.sandbox) {
+                continue;
+            }
+
+            for local in siblings.iter().filter(|local| self.is_connected(local)) {
+                if let Some(route) = self.default_route(local, siblings) {
+                    wanted.push((local.endpoint.id, route));
+                }
+            }
+        }
+        wanted
+    }
+
     /// Returns the default routes that use `local` once it is connected, or `None` if there are
-    /// none. `all` holds the endpoints of its sandbox.
+    /// none. `siblings` holds all endpoints of its sandbox.
     pub(super) fn default_route(
         &self,
         local: &LocalEndpoint,
-        all: &[&LocalEndpoint],
+        siblings: &[&LocalEndpoint],
     ) -> Option<DefaultRoute> {
         let id = local.endpoint.id;
-        let (mut gateways, mut displaced) = (self.gateways_of(local), Vec::new());
+        let mut gateways = self.gateways_of(local);
+        let mut displaced = Vec::new();
         if local.is_routed_by_engine() {
             gateways.retain(|_| local.default_route);
         } else {
-            gateways.retain(|gateway| {
-                let competing = all.iter().copied().filter(|it| {
-                    (it.endpoint.id == id || self.is_connected(it))
-                        && it.endpoint.ips().any(|ip| Family::of(ip) == Family::of(*gateway))
-                });
-                best(competing).is_some_and(|it| it.endpoint.id == id)
-            });
-            let others = all.iter().filter(|it| it.endpoint.id != id);
-            displaced.extend(others.flat_map(|it| self.gateways_of(it)));
+            gateways.retain(|gateway| self.wins_route(id, Family::of(*gateway), siblings));
+            let others = siblings.iter().filter(|other| other.endpoint.id != id);
+            displaced.extend(others.flat_map(|other| self.gateways_of(other)));
         }
+
         (!gateways.is_empty()).then(|| DefaultRoute {
             sandbox: local.sandbox.clone(),
             id: local.endpoint.sandbox.clone(),
@@ -167,9 +182,20 @@ impl Controller {
         })
     }
 
+    /// Returns whether the endpoint `id` outranks its connected `siblings` that have `family`.
+    fn wins_route(&self, id: EndpointId, family: Family, siblings: &[&LocalEndpoint]) -> bool {
+        let competing = siblings
+            .iter()
+            .copied()
+            .filter(|local| local.endpoint.id == id || self.is_connected(local))
+            .filter(|local| local.endpoint.ips().any(|ip| Family::of(ip) == family));
+        best(competing).is_some_and(|winner| winner.endpoint.id == id)
+    }
+
     /// Clears the default-route flag of the endpoints in `sandbox`, whose engine has chosen another.
     pub(super) fn clear_default_route(&mut self, sandbox: &SandboxId) {
-        let holders = self.state().endpoints.in_sandbox(sandbox).filter(|it| it.default_route);
+        let holders =
+            self.state().endpoints.in_sandbox(sandbox).filter(|local| local.default_route);
         for id in holders.map(|local| local.endpoint.id).collect::<Vec<_>>() {
             self.local_mut(id).default_route = false;
         }
@@ -180,17 +206,18 @@ impl Controller {
     }
 
     fn gateways_of(&self, local: &LocalEndpoint) -> Vec<IpAddr> {
-        let mut all = self.endpoint_network(local).map_or_else(Vec::new, gateway_ips);
-        all.retain(|gateway| local.endpoint.ips().any(|ip| ip.is_ipv4() == gateway.is_ipv4()));
-        all
+        let mut gateways = self.endpoint_network(local).map_or_else(Vec::new, gateway_ips);
+        gateways.retain(|gateway| local.endpoint.ips().any(|ip| ip.is_ipv4() == gateway.is_ipv4()));
+        gateways
     }
 }
 
 /// Sorts the endpoints by sandbox, without those whose routes a container engine sets.
 fn by_sandbox(endpoints: &Endpoints) -> Vec<&LocalEndpoint> {
-    let mut all = Vec::from_iter(endpoints.by_id.values().filter(|it| !it.is_routed_by_engine()));
-    all.sort_by_key(|local| &local.endpoint.sandbox);
-    all
+    let mut sorted =
+        Vec::from_iter(endpoints.by_id.values().filter(|local| !local.is_routed_by_engine()));
+    sorted.sort_by_key(|local| &local.endpoint.sandbox);
+    sorted
 }
 
 fn is_same_sandbox(one: &&LocalEndpoint, other: &&LocalEndpoint) -> bool {

@@ -14,7 +14,7 @@ impl Controller {
         target: &DrainTarget,
         draining: bool,
     ) -> Result<BTreeSet<EndpointId>, Refusal> {
-        let found = match target {
+        let endpoints = match target {
             DrainTarget::Endpoint(id) => {
                 self.state().endpoints.get(*id).ok_or_else(|| unknown(*id))?;
                 BTreeSet::from([*id])
@@ -27,8 +27,8 @@ impl Controller {
                 return Ok(self.state().endpoints.by_id.keys().copied().collect_tree());
             }
         };
-        self.store.state_mut().endpoints.drain(&found, draining);
-        Ok(found)
+        self.store.state_mut().endpoints.drain(&endpoints, draining);
+        Ok(endpoints)
     }
 
     /// Drains those of `endpoints` that exist for the next `seconds`, in place of an earlier period.

@@ -70,10 +70,13 @@ impl DryRun {
             node: host.node.clone(),
             orphans: Default::default(),
         };
+
         let mut core = Controller::restore(config, start, Now { unix: now.unix, ..Now::default() })
             .expect("the state comes from a running controller");
-        (core.cache, core.host) = (cache, host);
-        (core.store.changes, core.outputs.mode) = (Changes::all(), Mode::RecordsOnly);
+        core.cache = cache;
+        core.host = host;
+        core.store.changes = Changes::all();
+        core.outputs.mode = Mode::RecordsOnly;
         Self { core, now, requests: 0 }
     }
 
@@ -100,6 +103,8 @@ impl DryRun {
         if let Some(outcome) = self.request(change.clone(), inspect) {
             return outcome;
         }
+
+        // The request is waiting. No peer can delegate a VIP to the copy, so try again without one.
         if self.core.is_warming_up() || self.cluster().running().count() > 1 {
             self.step(Event::Cancelled(RequestId(self.requests)), inspect);
             if let Change::CreateService(service) = &mut change {
@@ -111,6 +116,8 @@ impl DryRun {
                 return outcome;
             }
         }
+
+        // Let the request time out, to get the reason for its wait.
         self.now.uptime += DELEGATION_DEADLINE;
         self.step(Event::Tick, inspect).transpose().map(drop)
     }
@@ -131,7 +138,8 @@ impl DryRun {
 
     /// Applies `event` and its consequences. Returns the response to the last request, if any.
     fn step(&mut self, event: Event, inspect: Inspect<'_>) -> Option<Result<Answer, Refusal>> {
-        let (mut events, mut outcome) = (VecDeque::from([event]), None);
+        let mut events = VecDeque::from([event]);
+        let mut outcome = None;
         while let Some(event) = events.pop_front() {
             for effect in self.core.step(self.now, event) {
                 match effect {

@@ -6,6 +6,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    net::IpAddr,
     time::Duration,
 };
 
@@ -17,7 +18,7 @@ use weft_model::{
 use super::{
     Controller,
     event::{AttachWork, KernelResult, KernelWork},
-    pending::Waiter,
+    pending::{Operation, Waiter},
 };
 use crate::{
     projection::gateway_ips,
@@ -33,7 +34,7 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_secs(10);
 #[derive(Debug, Default)]
 pub(crate) struct KernelOps {
     /// Operations that start once the endpoint's state change is on disk.
-    due: BTreeMap<EndpointId, QueuedOp>,
+    due: BTreeMap<EndpointId, Operation>,
     in_flight: BTreeSet<EndpointId>,
     /// Attached endpoints whose port has disappeared, with the uptime of the next reconnect
     /// attempt.
@@ -51,13 +52,7 @@ pub(crate) struct KernelOps {
     pub(super) parents: Option<BTreeSet<InterfaceName>>,
 }
 
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-enum QueuedOp {
-    Attach,
-    Detach,
-}
-
-impl QueuedOp {
+impl Operation {
     /// Returns whether this operation applies to an endpoint in `state`. Attaching an `Attached`
     /// endpoint reconnects it.
     fn fits(self, state: EndpointState) -> bool {
@@ -76,7 +71,7 @@ impl KernelOps {
         for (id, local) in &state.endpoints.by_id {
             match local.state {
                 EndpointState::Attaching | EndpointState::Detaching => {
-                    work.due.insert(*id, QueuedOp::Detach);
+                    work.due.insert(*id, Operation::Detach);
                 }
                 EndpointState::Attached if ports.contains(id) => {}
                 EndpointState::Attached => drop(work.lost.insert(*id, Duration::ZERO)),
@@ -86,7 +81,7 @@ impl KernelOps {
     }
 
     pub(super) fn attach(&mut self, endpoint: EndpointId) {
-        self.due.insert(endpoint, QueuedOp::Attach);
+        self.due.insert(endpoint, Operation::Attach);
     }
 
     /// Records the end of an attach. If the port disappeared meanwhile, only a resync can show
@@ -149,7 +144,8 @@ impl Controller {
     /// Starts a check of whether the endpoint's sandbox still exists.
     pub(super) fn check_sandbox(&mut self, id: EndpointId) {
         let Some(local) = self.state().endpoints.get(id) else { return };
-        let (sandbox, sandbox_id) = (local.sandbox.clone(), local.endpoint.sandbox.clone());
+        let sandbox = local.sandbox.clone();
+        let sandbox_id = local.endpoint.sandbox.clone();
         self.kernel(KernelWork::CheckSandbox { endpoint: id, sandbox, id: sandbox_id });
     }
 
@@ -160,11 +156,13 @@ impl Controller {
         self.check_sandbox(id);
     }
 
+    /// Reconnects a lost endpoint if its sandbox `exists`, and otherwise detaches it.
     fn finish_sandbox(&mut self, id: EndpointId, exists: bool) {
         self.record_sandbox_check(id, exists);
         if self.state().endpoints.get(id).is_none() || !self.kernel_ops.is_lost(id) {
             return;
         }
+
         let (name, network) = self.log_names(id);
         if exists {
             tracing::warn!(
@@ -178,6 +176,7 @@ impl Controller {
         }
     }
 
+    /// Handles the endpoints and orphans whose port is not among the `present` ones.
     fn finish_list(&mut self, present: &BTreeMap<NetworkId, BTreeSet<EndpointId>>) {
         let is_there = |local: &LocalEndpoint| {
             let ports = present.get(&local.endpoint.network);
@@ -187,6 +186,7 @@ impl Controller {
         let missing = endpoints.filter(|local| !is_there(local)).map(|local| local.endpoint.id);
         let orphans = self.state().endpoints.orphans.keys().copied();
         let gone = orphans.filter(|id| !present.values().any(|ports| ports.contains(id)));
+
         let missing: Vec<_> = missing.chain(gone).collect();
         for endpoint in missing {
             self.port_gone(endpoint);
@@ -206,11 +206,12 @@ impl Controller {
         if local.state == EndpointState::Detaching {
             return;
         }
+
         self.local_mut(id).state = EndpointState::Detaching;
         self.remember_addresses(id);
         self.kernel_ops.lost.remove(&id);
         self.kernel_ops.reconnect_errors.remove(&id);
-        self.kernel_ops.due.insert(id, QueuedOp::Detach);
+        self.kernel_ops.due.insert(id, Operation::Detach);
         self.refuse_attach(
             id,
             &Refusal::new(
@@ -224,7 +225,7 @@ impl Controller {
     /// queued.
     fn refuse_attach(&mut self, id: EndpointId, refusal: &Refusal) {
         let queued = self.requests.take_attached(id);
-        for request in self.requests.take_waiters(id, true).into_iter().chain(queued) {
+        for request in self.requests.take_waiters(id, Operation::Attach).into_iter().chain(queued) {
             self.answer(request, Err(refusal.clone()));
         }
     }
@@ -239,11 +240,12 @@ impl Controller {
                 self.mark_lost(id);
             }
         }
+
         let detaching = self.state().endpoints.by_id.values();
         let detaching = detaching.filter(|local| local.state == EndpointState::Detaching);
         let ids = detaching.map(|local| local.endpoint.id);
         let stuck: Vec<_> = ids.filter(|id| !self.kernel_ops.is_in_flight(*id)).collect();
-        self.kernel_ops.due.extend(stuck.into_iter().map(|id| (id, QueuedOp::Detach)));
+        self.kernel_ops.due.extend(stuck.into_iter().map(|id| (id, Operation::Detach)));
         self.start_kernel_work();
     }
 
@@ -252,21 +254,24 @@ impl Controller {
     pub(super) fn start_kernel_work(&mut self) {
         self.emit_default_routes();
         for (id, due) in mem::take(&mut self.kernel_ops.due) {
-            let state = |state: &LocalState| state.endpoints.get(id).map(|local| local.state);
-            if !state(self.state()).is_some_and(|state| due.fits(state)) {
+            let fits = |state: &LocalState| {
+                state.endpoints.get(id).is_some_and(|local| due.fits(local.state))
+            };
+            if !fits(self.state()) {
                 continue;
             }
-            let is_written = state(self.store.durable()).is_some_and(|state| due.fits(state));
+            let is_written = fits(self.store.durable());
             if !is_written || self.must_wait(id, due) {
                 self.kernel_ops.due.insert(id, due);
                 continue;
             }
+
             self.kernel_ops.in_flight.insert(id);
             self.routes.invalidate(&self.store.state().endpoints.by_id[&id].endpoint.sandbox);
             let local = &self.state().endpoints.by_id[&id];
             let work = match due {
-                QueuedOp::Attach => KernelWork::Attach(Box::new(self.attach_work(local))),
-                QueuedOp::Detach => {
+                Operation::Attach => KernelWork::Attach(Box::new(self.attach_work(local))),
+                Operation::Detach => {
                     KernelWork::Detach { network: local.endpoint.network, endpoint: id }
                 }
             };
@@ -276,13 +281,13 @@ impl Controller {
 
     /// Returns whether a running operation delays `op`. An attach waits for its whole sandbox,
     /// because its interface name and routes depend on the other endpoints there.
-    fn must_wait(&self, id: EndpointId, op: QueuedOp) -> bool {
+    fn must_wait(&self, id: EndpointId, op: Operation) -> bool {
         let sandbox = |id| self.state().endpoints.get(id).map(|local| &local.endpoint.sandbox);
         match op {
-            QueuedOp::Attach => {
+            Operation::Attach => {
                 self.kernel_ops.in_flight.iter().any(|other| sandbox(*other) == sandbox(id))
             }
-            QueuedOp::Detach => self.kernel_ops.is_in_flight(id),
+            Operation::Detach => self.kernel_ops.is_in_flight(id),
         }
     }
 
@@ -311,6 +316,7 @@ impl Controller {
         let Some(network) = network.filter(|_| local.state == EndpointState::Attached) else {
             return;
         };
+
         match self.check_mac(&network, id, mac) {
             Ok(()) => self.local_mut(id).endpoint.mac = mac,
             Err(refusal) => {
@@ -327,7 +333,10 @@ impl Controller {
     pub(super) fn log_names(&self, id: EndpointId) -> (Option<String>, Option<String>) {
         let endpoint = self.state().endpoints.get(id).map(|local| &local.endpoint);
         let network = endpoint.and_then(|endpoint| self.cache.cluster.network(endpoint.network));
-        (endpoint.map(|it| it.name.to_string()), network.map(|it| it.name.to_string()))
+        (
+            endpoint.map(|endpoint| endpoint.name.to_string()),
+            network.map(|network| network.name.to_string()),
+        )
     }
 
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
@@ -335,6 +344,7 @@ impl Controller {
         // If a detach began while the attach was running, the detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
+
         let (name, network) = self.log_names(id);
         match outcome {
             Ok(attached) => {
@@ -344,11 +354,12 @@ impl Controller {
                 local.ifname = Some(attached.ifname);
                 local.state = EndpointState::Attached;
                 tracing::info!(name, network, endpoint = %id, "endpoint attached");
-                // All requesters have cancelled, so no client would ever detach this endpoint.
+
+                // Detach the endpoint if all requesters have cancelled, because no client ever would.
                 if self.requests.is_abandoned(id) {
                     return self.begin_detach(id);
                 }
-                for request in self.requests.take_waiters(id, true) {
+                for request in self.requests.take_waiters(id, Operation::Attach) {
                     self.answer(request, Ok(Answer::Endpoint(id)));
                 }
             }
@@ -374,6 +385,7 @@ impl Controller {
     fn finish_detach(&mut self, id: EndpointId, outcome: Result<(), Refusal>) {
         self.kernel_ops.in_flight.remove(&id);
         self.kernel_ops.gone_in_flight.remove(&id);
+
         let (name, network) = self.log_names(id);
         if outcome.is_ok()
             && let Some(local) = self.store.end(id)
@@ -388,7 +400,8 @@ impl Controller {
                 "failed to detach endpoint; will retry"
             );
         }
-        for request in self.requests.take_waiters(id, false) {
+
+        for request in self.requests.take_waiters(id, Operation::Detach) {
             match &outcome {
                 Ok(()) => self.answer_done(request),
                 Err(refusal) => self.answer(request, Err(refusal.clone())),
@@ -402,44 +415,54 @@ impl Controller {
     }
 
     fn attach_work(&self, local: &LocalEndpoint) -> AttachWork {
-        let (endpoint, network) = (&local.endpoint, self.endpoint_network(local));
-        let all: Vec<_> = self.state().endpoints.in_sandbox(&endpoint.sandbox).collect();
-        let route = self.default_route(local, &all);
+        let endpoint = &local.endpoint;
+        let network = self.endpoint_network(local);
+        let siblings: Vec<_> = self.state().endpoints.in_sandbox(&endpoint.sandbox).collect();
+        let route = self.default_route(local, &siblings);
         let gateways = network.map_or_else(Vec::new, gateway_ips);
-        let prefix = |ip| {
-            let whole = if Family::of(ip) == Family::V4 { 32 } else { 128 };
-            let pool = network.and_then(|network| network.pool_of(ip));
-            Prefix { ip, len: pool.map_or(whole, |pool| pool.subnet.prefix_len()) }
-        };
+
         let spec = AttachSpec {
             network: endpoint.network,
             endpoint: endpoint.id,
-            sandbox: match &local.sandbox {
-                Sandbox::Pid(pid) => weft_desired::Sandbox::Pid(*pid),
-                Sandbox::Path(path) => weft_desired::Sandbox::Path(path.clone()),
-                // The container engine moves the interface only on the first attach, so a reconnect
-                // must move it directly.
-                Sandbox::Engine(path) if local.state == EndpointState::Attached => {
-                    weft_desired::Sandbox::Path(path.clone())
-                }
-                Sandbox::Engine(_) => weft_desired::Sandbox::Engine,
-                Sandbox::Host => weft_desired::Sandbox::Host,
-            },
+            sandbox: kernel_sandbox(local),
             ifname: local.ifname.clone(),
             mac: endpoint.mac,
-            addresses: endpoint.ips().map(prefix).collect(),
+            addresses: endpoint.ips().map(|ip| with_prefix_len(ip, network)).collect(),
             gateways: route.as_ref().map_or_else(Vec::new, |route| route.gateways.clone()),
             mtu: None,
         };
+
         let has_gateway = network.is_some_and(|network| network.driver.has_gateway());
         let is_named_by_weft = matches!(local.sandbox, Sandbox::Pid(_) | Sandbox::Path(_));
-        let reserved = all.iter().filter(|_| is_named_by_weft && local.ifname.is_none());
+        let reserved = siblings.iter().filter(|_| is_named_by_weft && local.ifname.is_none());
         AttachWork {
             spec,
             default_route: route.filter(|route| !route.displaced.is_empty()),
-            reserved_ifnames: reserved.filter_map(|it| it.ifname.clone()).collect_tree(),
+            reserved_ifnames: reserved.filter_map(|sibling| sibling.ifname.clone()).collect_tree(),
             resolvers: if has_gateway { gateways } else { Vec::new() },
             endpoint: local.clone(),
         }
+    }
+}
+
+/// Returns `ip` with the prefix length of its subnet, or as a single address if that is unknown.
+fn with_prefix_len(ip: IpAddr, network: Option<&Network>) -> Prefix {
+    let single = if Family::of(ip) == Family::V4 { 32 } else { 128 };
+    let pool = network.and_then(|network| network.pool_of(ip));
+    Prefix { ip, len: pool.map_or(single, |pool| pool.subnet.prefix_len()) }
+}
+
+/// Returns the place to which the data plane moves the interface of `local`.
+fn kernel_sandbox(local: &LocalEndpoint) -> weft_desired::Sandbox {
+    match &local.sandbox {
+        Sandbox::Pid(pid) => weft_desired::Sandbox::Pid(*pid),
+        Sandbox::Path(path) => weft_desired::Sandbox::Path(path.clone()),
+        // The container engine moves the interface only on the first attach, so a reconnect must move
+        // it directly.
+        Sandbox::Engine(path) if local.state == EndpointState::Attached => {
+            weft_desired::Sandbox::Path(path.clone())
+        }
+        Sandbox::Engine(_) => weft_desired::Sandbox::Engine,
+        Sandbox::Host => weft_desired::Sandbox::Host,
     }
 }

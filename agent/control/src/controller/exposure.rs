@@ -21,8 +21,8 @@ impl Controller {
     /// Attaches the host to `network`. Succeeds without changes if the host is already attached
     /// with the requested addresses.
     pub(super) fn expose(&mut self, request: RequestId, network: String, ips: Vec<IpAddr>) {
-        let found = self.cache.cluster.find_network(&network);
-        let present = found.and_then(|found| self.exposure(found.id));
+        let present =
+            self.cache.cluster.find_network(&network).and_then(|network| self.exposure(network.id));
         let present = present.filter(|local| local.state != EndpointState::Detaching);
         let Some(local) = present else {
             let attach = Attach {
@@ -43,14 +43,16 @@ impl Controller {
                 AttachRequest { attach, sandbox: HOST_SANDBOX.to_owned(), reserved: Vec::new() };
             return self.enqueue(request, PendingRequest::Attach(Box::new(attach)));
         };
-        let (id, state) = (local.endpoint.id, local.state);
-        let own: Vec<_> = local.endpoint.ips().collect();
-        if let Some(other) = ips.into_iter().find(|ip| !own.contains(ip)) {
-            let own: Vec<_> = own.iter().map(ToString::to_string).collect();
+
+        let id = local.endpoint.id;
+        let state = local.state;
+        let assigned: Vec<_> = local.endpoint.ips().collect();
+        if let Some(other) = ips.into_iter().find(|ip| !assigned.contains(ip)) {
+            let assigned: Vec<_> = assigned.iter().map(ToString::to_string).collect();
             let message = format!(
                 "cannot expose network {network} with address {other}: this host is already \
                  attached as {}; run `{}` first",
-                own.join(", "),
+                assigned.join(", "),
                 command!("weft hide {}", network)
             );
             self.answer(request, Err(Refusal::conflict("addresses", message)));

@@ -1,6 +1,9 @@
 //! Tracks floating addresses, which containers move between themselves, as keepalived does.
 
+use std::net::IpAddr;
+
 use weft_desired::Status;
+use weft_model::{EndpointId, MacAddr, Network, NetworkId};
 
 use super::Controller;
 use crate::{
@@ -14,18 +17,19 @@ impl Controller {
         for reading in readings.iter().filter(|reading| reading.contradicts_claim()) {
             let FloatingReading { endpoint: id, ip, claim, is_assigned } = *reading;
             let Some(local) = self.state().endpoints.get(id) else { continue };
-            // An announcement since the reading is the newer evidence.
+            // Skip the reading if the endpoint has announced the address in the meantime.
             if local.endpoint.floating.get(&ip).copied() != claim {
                 continue;
             }
+
             let corrected = if is_assigned {
                 ASSIGNED
             } else {
-                let all = self.cache.cluster.endpoints(local.endpoint.network);
-                let claims = all.filter_map(|placed| placed.endpoint.floating.get(&ip).copied());
+                let claims = self.floating_claims(local.endpoint.network, ip);
                 let last = claims.filter(|claim| *claim < ASSIGNED).max();
                 next_revision(last, 0).min(ASSIGNED - 1)
             };
+
             let (name, network) = self.log_names(id);
             tracing::info!(
                 name, network, endpoint = %id, %ip, is_assigned,
@@ -42,31 +46,49 @@ impl Controller {
         for (id, status) in &self.host.data_plane.networks {
             let Some(network) = self.cache.cluster.network(*id) else { continue };
             let old = before.networks.get(id).map(|status| &status.seen.floating);
-            let is_new = |ip, mac| old.is_none_or(|old| old.get(ip) != Some(mac));
-            for (ip, mac) in status.seen.floating.iter().filter(|(ip, mac)| is_new(*ip, *mac)) {
-                let mut own = self.state().endpoints.of(*id).map(|local| &local.endpoint);
-                let by = own.find(|endpoint| {
-                    endpoint.mac == *mac && endpoint.may_take(network).any(|own| own == *ip)
-                });
-                let Some(endpoint) = by else { continue };
+            for (ip, mac) in &status.seen.floating {
+                if old.is_some_and(|old| old.get(ip) == Some(mac)) {
+                    continue;
+                }
+                let Some(endpoint) = self.announcer(network, *ip, *mac) else { continue };
+
                 let holder = self.cache.cluster.floating(network).remove(ip).flatten();
                 // An announcement in the first status after start-up may predate another endpoint's
                 // claim, so it never displaces a holder.
-                if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint.id) {
+                if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint) {
                     continue;
                 }
-                // Claims on unreachable nodes count too, because those nodes may return.
-                let all = self.cache.cluster.endpoints(*id);
-                let claims = all.filter_map(|placed| placed.endpoint.floating.get(ip).copied());
-                let latest = claims.fold(ASSIGNED, u64::max);
-                taken.push((endpoint.id, *ip, next_revision(Some(latest), self.now.unix)));
+
+                let latest = self.floating_claims(*id, *ip).fold(ASSIGNED, u64::max);
+                taken.push((endpoint, *ip, next_revision(Some(latest), self.now.unix)));
             }
         }
-        for (id, ip, at) in &taken {
+
+        for (id, ip, claim) in &taken {
             let (name, network) = self.log_names(*id);
             tracing::info!(name, network, endpoint = %id, %ip, "endpoint claimed a floating address");
-            self.local_mut(*id).endpoint.floating.insert(*ip, *at);
+            self.local_mut(*id).endpoint.floating.insert(*ip, *claim);
         }
         !taken.is_empty()
+    }
+
+    /// Returns the local endpoint with `mac`, if it may take the floating address `ip`.
+    fn announcer(&self, network: &Network, ip: IpAddr, mac: MacAddr) -> Option<EndpointId> {
+        self.state()
+            .endpoints
+            .of(network.id)
+            .map(|local| &local.endpoint)
+            .find(|endpoint| {
+                endpoint.mac == mac && endpoint.may_take(network).any(|permitted| permitted == ip)
+            })
+            .map(|endpoint| endpoint.id)
+    }
+
+    /// Returns all claims to `ip`. Those on unreachable nodes count too, because the nodes may return.
+    fn floating_claims(&self, network: NetworkId, ip: IpAddr) -> impl Iterator<Item = u64> {
+        self.cache
+            .cluster
+            .endpoints(network)
+            .filter_map(move |placed| placed.endpoint.floating.get(&ip).copied())
     }
 }

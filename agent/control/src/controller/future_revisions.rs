@@ -15,27 +15,43 @@ const MAX_AHEAD_SECONDS: u64 = 366 * 86_400;
 /// Returns `view` without the revisions that are too far ahead of `now`, or `None` if there are no
 /// such revisions.
 pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<ClusterView>> {
-    let last = now.saturating_add(MAX_AHEAD_SECONDS);
-    let has_future_revisions = |member: &Member| {
-        let services = member.services.values().flat_map(BTreeMap::values);
-        let policies = member.policies.values().flat_map(BTreeMap::values);
-        let endpoints = member.endpoints.values().flat_map(BTreeMap::values);
-        let taken = endpoints.flat_map(|endpoint| endpoint.floating.values().copied());
-        let revisions = services.map(|one| one.revision).chain(policies.map(|one| one.revision));
-        revisions.chain(taken).any(|revision| revision > last)
-    };
+    let limit = now.saturating_add(MAX_AHEAD_SECONDS);
+
     let mut accepted = None;
-    for (id, member) in view.members.iter().filter(|(_, member)| has_future_revisions(member)) {
-        let mut member = Member::clone(member);
-        member.services.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
-        member.policies.values_mut().for_each(|all| all.retain(|_, one| one.revision <= last));
-        for endpoint in member.endpoints.values_mut().flat_map(BTreeMap::values_mut) {
-            Arc::make_mut(endpoint).floating.retain(|_, taken| *taken <= last);
+    for (id, member) in &view.members {
+        if revisions(member).any(|revision| revision > limit) {
+            let view = accepted.get_or_insert_with(|| ClusterView::clone(view));
+            view.members.insert(*id, Arc::new(up_to(member, limit)));
         }
-        let view = accepted.get_or_insert_with(|| ClusterView::clone(view));
-        view.members.insert(*id, Arc::new(member));
     }
     accepted.map(Arc::new)
+}
+
+/// Returns the revisions of a member's services, policies and floating address claims.
+fn revisions(member: &Member) -> impl Iterator<Item = u64> {
+    let services = member.services.values().flat_map(BTreeMap::values);
+    let policies = member.policies.values().flat_map(BTreeMap::values);
+    let endpoints = member.endpoints.values().flat_map(BTreeMap::values);
+
+    services
+        .map(|record| record.revision)
+        .chain(policies.map(|record| record.revision))
+        .chain(endpoints.flat_map(|endpoint| endpoint.floating.values().copied()))
+}
+
+/// Returns `member` without the revisions above `limit`.
+fn up_to(member: &Member, limit: u64) -> Member {
+    let mut member = member.clone();
+    for services in member.services.values_mut() {
+        services.retain(|_, record| record.revision <= limit);
+    }
+    for policies in member.policies.values_mut() {
+        policies.retain(|_, record| record.revision <= limit);
+    }
+    for endpoint in member.endpoints.values_mut().flat_map(BTreeMap::values_mut) {
+        Arc::make_mut(endpoint).floating.retain(|_, claim| *claim <= limit);
+    }
+    member
 }
 
 #[cfg(test)]

@@ -55,48 +55,51 @@ fn choose(
     owner: impl Fn(&HostPort) -> Option<String>,
 ) -> Result<Vec<PublishedPort>, WaitReason> {
     let mut chosen = Vec::new();
-    let mut own: BTreeMap<(Protocol, u16), Vec<HostPort>> = BTreeMap::new();
-    let mut unseen = BTreeSet::new();
+    let mut chosen_places: BTreeMap<(Protocol, u16), Vec<HostPort>> = BTreeMap::new();
+    let mut to_scan = BTreeSet::new();
     for request in requests {
         let PortRequest { host_ip, container_port, protocol, .. } = *request;
-        let candidates = candidates(request);
-        let mut found = None;
-        let mut reason = None;
-        for host_port in candidates.clone() {
-            let places: Vec<_> = host_ports(host_ip, protocol, host_port).collect();
-            let others = own.get(&(protocol, host_port)).into_iter().flatten();
-            let meets = |place: &HostPort| others.clone().any(|other| overlap(other, place));
-            let conflict = places.iter().find_map(|place| {
-                let owner = if meets(place) {
-                    Some("another port mapping of this container".to_owned())
-                } else {
-                    owner(place)
-                };
-                match (owner, scan.of(place)) {
-                    (Some(owner), _) => Some(taken(place, &owner)),
-                    (None, PortUse::Taken(why)) => Some(why.to_owned()),
-                    (None, PortUse::Free | PortUse::Unknown) => None,
-                }
-            });
-            match conflict {
-                None => {
-                    found = Some((host_port, places));
-                    break;
-                }
-                Some(why) => reason = Some(why),
+        let (host_port, places) = first_free(request, scan, |place| {
+            let mut earlier = chosen_places.get(&(protocol, place.port)).into_iter().flatten();
+            if earlier.any(|other| overlap(other, place)) {
+                Some("another port mapping of this container".to_owned())
+            } else {
+                owner(place)
             }
-        }
-        let Some((host_port, places)) = found else {
-            return Err(none_free(&candidates, reason).into());
-        };
+        })?;
+
+        // Scan the following candidates too, in case a process has bound this one.
         if places.iter().any(|place| scan.of(place) == PortUse::Unknown) {
-            let ahead = (host_port..=*candidates.end()).take(SCAN_BATCH);
-            unseen.extend(ahead.flat_map(|port| host_ports(host_ip, protocol, port)));
+            let ahead = (host_port..=*candidates(request).end()).take(SCAN_BATCH);
+            to_scan.extend(ahead.flat_map(|port| host_ports(host_ip, protocol, port)));
         }
-        own.entry((protocol, host_port)).or_default().extend(places);
+
+        chosen_places.entry((protocol, host_port)).or_default().extend(places);
         chosen.push(PublishedPort { host_ip, host_port, container_port, protocol });
     }
-    if unseen.is_empty() { Ok(chosen) } else { Err(WaitReason::PortsUnknown(unseen)) }
+
+    if to_scan.is_empty() { Ok(chosen) } else { Err(WaitReason::PortsUnknown(to_scan)) }
+}
+
+/// Returns the first port number for `request` that is not known to be in use, with its host ports.
+fn first_free(
+    request: &PortRequest,
+    scan: &PortScan,
+    owner: impl Fn(&HostPort) -> Option<String>,
+) -> Result<(u16, Vec<HostPort>), Refusal> {
+    let mut conflict = None;
+    for number in candidates(request) {
+        let places: Vec<_> = host_ports(request.host_ip, request.protocol, number).collect();
+        conflict = places.iter().find_map(|place| match (owner(place), scan.of(place)) {
+            (Some(owner), _) => Some(taken(place, &owner)),
+            (None, PortUse::Taken(why)) => Some(why.to_owned()),
+            (None, PortUse::Free | PortUse::Unknown) => None,
+        });
+        if conflict.is_none() {
+            return Ok((number, places));
+        }
+    }
+    Err(none_free(&candidates(request), conflict))
 }
 
 fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
@@ -107,7 +110,8 @@ fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
 }
 
 fn none_free(candidates: &RangeInclusive<u16>, reason: Option<String>) -> Refusal {
-    let (first, last) = (candidates.start(), candidates.end());
+    let first = candidates.start();
+    let last = candidates.end();
     let why = reason.unwrap_or_else(|| format!("port range {first}-{last} is empty"));
     let message = if first == last {
         why
@@ -139,6 +143,7 @@ fn check(network: &Network, request: &PortRequest) -> Result<(), Refusal> {
             ),
         );
     }
+
     if request.container_port == 0 || request.host_port == Some(0) {
         return refuse("ports", "invalid port 0: expected a port from 1 to 65535");
     }

@@ -42,10 +42,11 @@ impl<'a> Candidates<'a> {
     /// and the nodes that follow the network's id in id order. Part of the wire format.
     pub(super) fn keepers(&self, network: NetworkId, block_owners: &[NodeId]) -> Keepers<'a> {
         let start = NodeId::from(*network.as_bytes());
-        let all = &self.cluster.view.members;
-        let ring = all.range(start..).chain(all.range(..start));
-        let owners = block_owners.iter().filter_map(|id| all.get(id));
+        let by_id = &self.cluster.view.members;
+        let ring = by_id.range(start..).chain(by_id.range(..start));
+        let owners = block_owners.iter().filter_map(|id| by_id.get(id));
         let others = ring.filter(|(id, _)| !block_owners.contains(id)).map(|(_, member)| member);
+
         let candidates = owners.chain(others).filter(|member| self.includes(member));
         let members: Vec<&Member> = candidates.take(KEEPERS).map(AsRef::as_ref).collect();
         let includes_me = members.iter().any(|member| member.id == self.me);

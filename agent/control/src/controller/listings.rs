@@ -1,4 +1,5 @@
-//! Stores the listings of local containers and the project list, so that a restarted agent publishes them at once.
+//! Stores the listings of local containers and the project list, so that a restarted agent publishes
+//! them at once.
 
 use std::sync::Arc;
 
@@ -29,6 +30,7 @@ impl Controller {
             );
             Refusal::new(RefusalKind::Invalid, message)
         })?;
+
         if self.state().listings.get(&id) == parts.as_ref() {
             return Ok(());
         }
@@ -41,14 +43,15 @@ impl Controller {
         Ok(())
     }
 
-    pub(super) fn set_project_list(&mut self, own: &ProjectList) -> Result<(), Refusal> {
-        let parts = (*own != ProjectList::default())
-            .then(|| split(own, project_list::ENDPOINT))
+    pub(super) fn set_project_list(&mut self, projects: &ProjectList) -> Result<(), Refusal> {
+        let parts = (*projects != ProjectList::default())
+            .then(|| split(projects, project_list::ENDPOINT))
             .transpose();
         let parts = parts.map_err(|bytes| {
             let message = format!("they take {bytes} bytes (the limit is {})", Listing::MAX_BYTES);
             Refusal::new(RefusalKind::Invalid, message)
         })?;
+
         if self.state().listings.get(&project_list::ENDPOINT) != parts.as_ref() {
             let listings = &mut self.store.state_mut().listings;
             listings.remove(&project_list::ENDPOINT);
@@ -59,13 +62,15 @@ impl Controller {
 
     /// Deletes the listings of removed endpoints, and of networks whose Docker API is off.
     pub(super) fn drop_stale_listings(&mut self) {
-        let (state, warming_up) = (self.state(), self.is_warming_up());
+        let state = self.state();
+        let warming_up = self.is_warming_up();
         let is_stale = |id: &EndpointId| {
             state.endpoints.get(*id).is_none_or(|local| {
                 let settings = self.cache.cluster.settings(local.endpoint.network);
                 settings.docker_api.is_none() && !warming_up
             })
         };
+
         let of_endpoints =
             state.listings.keys().copied().filter(|id| *id != project_list::ENDPOINT);
         let stale: Vec<EndpointId> = of_endpoints.filter(is_stale).collect();

@@ -24,14 +24,15 @@ impl Controller {
             None => None,
             Some(name) => Some(self.find_network(name)?),
         };
+
         let reference = Reference::new(text);
         let endpoints = self.state().endpoints.by_id.values();
-        let found: BTreeSet<EndpointId> = endpoints
+        let matching: BTreeSet<EndpointId> = endpoints
             .filter(|local| wanted.is_none_or(|network| network == local.endpoint.network))
             .filter(|local| reference.matches(&local.endpoint.name, local.endpoint.id))
             .map(|local| local.endpoint.id)
             .collect_tree();
-        if found.is_empty() { Err(self.not_found_locally(text, wanted)) } else { Ok(found) }
+        if matching.is_empty() { Err(self.not_found_locally(text, wanted)) } else { Ok(matching) }
     }
 
     pub(super) fn find_network(&self, name: &str) -> Result<NetworkId, Refusal> {
@@ -43,9 +44,9 @@ impl Controller {
         text: &str,
         network: Option<&str>,
     ) -> Result<EndpointId, Refusal> {
-        let found: Vec<_> = self.find_all_local(text, network)?.into_iter().collect();
-        match found.as_slice() {
-            [one] => Ok(*one),
+        let matching: Vec<_> = self.find_all_local(text, network)?.into_iter().collect();
+        match matching.as_slice() {
+            [id] => Ok(*id),
             several => {
                 let endpoints = several.iter().filter_map(|id| self.state().endpoints.get(*id));
                 let networks = endpoints.map(|local| self.network_name(local.endpoint.network));
@@ -91,6 +92,7 @@ impl Controller {
         if is_taken {
             return Err(name_taken(&description.name, &self.network_name(network)));
         }
+
         let endpoint = &mut self.local_mut(id).endpoint;
         let Description { name, aliases, service, labels } = description;
         endpoint.name = name;

@@ -31,10 +31,10 @@ pub(super) fn check_mac(
     network: &Network,
     request: &Attach,
     other: &Endpoint,
-    others: Option<&Network>,
+    other_network: Option<&Network>,
 ) -> Result<(), Refusal> {
     let parent = |network: &Network| network.options.macvlan?.parent;
-    let shared = parent(network).filter(|own| others.and_then(parent) == Some(*own));
+    let shared = parent(network).filter(|name| other_network.and_then(parent) == Some(*name));
     match (shared, request.mac) {
         (Some(parent), Some(mac)) if mac == other.mac && other.network != network.id => {
             Err(Refusal::conflict(

@@ -40,15 +40,17 @@ impl Controller {
 
     pub(super) fn finish_parent(&mut self, id: RequestId, outcome: Result<Vec<IpAddr>, Refusal>) {
         let Some((_, request)) = self.kernel_ops.parents_checked.remove(&id) else { return };
-        let defined =
-            outcome.and_then(|own| self.define(&definition::reserve_host_addresses(request, &own)));
+        let defined = outcome.and_then(|host_ips| {
+            self.define(&definition::reserve_host_addresses(request, &host_ips))
+        });
         let created = defined.map(|network| Answer::Network(self.add_network(network)));
         self.answer(id, created);
     }
 
     fn define(&mut self, request: &CreateNetwork) -> Result<Network, Refusal> {
         let fresh = self.fresh_network_id();
-        let (me, cluster) = (self.config.host.me, &self.cache.cluster);
+        let me = self.config.host.me;
+        let cluster = &self.cache.cluster;
         let request = definition::with_subnet_by_name(request, cluster);
         let network = definition::define(&request, fresh, me, cluster, self.now.unix)?;
         capabilities::require(cluster, capabilities::of_network(&network))?;
@@ -59,7 +61,8 @@ impl Controller {
     /// Creates the predefined host-local `bridge` network.
     pub(super) fn create_default_bridge(&mut self) -> Result<(), Refusal> {
         let fresh = self.fresh_network_id();
-        let (me, cluster) = (self.config.host.me, &self.cache.cluster);
+        let me = self.config.host.me;
+        let cluster = &self.cache.cluster;
         let network = define_default_bridge(fresh, me, cluster, self.now.unix)?;
         self.add_network(network);
         Ok(())
@@ -98,6 +101,7 @@ impl Controller {
         if network.options.transient {
             self.keep_network(&network)?;
         }
+
         tracing::info!(network = %network.name, %id, "network encrypted");
         self.store.state_mut().networks.by_id.insert(id, network);
         self.cache.invalidate();
@@ -106,7 +110,7 @@ impl Controller {
 
     pub(super) fn remove_network(&mut self, network: &str, force: bool) -> Result<(), Refusal> {
         let id = self.find_network(network)?;
-        let found =
+        let network =
             self.cache.cluster.network(id).cloned().expect("the network was just looked up");
         let users = self.users(id);
         if !force && !users.is_empty() {
@@ -115,17 +119,18 @@ impl Controller {
                 format!(
                     "cannot remove network {}: it is in use by {}; detach the endpoints first, \
                      or run `{}`",
-                    found.name,
+                    network.name,
                     users.join(", "),
-                    command!("weft network rm --force {}", found.name)
+                    command!("weft network rm --force {}", network.name)
                 ),
             ));
         }
+
         let deleted: Vec<_> = self.cache.cluster.declarations(id).map(Label::as_str).collect();
-        tracing::info!(network = %found.name, %id, ?deleted, "network removed");
+        tracing::info!(network = %network.name, %id, ?deleted, "network removed");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
-        if found.driver.is_local() {
+        if network.driver.is_local() {
             networks.ended.insert(id);
         } else {
             networks.removed.insert(id, now);
@@ -142,17 +147,22 @@ impl Controller {
         let Some(network) = cluster.network(id).filter(|network| network.options.transient) else {
             return;
         };
-        // An older node would keep the network, and then disable the next one with the same name.
+
+        // Keep the network beside an older node. That node would not remove it, and would then disable
+        // the next network with the same name.
         if capabilities::require(cluster, [Capability::TransientNetworks]).is_err() {
             return;
         }
+
         let is_reserved = self.spaces.of(id).is_some_and(|space| space.leases().next().is_some());
-        // A revived network would come back without the tombstones of its services and policies.
+        // Wait until every member has seen the removal of its services and policies. A revived network
+        // would come back without their tombstones.
         let is_declared =
             cluster.declarations(id).next().is_some() || self.has_unsettled_removals(id);
         if is_reserved || is_declared || !self.users(id).is_empty() {
             return;
         }
+
         tracing::info!(network = %network.name, %id, "removed unused network");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
@@ -165,16 +175,16 @@ impl Controller {
     /// published yet.
     fn users(&self, network: NetworkId) -> Vec<String> {
         let me = self.config.host.me;
-        let here = self.cache.cluster.node_name(me);
-        let others = self.cache.cluster.endpoints(network).filter(|placed| placed.node != me).map(
-            |placed| (placed.endpoint.name.clone(), self.cache.cluster.node_name(placed.node)),
-        );
-        self.state()
-            .endpoints
-            .of(network)
-            .map(|local| (local.endpoint.name.clone(), here.clone()))
-            .chain(others)
-            .map(|(name, node)| format!("{name} on {node}"))
+        let cluster = &self.cache.cluster;
+
+        let local = self.state().endpoints.of(network).map(|local| (&local.endpoint, me));
+        let remote = cluster
+            .endpoints(network)
+            .filter(|placed| placed.node != me)
+            .map(|placed| (placed.endpoint, placed.node));
+        local
+            .chain(remote)
+            .map(|(endpoint, node)| format!("{} on {}", endpoint.name, cluster.node_name(node)))
             .collect()
     }
 
@@ -184,13 +194,10 @@ impl Controller {
         let state = self.state();
         let present = state.spaces.keys().chain(state.networks.uplinks.keys()).copied();
         let present = present.chain(state.endpoints.networks());
-        let is_kept = |id: &NetworkId| {
-            let Networks { removed, unused, .. } = &state.networks;
-            let is_new = |at: &u64| at.saturating_add(UNUSED_GRACE_SECONDS) > self.now.unix;
-            unused.contains(id) && removed.get(id).is_some_and(is_new)
-        };
-        let is_removed = |id: &NetworkId| self.cache.cluster.is_removed(*id) && !is_kept(id);
-        let removed: BTreeSet<NetworkId> = present.filter(is_removed).collect_tree();
+        let removed: BTreeSet<NetworkId> = present
+            .filter(|id| self.cache.cluster.is_removed(*id) && !self.may_be_revived(*id))
+            .collect_tree();
+
         for id in removed {
             let endpoints: Vec<_> =
                 self.state().endpoints.of(id).map(|local| local.endpoint.id).collect();
@@ -204,11 +211,21 @@ impl Controller {
                 self.spaces.remove(id);
             }
         }
+
         if !self.state().networks.ended.is_empty() {
             self.store.state_mut().forget_ended();
         }
         self.expire_network_tombstones();
         self.release_parents();
+    }
+
+    /// Returns whether a network was removed as unused so recently that an attach may still undo that.
+    fn may_be_revived(&self, id: NetworkId) -> bool {
+        let Networks { removed, unused, .. } = &self.state().networks;
+        unused.contains(&id)
+            && removed
+                .get(&id)
+                .is_some_and(|since| since.saturating_add(UNUSED_GRACE_SECONDS) > self.now.unix)
     }
 
     /// Deletes the VLAN interfaces that weft created for networks that no longer exist. A later

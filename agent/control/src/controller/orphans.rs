@@ -16,11 +16,12 @@ impl Controller {
         let mut missing = Vec::new();
         for (id, orphan) in orphans {
             let Some(space) = self.spaces.of(orphan.network) else { continue };
-            let has =
+            let is_leased =
                 |ip| space.leases().any(|lease| lease.endpoint == *id && lease.grant.ip == ip);
-            let ips = orphan.ips.iter().copied().filter(|ip| !has(*ip));
+            let ips = orphan.ips.iter().copied().filter(|ip| !is_leased(*ip));
             missing.extend(ips.map(|ip| (*id, orphan.network, ip)));
         }
+
         for (id, network, ip) in missing {
             if let Some(network) = self.cache.cluster.network(network).cloned() {
                 // Allocation fails until the previous identity is removed, because the address is

@@ -36,9 +36,8 @@ pub(crate) struct Outputs {
     services: ServicesProjection,
     names: NamesProjection,
     /// The inputs of the last DNS directory.
-    resolved: Option<(Sources, Applied)>,
-    /// The uptime of the last reconcile pass, and whether that pass ran during warm-up.
-    settled: (Duration, bool),
+    resolved: Option<(Sources, Vec<Applied>)>,
+    pub(super) last_pass: Pass,
     /// Networks kept in the kernel without local containers, with the uptime at which each became
     /// idle.
     unused: BTreeMap<NetworkId, Duration>,
@@ -48,6 +47,13 @@ pub(crate) struct Outputs {
     exited: BTreeSet<EndpointId>,
     /// Whether the last records include empty buckets.
     keeps_empty: bool,
+}
+
+/// The start of a reconcile pass.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Pass {
+    pub(super) uptime: Duration,
+    pub(super) warming_up: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -68,15 +74,21 @@ struct Sources {
     provisional: bool,
 }
 
-/// The forwarding and service state that the data plane has applied to each network.
-type Applied = Vec<(NetworkId, Option<Arc<OverlayNetwork>>, Option<Arc<NetworkBalance>>)>;
+/// The state that the data plane has applied to one network.
+#[derive(Debug, PartialEq)]
+struct Applied {
+    network: NetworkId,
+    forwarding: Option<Arc<OverlayNetwork>>,
+    services: Option<Arc<NetworkBalance>>,
+}
 
 impl Sources {
-    /// Returns whether both give the same probe network. A forged definition may have its id.
+    /// Returns whether both give the same probe network. It is never reused while a forged definition
+    /// has its id.
     fn shares_probes(&self, other: &Self) -> bool {
-        let is_forged = |it: &Self| {
-            it.cluster.network(PROBE_NETWORK).is_some()
-                || it.state.networks.by_id.contains_key(&PROBE_NETWORK)
+        let is_forged = |sources: &Self| {
+            sources.cluster.network(PROBE_NETWORK).is_some()
+                || sources.state.networks.by_id.contains_key(&PROBE_NETWORK)
         };
         !is_forged(self) && !is_forged(other) && self.cluster.shares_nodes(&other.cluster)
     }
@@ -103,20 +115,12 @@ impl Outputs {
             services: ServicesProjection::new(config.host, aliases, None),
             names,
             resolved: None,
-            settled: (Duration::ZERO, true),
+            last_pass: Pass { uptime: Duration::ZERO, warming_up: true },
             unused: BTreeMap::new(),
             hidden: BTreeSet::new(),
             exited: BTreeSet::new(),
             keeps_empty: true,
         }
-    }
-
-    pub(crate) fn settled(&self) -> (Duration, bool) {
-        self.settled
-    }
-
-    pub(crate) fn begin(&mut self, uptime: Duration, warming_up: bool) {
-        self.settled = (uptime, warming_up);
     }
 
     /// Updates and returns the idle networks that stay in the kernel. A network is slow to set up
@@ -159,55 +163,87 @@ impl Controller {
 
     /// Sends the desired state to the data plane, if it changed.
     fn program(&mut self) {
-        let (sources, changes) = (self.sources(), &mut self.store.changes);
-        let (stale, has_new_ports) =
-            (mem::take(&mut changes.networks), mem::take(&mut changes.ports));
-        let (host, now, keep) = (self.config.host, self.now.uptime, self.config.keep_unused);
-        let (outputs, Sources { cluster, state, provisional }) = (&mut self.outputs, &sources);
-        let before = outputs.sources.take().filter(|before| before.provisional == *provisional);
-        let is_same_cluster = before.as_ref().is_some_and(|it| Arc::ptr_eq(&it.cluster, cluster));
-        if is_same_cluster
-            && stale.is_empty()
-            && !has_new_ports
-            && !outputs.is_handing_over()
-            && !outputs.has_expired_idle_network(now, keep)
-        {
-            outputs.sources = Some(sources);
-            return;
-        }
-        let is_unchanged = |id| {
-            !stale.contains(&id) && before.as_ref().is_some_and(|it| it.cluster.shares(cluster, id))
-        };
+        let sources = self.sources();
+        let stale = mem::take(&mut self.store.changes.networks);
+        let has_new_ports = mem::take(&mut self.store.changes.ports);
         if has_new_ports {
-            outputs.services.invalidate_ports();
+            self.outputs.services.invalidate_ports();
         }
-        outputs.services.set_applied(self.host.data_plane.services.host.applied.clone());
-        let services = outputs.services.update(cluster, state, *provisional, is_unchanged).clone();
-        let last = outputs.desired.clone().unwrap_or_default();
-        let has_same_probes = || before.as_ref().is_some_and(|it| it.shares_probes(&sources));
-        let is_kept = |id| if id == PROBE_NETWORK { has_same_probes() } else { is_unchanged(id) };
-        let kept = |id| last.networks.get(&id).filter(|_| is_kept(id)).cloned();
-        let networks = desired_state_reusing(host, cluster, state, *provisional, kept);
+
+        // The end of the warm-up changes every network, so nothing from before it can be reused.
+        let before =
+            self.outputs.sources.take().filter(|before| before.provisional == sources.provisional);
+        let is_current =
+            before.as_ref().is_some_and(|before| Arc::ptr_eq(&before.cluster, &sources.cluster))
+                && stale.is_empty()
+                && !has_new_ports
+                && !self.outputs.is_handing_over()
+                && !self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused);
+
+        if !is_current {
+            let desired = self.derive_desired(&sources, before.as_ref(), &stale);
+            self.send_desired(desired);
+        }
+        self.outputs.sources = Some(sources);
+    }
+
+    /// Derives the desired state from `sources`. Reuses each network that is not `stale` and has the
+    /// same records as `before`.
+    fn derive_desired(
+        &mut self,
+        sources: &Sources,
+        before: Option<&Sources>,
+        stale: &Stale<NetworkId>,
+    ) -> Desired {
+        let Sources { cluster, state, provisional } = sources;
+        let host = self.config.host;
+        let is_unchanged = |id| {
+            !stale.contains(&id) && before.is_some_and(|before| before.cluster.shares(cluster, id))
+        };
+
+        let services = &mut self.outputs.services;
+        services.set_applied(self.host.data_plane.services.host.applied.clone());
+        let services = services.update(cluster, state, *provisional, is_unchanged).clone();
+
+        let last = self.outputs.desired.clone().unwrap_or_default();
+        let reusable = |id| {
+            let network = last.networks.get(&id)?;
+            let is_current =
+                if id == PROBE_NETWORK { before?.shares_probes(sources) } else { is_unchanged(id) };
+            is_current.then(|| Arc::clone(network))
+        };
+        let networks = desired_state_reusing(host, cluster, state, *provisional, reusable);
         let mut desired = Desired { services, ..networks };
         desired.host.uplink_pools = self.aliases.pools(host);
-        for id in outputs.unused(&desired, now, keep) {
-            if let Some(network) = cluster.network(id) {
-                let derive = || desired_network(host, cluster, state, network, *provisional);
-                desired.networks.insert(id, kept(id).unwrap_or_else(derive));
+
+        // Keep the networks whose last container has only just left.
+        for id in self.outputs.unused(&desired, self.now.uptime, self.config.keep_unused) {
+            let Some(network) = cluster.network(id) else { continue };
+            let idle = reusable(id)
+                .unwrap_or_else(|| desired_network(host, cluster, state, network, *provisional));
+            desired.networks.insert(id, idle);
+        }
+        desired
+    }
+
+    /// Sends `desired` to the data plane, unless it equals the last state.
+    fn send_desired(&mut self, mut desired: Desired) {
+        if let Some(last) = &self.outputs.desired {
+            // Share equal networks with the last state, because the data plane and DNS compare
+            // pointers first.
+            for (id, network) in &mut desired.networks {
+                if let Some(same) = last.networks.get(id).filter(|same| *same == network) {
+                    *network = Arc::clone(same);
+                }
+            }
+            if **last == desired {
+                return;
             }
         }
-        // The data plane and DNS compare pointers first.
-        for (id, network) in &mut desired.networks {
-            if let Some(same) = last.networks.get(id).filter(|same| *same == network) {
-                *network = Arc::clone(same);
-            }
-        }
-        outputs.sources = Some(sources);
-        if outputs.desired.as_deref() != Some(&desired) {
-            let desired = Arc::new(desired);
-            outputs.desired = Some(Arc::clone(&desired));
-            self.effects.push(Effect::Program(desired));
-        }
+
+        let desired = Arc::new(desired);
+        self.outputs.desired = Some(Arc::clone(&desired));
+        self.effects.push(Effect::Program(desired));
     }
 
     /// Emits the DNS directory, based on the state that the data plane has applied rather than the
@@ -215,21 +251,28 @@ impl Controller {
     pub(super) fn emit_dns(&mut self) {
         let status = &self.host.data_plane;
         let applied = self.cache.cluster.networks().map(|network| {
-            let (overlay, services) = (&status.networks, &status.services.networks);
-            let forwarding = overlay.get(&network.id).and_then(|it| it.in_force.forwarding.clone());
-            (network.id, forwarding, services.get(&network.id).and_then(|it| it.applied.clone()))
+            let overlay = status.networks.get(&network.id);
+            let services = status.services.networks.get(&network.id);
+            Applied {
+                network: network.id,
+                forwarding: overlay.and_then(|overlay| overlay.in_force.forwarding.clone()),
+                services: services.and_then(|services| services.applied.clone()),
+            }
         });
         let inputs = Some((self.sources(), applied.collect()));
         if self.outputs.resolved == inputs || self.outputs.mode == Mode::RecordsOnly {
             return;
         }
         self.outputs.resolved = inputs;
+
         let kernel = Kernel { data_plane: &self.host.data_plane, warming_up: self.is_warming_up() };
         let stale = mem::take(&mut self.store.changes.sandboxes);
-        let (me, durable) = (self.config.host.me, self.store.durable());
+        let me = self.config.host.me;
+        let durable = self.store.durable();
         if self.outputs.names.update(me, &self.cache.cluster, durable, kernel, &stale) {
             self.effects.push(Effect::Resolve(Arc::new(self.outputs.names.current(durable))));
         }
+
         #[cfg(any(test, feature = "fixture"))]
         if self.outputs.mode == Mode::Compared {
             self.compare_names(kernel);
@@ -237,23 +280,32 @@ impl Controller {
     }
 
     fn sources(&self) -> Sources {
-        let (cluster, state) = (Arc::clone(&self.cache.cluster), self.store.durable().share());
-        Sources { cluster, state, provisional: self.is_warming_up() }
+        Sources {
+            cluster: Arc::clone(&self.cache.cluster),
+            state: self.store.durable().share(),
+            provisional: self.is_warming_up(),
+        }
     }
 
     /// Publishes this node's changed records to peers. Records of host-local networks are applied
     /// only locally.
     pub(super) fn publish(&mut self) {
         let stale = self.take_stale_records();
-        let (durable, hidden) = (self.store.durable(), &self.outputs.hidden);
-        let (node, ipam) = ((self.config.host.me, &self.host.node), self.spaces.ipam_records());
-        let exited = &self.outputs.exited;
-        let mut fresh =
-            stale_records(&stale, node, durable, ipam, |id| !hidden.contains(&id), exited);
+        let durable = self.store.durable();
+        let mut fresh = stale_records(
+            &stale,
+            self.config.host.me,
+            &self.host.node,
+            durable,
+            self.spaces.ipam_records(),
+            |id| !self.outputs.hidden.contains(&id),
+            &self.outputs.exited,
+        );
         if self.outputs.keeps_empty && !stale.is_empty() {
             let published = self.cache.own().public.keys().filter(|key| stale.has_key(**key));
             keep_empty_buckets(&mut fresh.public, published, durable);
         }
+
         let changed = self.cache.update_own(&stale, fresh);
         let old_peers = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
         let old_peers = old_peers.err().map(|refusal| refusal.message);
@@ -261,6 +313,7 @@ impl Controller {
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
         }
+
         #[cfg(any(test, feature = "fixture"))]
         if self.outputs.mode == Mode::Compared {
             self.compare_records();
@@ -270,9 +323,13 @@ impl Controller {
     /// Returns the records whose inputs have changed since the last call.
     fn take_stale_records(&mut self) -> Stale<RecordGroup> {
         let mut stale = mem::take(&mut self.store.changes.records);
-        self.spaces.take_changed().into_iter().for_each(|id| stale.insert(RecordGroup::Tables(id)));
+        for network in self.spaces.take_changed() {
+            stale.insert(RecordGroup::Tables(network));
+        }
+
         let endpoints = &self.store.durable().endpoints;
-        let withheld = self.cache.cluster.withheld(endpoints.by_id.values().map(|it| &it.endpoint));
+        let withheld =
+            self.cache.cluster.withheld(endpoints.by_id.values().map(|local| &local.endpoint));
         let hidden: BTreeSet<_> = self.disconnected_endpoints().chain(withheld).collect_tree();
         let toggled = hidden
             .symmetric_difference(&self.outputs.hidden)
@@ -282,6 +339,7 @@ impl Controller {
         }
         self.outputs.hidden = hidden;
         self.outputs.exited.clone_from(&self.exits.announced);
+
         let keeps_empty = self.has_spare_quota();
         if mem::replace(&mut self.outputs.keeps_empty, keeps_empty) == keeps_empty {
             stale
@@ -301,11 +359,13 @@ impl Controller {
     /// connections to. Returns whether the acks changed. They are published once they are on disk.
     pub(super) fn acknowledge(&mut self) -> bool {
         let Some(desired) = self.outputs.services() else { return false };
-        let (cluster, state) = (&self.cache.cluster, self.store.state());
+        let cluster = &self.cache.cluster;
+        let state = self.store.state();
         let held = self.is_warming_up();
         let before = Acknowledged { drained: &state.services.drained, held };
         let carried = carried(cluster, state);
         let drained = drained(cluster, &carried, desired, &self.host.data_plane.services, before);
+
         let changed = state.services.drained != drained;
         if changed {
             self.store.state_mut().services.drained = drained;

@@ -35,10 +35,16 @@ pub(crate) struct Pending {
     pub(super) request: RequestId,
     what: PendingRequest,
     scan: PortScan,
-    /// The endpoint that has the requested name, and whether its sandbox exists (`None` until
-    /// checked).
-    holder: Option<(EndpointId, Option<bool>)>,
+    holder: Option<NameHolder>,
     since: Duration,
+}
+
+/// The local endpoint that has the name which a request asks for.
+#[derive(Clone, Copy, Debug)]
+struct NameHolder {
+    endpoint: EndpointId,
+    /// Whether a check has found that its sandbox still exists.
+    is_running: bool,
 }
 
 /// The operations that may have to wait for a resource.
@@ -85,53 +91,60 @@ impl From<Refusal> for WaitReason {
 
 impl Controller {
     pub(super) fn enqueue(&mut self, request: RequestId, what: PendingRequest) {
-        let (id, since) = (self.fresh_endpoint_id(), self.now.uptime);
+        let id = self.fresh_endpoint_id();
+        let since = self.now.uptime;
         let scan = PortScan::default();
         self.requests.pending.push(Pending { id, request, what, scan, holder: None, since });
     }
 
     /// Retries all pending requests, and fails those that are invalid or have timed out.
     pub(super) fn grant_pending(&mut self) {
-        for mut pending in mem::take(&mut self.requests.pending) {
+        for pending in mem::take(&mut self.requests.pending) {
             let Err(reason) = self.grant(&pending) else { continue };
             match reason {
                 WaitReason::Refused(refusal) => self.refuse(&pending, refusal),
                 WaitReason::Waits { reason, timeout } => {
                     self.keep_pending(pending, reason, timeout);
                 }
-                WaitReason::NameTaken { endpoint, reason } => match pending.holder {
-                    Some((holder, Some(true))) if holder == endpoint => {
-                        self.refuse(&pending, reason);
-                    }
-                    // The kernel reports that a namespace is gone some time after its last process
-                    // exits.
-                    Some((holder, _)) if holder == endpoint => {
-                        self.keep_pending(pending, reason, SANDBOX_TIMEOUT);
-                    }
-                    _ => {
-                        pending.holder = Some((endpoint, None));
-                        self.check_sandbox(endpoint);
-                        self.keep_pending(pending, reason, SANDBOX_TIMEOUT);
-                    }
-                },
-                WaitReason::PortsUnknown(ports) => {
-                    // The wait for an address, which precedes the scan, may have been long.
-                    if pending.scan.is_unused() {
-                        pending.since = self.now.uptime;
-                    }
-                    if pending.scan.begin() {
-                        self.kernel(KernelWork::ScanPorts { request: pending.id, ports });
-                    }
-                    let reason = Refusal::new(
-                        RefusalKind::Unavailable,
-                        "timed out checking which host ports are in use; try again",
-                    );
-                    let is_port_change = matches!(pending.what, PendingRequest::Ports { .. });
-                    let timeout = if is_port_change { PORT_CHANGE_TIMEOUT } else { GRANT_DEADLINE };
-                    self.keep_pending(pending, reason, timeout);
+                WaitReason::NameTaken { endpoint, reason } => {
+                    self.await_name(pending, endpoint, reason)
                 }
+                WaitReason::PortsUnknown(ports) => self.await_scan(pending, ports),
             }
         }
+    }
+
+    /// Refuses a request if the `endpoint` that has its name is running. Otherwise waits, because the
+    /// kernel reports that a namespace is gone only some time after its last process exits.
+    fn await_name(&mut self, mut pending: Pending, endpoint: EndpointId, reason: Refusal) {
+        match pending.holder.filter(|holder| holder.endpoint == endpoint) {
+            Some(holder) if holder.is_running => return self.refuse(&pending, reason),
+            Some(_) => {}
+            None => {
+                pending.holder = Some(NameHolder { endpoint, is_running: false });
+                self.check_sandbox(endpoint);
+            }
+        }
+        self.keep_pending(pending, reason, SANDBOX_TIMEOUT);
+    }
+
+    /// Starts a scan of `ports`, unless one is running, and waits for its result.
+    fn await_scan(&mut self, mut pending: Pending, ports: BTreeSet<HostPort>) {
+        // Restart the timeout, because the wait for an address may have used it up.
+        if pending.scan.is_unused() {
+            pending.since = self.now.uptime;
+        }
+        if pending.scan.begin() {
+            self.kernel(KernelWork::ScanPorts { request: pending.id, ports });
+        }
+
+        let reason = Refusal::new(
+            RefusalKind::Unavailable,
+            "timed out checking which host ports are in use; try again",
+        );
+        let is_port_change = matches!(pending.what, PendingRequest::Ports { .. });
+        let timeout = if is_port_change { PORT_CHANGE_TIMEOUT } else { GRANT_DEADLINE };
+        self.keep_pending(pending, reason, timeout);
     }
 
     fn keep_pending(&mut self, pending: Pending, reason: Refusal, timeout: Duration) {
@@ -163,10 +176,10 @@ impl Controller {
     /// `endpoint`.
     pub(super) fn record_sandbox_check(&mut self, endpoint: EndpointId, exists: bool) {
         for pending in &mut self.requests.pending {
-            if let Some((holder, known)) = &mut pending.holder
-                && *holder == endpoint
+            if let Some(holder) = &mut pending.holder
+                && holder.endpoint == endpoint
             {
-                *known = Some(exists);
+                holder.is_running = exists;
             }
         }
     }
@@ -178,12 +191,12 @@ impl Controller {
         match what {
             PendingRequest::Attach(attach) => {
                 let id = self.orphan_of(attach).unwrap_or(*id);
-                self.grant_endpoint((id, waited), attach, scan)?;
+                self.grant_endpoint(id, waited, attach, scan)?;
                 self.requests.wait(id, Waiter::Attach(*request));
                 self.kernel_ops.attach(id);
             }
             PendingRequest::Reserve { network, ask, requesters } => {
-                let ip = self.grant_address((*id, waited), *network, *ask, requesters)?;
+                let ip = self.grant_address(*id, waited, *network, *ask, requesters)?;
                 self.answer(*request, Ok(Answer::Reservation(Reservation { id: *id, ip })));
             }
             PendingRequest::Service(order) => {
@@ -197,6 +210,13 @@ impl Controller {
         }
         Ok(())
     }
+}
+
+/// A kernel operation on an endpoint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Operation {
+    Attach,
+    Detach,
 }
 
 /// A request that is waiting for a kernel operation to finish.

@@ -34,6 +34,7 @@ impl Controller {
             let why = "learning must end in the future, and within 7 days";
             return Err(Refusal::field("learn_until", why.to_owned()));
         }
+
         let name = name_of(&network, &policy, owner)?;
         let known = self.known_policies(network.id);
         if known.len() >= MAX_POLICIES && !self.has_policy(&network, &name) {
@@ -48,6 +49,7 @@ impl Controller {
             ));
         }
         self.check_policy_fits(&network, &policy, &known)?;
+
         tracing::info!(policy = %name, network = %network.name, "policy added");
         self.write_policy(&network, name.clone(), Edit::new(Revision::Defined(policy)));
         Ok(name)
@@ -56,6 +58,7 @@ impl Controller {
     pub(super) fn remove_policy(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
         if !self.has_policy(&network, name) {
+            // Succeed if a file has ended this policy, and it has not been added again since.
             let revision =
                 |name: &Label| self.policy_record(&network, name).map(|record| record.revision);
             let mark = end_mark(name);
@@ -68,6 +71,7 @@ impl Controller {
                 command!("weft policy ls {}", network.name)
             )));
         }
+
         tracing::info!(policy = %name, network = %network.name, "policy removed");
         self.write_policy(&network, name.clone(), Edit::new(Revision::Removed));
         Ok(())
@@ -77,14 +81,17 @@ impl Controller {
     /// they have applied its suggestion. The mark is a tombstone, which every release replicates.
     pub(super) fn note_ended(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
-        let removed = self.policy_record(&network, name).filter(|it| it.defined().is_none());
+        let removed =
+            self.policy_record(&network, name).filter(|record| record.defined().is_none());
         let Some(revision) = removed.map(|record| record.revision) else {
             return Err(Refusal::missing(format!(
                 "network {} has no removed policy {name}",
                 network.name
             )));
         };
-        let (mark, me) = (end_mark(name), self.config.host.me);
+
+        let mark = end_mark(name);
+        let me = self.config.host.me;
         let before = self.policy_record(&network, &mark);
         let record =
             Edit::new(Revision::Removed).apply(mark.clone(), before.as_deref(), me, revision);
@@ -95,7 +102,8 @@ impl Controller {
     /// Returns the stored learning policies that have expired. A host stores all policies of the
     /// networks that it uses, so it does not depend on their author.
     pub(super) fn expired_learning(&self) -> Vec<(Arc<Network>, Label)> {
-        let (first, now) = (Label::standing_for("learn"), self.now.unix);
+        let first = Label::standing_for("learn");
+        let now = self.now.unix;
         let mut expired = Vec::new();
         for (id, records) in &self.state().policies {
             let Some(network) = self.cache.cluster.network(*id) else { continue };
@@ -128,8 +136,9 @@ impl Controller {
     fn known_policies(&self, network: NetworkId) -> Vec<&Policy> {
         let stored = self.state().policies.get(&network);
         let received = self.cache.cluster.policy_records(network);
-        let received = received.filter(|one| stored.is_none_or(|all| !all.contains_key(&one.name)));
-        let records = stored.into_iter().flat_map(|all| all.values()).chain(received);
+        let received = received
+            .filter(|record| stored.is_none_or(|by_name| !by_name.contains_key(&record.name)));
+        let records = stored.into_iter().flat_map(|by_name| by_name.values()).chain(received);
         records.filter_map(|record| record.defined()).collect()
     }
 
@@ -143,8 +152,9 @@ impl Controller {
         network: &Network,
         name: &Label,
     ) -> Option<Cow<'_, PolicyRecord>> {
-        let received = self.cache.cluster.policy_records(network.id).find(|one| one.name == *name);
-        let written = self.state().policies.get(&network.id).and_then(|all| all.get(name));
+        let received =
+            self.cache.cluster.policy_records(network.id).find(|record| record.name == *name);
+        let written = self.state().policies.get(&network.id).and_then(|by_name| by_name.get(name));
         merge(network.id, received.into_iter().chain(written))
     }
 
@@ -171,6 +181,7 @@ fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<
             format!("the owner is longer than {limit} characters"),
         ));
     }
+
     let text = serde_json::to_vec(policy).expect("a policy serialises to JSON");
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();

@@ -98,18 +98,20 @@ impl Controller {
         let local = local.ok_or_else(|| unknown(id))?.clone();
         let LocalEndpoint { endpoint, ports: before, .. } = local;
         let network = endpoint.network;
-        let known = self.cache.cluster.network(network).cloned().ok_or_else(|| unknown(id))?;
+        let definition = self.cache.cluster.network(network).cloned().ok_or_else(|| unknown(id))?;
+
         // Clear the endpoint's current ports so that they do not conflict with the new ones.
         if !before.is_empty() {
             self.local_mut(id).ports.clear();
         }
-        match self.host_ports_for(&known, requests, scan) {
+        match self.host_ports_for(&definition, requests, scan) {
             Ok(ports) => {
                 self.clear_default_route(&endpoint.sandbox);
-                let without = before.is_empty() && ports.is_empty();
+                let has_ports = !before.is_empty() || !ports.is_empty();
                 let local = self.local_mut(id);
-                (local.default_route, local.ports) = (true, ports);
-                Ok((!without).then_some(network))
+                local.default_route = true;
+                local.ports = ports;
+                Ok(has_ports.then_some(network))
             }
             Err(reason) => {
                 if !before.is_empty() {
@@ -127,8 +129,8 @@ impl Controller {
         }
         let local = self.local_mut(id);
         local.default_route = false;
-        let had = !mem::take(&mut local.ports).is_empty();
-        had.then_some(local.endpoint.network)
+        let had_ports = !mem::take(&mut local.ports).is_empty();
+        had_ports.then_some(local.endpoint.network)
     }
 
     /// Responds to port changes that have completed, failed or timed out. Clears the ports of
@@ -144,6 +146,7 @@ impl Controller {
                 }
                 _ => Progress::Pending,
             };
+
             let refusal = match progress {
                 Progress::Done => {
                     self.answer(change.request, Ok(Answer::Ports(ports)));
@@ -170,6 +173,7 @@ impl Controller {
                     ),
                 ),
             };
+
             if !ports.is_empty() {
                 self.local_mut(change.endpoint).ports.clear();
                 ports_cleared = true;
@@ -188,12 +192,13 @@ fn progress(
     desired: &DesiredServices,
     status: &ServicesStatus,
 ) -> Progress {
-    let inside = status.networks.get(&network).and_then(|status| status.applied.as_ref());
-    let followed = inside == desired.networks.get(&network)
+    let balance = status.networks.get(&network).and_then(|status| status.applied.as_ref());
+    let is_applied = balance == desired.networks.get(&network)
         && status.host.applied.as_ref() == Some(&desired.host);
-    if !followed {
+    if !is_applied {
         return Progress::Pending;
     }
+
     let places: BTreeSet<HostPort> = ports
         .iter()
         .flat_map(|port| host_ports(port.host_ip, port.protocol, port.host_port))

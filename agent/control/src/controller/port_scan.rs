@@ -45,7 +45,7 @@ impl PortScan {
 
     pub(crate) fn note(&mut self, ports: BTreeSet<HostPort>, taken: &BTreeMap<HostPort, Taken>) {
         self.under_way = false;
-        let found = ports.into_iter().map(|port| (port, taken.get(&port).map(Taken::to_string)));
-        self.seen.extend(found);
+        let results = ports.into_iter().map(|port| (port, taken.get(&port).map(Taken::to_string)));
+        self.seen.extend(results);
     }
 }

@@ -23,6 +23,7 @@ impl Controller {
         let endpoint = &local.endpoint;
         let Some(machine) = self.spaces.of_mut(endpoint.network) else { return };
         let new = reuse::predecessor(&self.cache.cluster, endpoint, local.is_routed_by_engine());
+
         // An endpoint can end before its engine has described it, as happens at boot or after a
         // crash. It then replaces no predecessor with the same address or name.
         let has_name = |ip| !machine.state().previous(Family::of(ip), &new.name, None).is_empty();
@@ -34,8 +35,8 @@ impl Controller {
 
     /// Remembers the addresses of the endpoints that a reboot or a crash has ended.
     pub(super) fn remember_ended(&mut self) {
-        let all = self.state().endpoints.by_id.keys().copied();
-        for id in all.filter(|id| self.is_detaching(*id)).collect::<Vec<_>>() {
+        let ids = self.state().endpoints.by_id.keys().copied();
+        for id in ids.filter(|id| self.is_detaching(*id)).collect::<Vec<_>>() {
             self.remember_addresses(id);
         }
     }
@@ -56,21 +57,24 @@ impl Controller {
     pub(super) fn allocate_for(
         &mut self,
         network: &Network,
-        (id, waited): (EndpointId, Duration),
+        id: EndpointId,
+        waited: Duration,
         family: Family,
         requesters: &[Requester],
     ) -> Result<AddressGrant, WaitReason> {
         let space = self.spaces.of(network.id).map(|machine| machine.state());
-        // A request that has waited for something else may have its address already.
-        let space = space.filter(|it| it.grants_of(id).all(|own| Family::of(own.ip) != family));
+        // Reclaim nothing if the request already got its address before it waited for something else.
+        let space =
+            space.filter(|space| space.grants_of(id).all(|grant| Family::of(grant.ip) != family));
         let previous = space.map_or_else(Vec::new, |space| {
-            reuse::reclaimable(&self.cache.cluster, (network.id, space), family, requesters)
+            reuse::reclaimable(&self.cache.cluster, network.id, space, family, requesters)
         });
-        let is_patient = waited < PREDECESSOR_TIMEOUT;
-        let best = previous
-            .iter()
-            .find(|it| it.holder.is_none_or(|holder| is_patient && self.is_detaching(holder)));
-        match best.map(|it| (it.ip, it.holder)) {
+
+        let may_wait = waited < PREDECESSOR_TIMEOUT;
+        let best = previous.iter().find(|address| {
+            address.holder.is_none_or(|holder| may_wait && self.is_detaching(holder))
+        });
+        match best.map(|address| (address.ip, address.holder)) {
             None => self.allocate(network, id, Ask::Any(family)),
             Some((ip, None)) => self
                 .reclaim(network, id, ip)
@@ -84,6 +88,6 @@ impl Controller {
     }
 
     fn is_detaching(&self, id: EndpointId) -> bool {
-        self.state().endpoints.get(id).is_some_and(|it| it.state == EndpointState::Detaching)
+        self.state().endpoints.get(id).is_some_and(|local| local.state == EndpointState::Detaching)
     }
 }

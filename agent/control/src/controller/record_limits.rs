@@ -66,6 +66,7 @@ impl Controller {
                 Member::MAX_ENDPOINTS
             )));
         }
+
         let key = Key::Endpoints(network.id, Bucket::of(endpoint.id));
         self.check_fits(network, key, "endpoint", endpoint, before)
     }
@@ -83,10 +84,12 @@ impl Controller {
         if network.driver.is_local() || growth == 0 {
             return Ok(());
         }
+
         // Many listings arrive at once when the API is enabled, so count the unpublished ones too.
         let durable = &self.store.durable().listings;
-        let unpublished = state.listings.iter().filter(|(id, all)| durable.get(id) != Some(all));
-        let growth = growth + unpublished.map(|(_, all)| json_bytes(all)).sum::<usize>();
+        let unpublished =
+            state.listings.iter().filter(|(id, parts)| durable.get(id) != Some(parts));
+        let growth = growth + unpublished.map(|(_, parts)| json_bytes(parts)).sum::<usize>();
         self.check_growth(
             network,
             Key::Listings(network.id, Bucket::of(id)),
@@ -119,6 +122,7 @@ impl Controller {
     ) -> Result<(), Refusal> {
         let before = existing.iter().copied().find(|other| *other == policy);
         self.check_fits(network, Key::Policies(network.id), "policy", policy, before)?;
+
         let bytes = || existing.iter().chain([&policy]).map(json_bytes).sum::<usize>();
         let revisions = (existing.len() + 1) * REVISION_BYTES;
         let is_split = revisions > MAX_RECORD_BYTES || revisions + bytes() > MAX_RECORD_BYTES;
@@ -136,6 +140,7 @@ impl Controller {
             owner.and_then(|owner| self.cache.cluster.member(owner)?.loans.get(&network.id));
         let entries = table.filter(|table| !table.loans.contains_key(&unit));
         let entries = entries.map_or(0, |table| table.loans.len());
+
         if network.driver.is_local() || entries < MAX_UNSPLIT_DELEGATIONS {
             return Ok(());
         }
@@ -203,6 +208,7 @@ impl Controller {
         } else {
             return Ok(());
         };
+
         Err(exhausted(format!(
             "cannot publish the {kind}: this host has reached the limit of {limit}; remove unused \
              containers, services, policies or networks"

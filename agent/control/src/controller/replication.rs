@@ -10,8 +10,8 @@ use std::{
 };
 
 use weft_model::{
-    CollectTree as _, Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised,
-    Service, ServiceRecord,
+    Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised, Service,
+    ServiceRecord,
 };
 
 use super::{
@@ -70,23 +70,29 @@ impl Controller {
     pub(super) fn replicate(&mut self) {
         self.observe_members();
         self.absences.observe_objects(&self.cache.cluster, self.now);
+
         let selection = self.selection();
         let networks = selection.networks(if self.has_spare_quota() { MAX_ADOPTIONS } else { 0 });
-        let (services, policies) = (selection.services(&networks), selection.policies(&networks));
+        let services = selection.services(&networks);
+        let policies = selection.policies(&networks);
         if self.state().networks.by_id != networks || !services.is_empty() || !policies.is_empty() {
             let state = self.store.state_mut();
             state.networks.by_id = networks;
             update(&mut state.services.records, services);
             update(&mut state.policies, policies);
         }
-        // A tombstone from the peer cache may have expired, and its ID may be in use again.
+
+        // Copy no tombstones during warm-up. One from the peer cache may have expired, and its ID may
+        // be in use again.
         if self.is_warming_up() {
             return;
         }
         for id in self.selection().missing_network_tombstones() {
             let networks = &mut self.store.state_mut().networks;
             networks.removed.insert(id, self.now.unix);
-            networks.unused.extend(self.cache.cluster.is_unused(id).then_some(id));
+            if self.cache.cluster.is_unused(id) {
+                networks.unused.insert(id);
+            }
         }
     }
 
@@ -103,18 +109,23 @@ impl Controller {
 
     /// Returns whether a member may still have a removed service or policy of `network`.
     pub(super) fn has_unsettled_removals(&self, network: NetworkId) -> bool {
-        let (selection, cluster) = (self.selection(), &self.cache.cluster);
-        cluster.service_records(network).any(|one| selection.is_needed(&SERVICES, network, one))
+        let selection = self.selection();
+        let cluster = &self.cache.cluster;
+        cluster
+            .service_records(network)
+            .any(|record| selection.is_needed(&SERVICES, network, record))
             || cluster
                 .policy_records(network)
-                .any(|one| selection.is_needed(&POLICIES, network, one))
+                .any(|record| selection.is_needed(&POLICIES, network, record))
     }
 
     fn observe_members(&mut self) {
-        let (cluster, stored) = (&self.cache.cluster, &self.store.state().absent);
+        let cluster = &self.cache.cluster;
+        let stored = &self.store.state().absent;
         let known = cluster.members().map(|member| member.id).chain(stored.iter().copied());
         let peers = known.chain(cluster.listed_nodes()).filter(|id| *id != self.config.host.me);
         self.absences.observe_members(cluster, peers, self.now);
+
         let lasting = self.absences.lasting(stored, self.now);
         if lasting != *stored && !self.is_warming_up() {
             self.store.state_mut().absent = lasting;
@@ -122,7 +133,8 @@ impl Controller {
     }
 
     fn selection(&self) -> Selection<'_> {
-        let (me, cluster) = (self.config.host.me, self.cache.cluster.as_ref());
+        let me = self.config.host.me;
+        let cluster = self.cache.cluster.as_ref();
         Selection {
             me,
             now: self.now.unix,
@@ -150,21 +162,14 @@ impl<'a> Selection<'a> {
 
     /// Returns the definitions to store, including at most `adoptions` new ones as a keeper.
     fn networks(&self, mut adoptions: usize) -> BTreeMap<NetworkId, Network> {
-        let Self { me, state, .. } = *self;
-        let active = state.active_networks();
+        let active = self.state.active_networks();
         let mut selected = BTreeMap::new();
         for network in self.cluster.networks() {
             let id = network.id;
-            let mut services = state.services.records.get(&id).into_iter().flatten();
-            let mut policies = state.policies.get(&id).into_iter().flatten();
-            let is_needed = network.creator == me
-                || network.lenders.contains(&me)
-                || active.contains(&id)
-                || services.any(|(_, record)| self.is_own_service(record))
-                || policies.any(|(_, record)| record.writer == me);
-            let is_selected = if is_needed {
+            let is_selected = if active.contains(&id) || self.has_stake_in(network) {
                 true
-            } else if state.networks.by_id.contains_key(&id) {
+            } else if self.state.networks.by_id.contains_key(&id) {
+                // An encrypted copy also stays while it overrides a peer's unencrypted one.
                 !self.keepers(network).have_taken_over(|member| defines(member, id))
                     || network.encrypted && self.peers().any(|peer| defines_plain(peer, id))
             } else if adoptions > 0 && self.keepers(network).includes_me() {
@@ -178,6 +183,17 @@ impl<'a> Selection<'a> {
             }
         }
         selected
+    }
+
+    /// Returns whether this node created `network`, owns address blocks of it, or wrote one of its
+    /// services or policies.
+    fn has_stake_in(&self, network: &Network) -> bool {
+        let mut services = self.state.services.records.get(&network.id).into_iter().flatten();
+        let mut policies = self.state.policies.get(&network.id).into_iter().flatten();
+        network.creator == self.me
+            || network.lenders.contains(&self.me)
+            || services.any(|(_, record)| self.is_own_service(record))
+            || policies.any(|(_, record)| record.writer == self.me)
     }
 
     /// Returns the changes to the stored services, given the `networks` that this node stores.
@@ -209,50 +225,67 @@ impl<'a> Selection<'a> {
         let is_relevant = |id: &NetworkId| stored.contains_key(id) || networks.contains_key(id);
         let gone = stored.keys().filter(|id| self.cluster.network(**id).is_none());
         let mut updates: Updates<T> = gone.map(|id| (*id, ByName::new())).collect();
+
         for network in self.cluster.networks().filter(|network| is_relevant(&network.id)) {
-            let (id, keepers) = (network.id, self.keepers(network));
+            let id = network.id;
+            let keepers = self.keepers(network);
             let stored = stored.get(&id);
-            let mut records = stored.map(Cow::Borrowed).unwrap_or_default();
-            let mut unwanted = Vec::new();
-            for (record, is_wanted) in received(id, &keepers) {
-                let own = stored.and_then(|stored| stored.get(&record.name));
-                let Some(merged) = merge(id, own.into_iter().chain([record])) else { continue };
-                // This node may have the only copy of a write that a newer agent must merge.
-                if own.is_some_and(|own| is_unmerged(&merged, own)) {
-                    continue;
-                }
-                let is_received = !merged.supersedes(record);
-                let publishes = |member: &Member| {
-                    let copy = published(kind, member, id, &record.name);
-                    // An older agent's copy may lack the extensions of its revision.
-                    let is_whole =
-                        |copy: &Revised<T>| copy.supersedes(record) || copy.state == record.state;
-                    copy.is_some_and(|copy| !record.supersedes(copy) && is_whole(copy))
-                };
-                if is_received
-                    && !is_wanted
-                    && (own.is_none() || keepers.have_taken_over(publishes))
-                {
-                    unwanted.push(&record.name);
-                }
-                if own.is_none_or(|own| !ptr::eq(own, &*merged)) {
-                    records.to_mut().insert(record.name.clone(), merged.into_owned());
-                }
-            }
-            for name in self.expired(kind, id, &records).iter().chain(unwanted) {
-                if records.contains_key(name) {
-                    records.to_mut().remove(name);
-                }
-            }
+            let records = self.records_to_store(kind, id, &keepers, stored, received(id, &keepers));
+
             let is_same = match &records {
                 Cow::Borrowed(records) => !records.is_empty(),
-                Cow::Owned(records) => stored == Some(records).filter(|it| !it.is_empty()),
+                Cow::Owned(records) => {
+                    stored == Some(records).filter(|records| !records.is_empty())
+                }
             };
             if !is_same {
                 updates.push((id, records.into_owned()));
             }
         }
         updates
+    }
+
+    /// Merges the `received` records of one network into the `stored` ones. Then drops the expired
+    /// tombstones, and the unwanted records that are safe elsewhere. Borrows `stored` if nothing
+    /// changes.
+    fn records_to_store<'s, T: Definition>(
+        &self,
+        kind: &Kind<T>,
+        network: NetworkId,
+        keepers: &Keepers<'_>,
+        stored: Option<&'s ByName<T>>,
+        received: Vec<(&Revised<T>, bool)>,
+    ) -> Cow<'s, ByName<T>> {
+        let mut records = stored.map(Cow::Borrowed).unwrap_or_default();
+        let mut unwanted = Vec::new();
+        for (record, is_wanted) in received {
+            let local = stored.and_then(|stored| stored.get(&record.name));
+            let Some(merged) = merge(network, local.into_iter().chain([record])) else { continue };
+            // Keep the local copy if only a newer agent can merge it, or its writes could be lost.
+            if local.is_some_and(|local| is_unmerged(&merged, local)) {
+                continue;
+            }
+
+            let has_unpublished_write = merged.supersedes(record);
+            let has_copy = |keeper: &Member| has_full_copy(kind, keeper, network, record);
+            if !is_wanted
+                && !has_unpublished_write
+                && (local.is_none() || keepers.have_taken_over(has_copy))
+            {
+                unwanted.push(&record.name);
+            }
+
+            if local.is_none_or(|local| !ptr::eq(local, &*merged)) {
+                records.to_mut().insert(record.name.clone(), merged.into_owned());
+            }
+        }
+
+        for name in self.expired(kind, network, &records).iter().chain(unwanted) {
+            if records.contains_key(name) {
+                records.to_mut().remove(name);
+            }
+        }
+        records
     }
 
     /// Returns the names of the tombstones in `records` that can be dropped. The same rule applies
@@ -264,22 +297,29 @@ impl<'a> Selection<'a> {
         records: &ByName<T>,
     ) -> BTreeSet<Label> {
         let mut tombstones: Vec<_> =
-            records.values().filter(|one| one.defined().is_none()).collect();
+            records.values().filter(|record| record.defined().is_none()).collect();
         tombstones.sort_by_key(|record| (record.revision, &record.name));
+
+        // Exempt the oldest tombstones that an absent member may need.
         let mut retained = 0;
         tombstones.retain(|record| {
             let is_retained = self.absences.is_retained(network, (kind.object)(&record.name));
             retained += usize::from(is_retained);
             !is_retained || retained > MAX_RETAINED_TOMBSTONES
         });
-        let is_expired = |(place, record): &(usize, &Revised<T>)| {
+
+        let mut expired = BTreeSet::new();
+        for (newer_count, record) in tombstones.into_iter().rev().enumerate() {
             // A tombstone that overrode a change stays until the operator has dismissed the finding.
             let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now
                 && !has_conflict(record);
-            (is_old || *place >= MAX_TOMBSTONES) && !self.is_defined_by_peer(kind, network, record)
-        };
-        let expired = tombstones.into_iter().rev().enumerate().filter(is_expired);
-        expired.map(|(_, record)| record.name.clone()).collect_tree()
+            if (is_old || newer_count >= MAX_TOMBSTONES)
+                && !self.is_defined_by_peer(kind, network, record)
+            {
+                expired.insert(record.name.clone());
+            }
+        }
+        expired
     }
 
     fn is_defined_by_peer<T>(
@@ -300,36 +340,44 @@ impl<'a> Selection<'a> {
 
     /// Returns the removed networks whose tombstone this node must start to store as a keeper.
     fn missing_network_tombstones(&self) -> Vec<NetworkId> {
-        let own = &self.state.networks;
+        let stored = &self.state.networks;
         let is_missing = |id: &NetworkId| {
-            !own.removed.contains_key(id)
-                && !own.ended.contains(id)
+            !stored.removed.contains_key(id)
+                && !stored.ended.contains(id)
                 && self.candidates.keepers(*id, &[]).includes_me()
                 && (self.absences.is_retained(*id, Object::Network)
                     || self.peers().any(|peer| defines(peer, *id)))
         };
-        let room = MAX_RETAINED_TOMBSTONES.saturating_sub(own.removed.len());
+        let room = MAX_RETAINED_TOMBSTONES.saturating_sub(stored.removed.len());
         self.cluster.removed_networks().filter(is_missing).take(room).collect()
     }
 
+    /// Returns the old network tombstones that the keepers publish, or that no member needs.
     fn expired_network_tombstones(&self) -> Vec<NetworkId> {
-        let own = &self.state.networks;
-        let mut tombstones: Vec<_> = own.removed.iter().map(|(id, at)| (*at, *id)).collect();
+        let stored = &self.state.networks;
+        let mut tombstones: Vec<_> = stored.removed.iter().map(|(id, at)| (*at, *id)).collect();
         tombstones.sort_unstable();
-        let is_expired = |&(place, (at, id)): &(usize, (u64, NetworkId))| {
-            let publishes = |member: &Member| match member.networks.get(&id) {
-                Some(NetworkRecord::Removed) => true,
-                Some(NetworkRecord::Unused) => own.unused.contains(&id),
-                Some(NetworkRecord::Defined(_)) | None => false,
-            };
-            let is_retained = || {
-                place < MAX_RETAINED_TOMBSTONES && self.absences.is_retained(id, Object::Network)
-            };
-            at.saturating_add(NETWORK_TOMBSTONE_TTL_SECONDS) < self.now
-                && (self.candidates.keepers(id, &[]).have_taken_over(publishes)
-                    || !is_retained() && !self.peers().any(|peer| defines(peer, id)))
-        };
-        tombstones.into_iter().enumerate().filter(is_expired).map(|(_, (_, id))| id).collect()
+
+        let mut expired = Vec::new();
+        for (older_count, (removed_at, id)) in tombstones.into_iter().enumerate() {
+            if self.now <= removed_at.saturating_add(NETWORK_TOMBSTONE_TTL_SECONDS) {
+                continue;
+            }
+
+            let is_handed_over = self.candidates.keepers(id, &[]).have_taken_over(|keeper| {
+                match keeper.networks.get(&id) {
+                    Some(NetworkRecord::Removed) => true,
+                    Some(NetworkRecord::Unused) => stored.unused.contains(&id),
+                    Some(NetworkRecord::Defined(_)) | None => false,
+                }
+            });
+            let is_retained = older_count < MAX_RETAINED_TOMBSTONES
+                && self.absences.is_retained(id, Object::Network);
+            if is_handed_over || !is_retained && !self.peers().any(|peer| defines(peer, id)) {
+                expired.push(id);
+            }
+        }
+        expired
     }
 }
 
@@ -344,6 +392,19 @@ fn defines(member: &Member, network: NetworkId) -> bool {
 
 fn defines_plain(member: &Member, network: NetworkId) -> bool {
     matches!(member.networks.get(&network), Some(NetworkRecord::Defined(copy)) if !copy.encrypted)
+}
+
+/// Returns whether `member` publishes `record` or a later revision. At the same revision the contents
+/// must be equal too, because an older agent's copy may lack the extensions.
+fn has_full_copy<T: Definition>(
+    kind: &Kind<T>,
+    member: &Member,
+    network: NetworkId,
+    record: &Revised<T>,
+) -> bool {
+    published(kind, member, network, &record.name).is_some_and(|copy| {
+        !record.supersedes(copy) && (copy.supersedes(record) || copy.state == record.state)
+    })
 }
 
 fn published<'a, T>(

@@ -7,7 +7,7 @@ use weft_model::EndpointId;
 use super::{
     Controller,
     event::Effect,
-    pending::{Pending, Waiter},
+    pending::{Operation, Pending, Waiter},
     port_changes::PortChange,
     store::Epoch,
 };
@@ -53,15 +53,18 @@ impl Requests {
         self.waiters.get(&endpoint).is_some_and(Vec::is_empty)
     }
 
-    /// Removes and returns the attach requests waiting for `endpoint`, or the detach requests if
-    /// `attach` is false.
-    pub(super) fn take_waiters(&mut self, endpoint: EndpointId, attach: bool) -> Vec<RequestId> {
+    /// Removes and returns the requests that are waiting for `operation` on `endpoint`.
+    pub(super) fn take_waiters(
+        &mut self,
+        endpoint: EndpointId,
+        operation: Operation,
+    ) -> Vec<RequestId> {
         let waiters = self.waiters.remove(&endpoint).unwrap_or_default();
         let mut taken = Vec::new();
         for waiter in waiters {
             match waiter {
-                Waiter::Attach(id) if attach => taken.push(id),
-                Waiter::Detach(id) if !attach => taken.push(id),
+                Waiter::Attach(id) if operation == Operation::Attach => taken.push(id),
+                Waiter::Detach(id) if operation == Operation::Detach => taken.push(id),
                 other => self.wait(endpoint, other),
             }
         }
@@ -137,9 +140,12 @@ impl Controller {
                  make the state directory writable, then try again"
             ),
         );
+
         let mut refused: Vec<RequestId> =
             mem::take(&mut self.requests.answers).into_iter().map(|(_, id, _)| id).collect();
-        refused.extend(mem::take(&mut self.requests.port_changes).into_iter().map(|it| it.request));
+        refused.extend(
+            mem::take(&mut self.requests.port_changes).into_iter().map(|change| change.request),
+        );
         for waiters in self.requests.waiters.values_mut() {
             refused.extend(mem::take(waiters).into_iter().map(|waiter| match waiter {
                 Waiter::Attach(id) | Waiter::Detach(id) => id,
@@ -148,6 +154,7 @@ impl Controller {
         for id in refused {
             self.answer(id, Err(refusal.clone()));
         }
+
         // The attach requests have failed, so their endpoints must be removed.
         self.requests.waiters.clear();
         let endpoints = self.store.state().endpoints.by_id.values();

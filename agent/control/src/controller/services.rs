@@ -45,22 +45,64 @@ impl Controller {
         let network = self.network_of(&name, order)?;
         self.check_network(&network)?;
         let key = ServiceKey { network: network.id, name: name.service };
+        let current = self.current(&key);
+        self.check_order(order, &key, &network, current.as_ref())?;
+
+        let base = match order {
+            ServiceOrder::Publish { publication, .. } if current.is_none() => {
+                self.definition_from_labels(&key, publication)?
+            }
+            _ => current.clone(),
+        };
+        let Some(Change { mut service, vip }) = changed(base.as_ref(), order, &network)? else {
+            self.remove_service(&key);
+            return Ok(key);
+        };
+
+        check(&service, &vip, &network)?;
+        capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
+        self.check_service_fits(&network, &service, current.as_ref())?;
+        let before = base.as_ref().map_or(&[][..], |base| &base.published);
+        self.check_ports_of(&service, before, scan)?;
+
+        self.allocate_vips(id, &vip, &network, &mut service)?;
+        if service.lease.is_some_and(|lease| lease.id == id) {
+            let reservation = VipReservation { network: network.id, service: service.name.clone() };
+            self.store.state_mut().services.vips.insert(id, reservation);
+        }
+
+        tracing::info!(service = %key.name.as_service(), network = %network.name, "service created or updated");
+        let state = ServiceState::Defined(Box::new(service));
+        let auto_vip = vip == Vip::Auto;
+        self.write_service(&key, Edit { state, confirmed: confirmed(order), auto_vip });
+        Ok(key)
+    }
+
+    /// Rejects a reserved name, an outdated revision, and a change to a service that labels define.
+    fn check_order(
+        &self,
+        order: &ServiceOrder,
+        key: &ServiceKey,
+        network: &Network,
+        current: Option<&Service>,
+    ) -> Result<(), Refusal> {
         if Settings::is_record(network.id, &key.name) {
             let message = format!("service name {} is reserved; choose another name", key.name);
-            return Err(Refusal::field("name", message).into());
+            return Err(Refusal::field("name", message));
         }
-        let current = self.current(&key);
+
         if let ServiceOrder::UpdateExtended { revision: Some(revision), .. } = order
             && current.is_some()
-            && self.record(&key).is_some_and(|record| record.revision != *revision)
+            && self.record(key).is_some_and(|record| record.revision != *revision)
         {
             let message = format!(
                 "service {} has changed since revision {revision}; read it again, then repeat the \
                  update",
                 key.name.as_service()
             );
-            return Err(Refusal::conflict("revision", message).into());
+            return Err(Refusal::conflict("revision", message));
         }
+
         let is_new = matches!(
             order,
             ServiceOrder::Create(_)
@@ -79,39 +121,23 @@ impl Controller {
                     network.name
                 )
             );
-            return Err(Refusal::conflict("service", message).into());
+            return Err(Refusal::conflict("service", message));
         }
-        let base = match order {
-            ServiceOrder::Publish { publication, .. } if current.is_none() => {
-                self.cache.cluster.label_definition(&key)?.map(|mut service| {
-                    let is_replaced = |it: &Publication| {
-                        it.listens_like(publication) && it.count() == publication.count()
-                    };
-                    service.published.retain(|it| !is_replaced(it));
-                    service
-                })
-            }
-            _ => current.clone(),
-        };
-        let Some(Change { mut service, vip }) = changed(base.as_ref(), order, &network)? else {
-            self.remove_service(&key);
-            return Ok(key);
-        };
-        check(&service, &vip, &network)?;
-        capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
-        self.check_service_fits(&network, &service, current.as_ref())?;
-        let before = base.as_ref().map_or(&[][..], |base| &base.published);
-        self.check_ports_of(&service, before, scan)?;
-        self.allocate_vips(id, &vip, &network, &mut service)?;
-        if service.lease.is_some_and(|lease| lease.id == id) {
-            let reservation = VipReservation { network: network.id, service: service.name.clone() };
-            self.store.state_mut().services.vips.insert(id, reservation);
-        }
-        tracing::info!(service = %key.name.as_service(), network = %network.name, "service created or updated");
-        let state = ServiceState::Defined(Box::new(service));
-        let auto_vip = vip == Vip::Auto;
-        self.write_service(&key, Edit { state, confirmed: confirmed(order), auto_vip });
-        Ok(key)
+        Ok(())
+    }
+
+    /// Returns the definition that labels give an undeclared service, without the port that
+    /// `publication` replaces.
+    fn definition_from_labels(
+        &self,
+        key: &ServiceKey,
+        publication: &Publication,
+    ) -> Result<Option<Service>, Refusal> {
+        let Some(mut service) = self.cache.cluster.label_definition(key)? else { return Ok(None) };
+        service
+            .published
+            .retain(|port| !port.listens_like(publication) || port.count() != publication.count());
+        Ok(Some(service))
     }
 
     /// Resolves the network of a service request. If the request names no network, searches for the
@@ -122,9 +148,9 @@ impl Controller {
         order: &ServiceOrder,
     ) -> Result<Arc<Network>, WaitReason> {
         let Some(text) = &name.network else {
-            let is_known = matches!(order, ServiceOrder::Publish { .. });
-            let found = find_service(&self.cache.cluster, &name.service, is_known)?;
-            return Ok(Arc::clone(found));
+            let by_members = matches!(order, ServiceOrder::Publish { .. });
+            let network = find_service(&self.cache.cluster, &name.service, by_members)?;
+            return Ok(Arc::clone(network));
         };
         self.cache.cluster.find_network(text).cloned().ok_or_else(|| wait_for_network(text))
     }
@@ -132,8 +158,12 @@ impl Controller {
     /// Returns the latest revision of a service, including a local write that is not published yet.
     pub(super) fn record(&self, key: &ServiceKey) -> Option<Cow<'_, ServiceRecord>> {
         let received = self.cache.cluster.service_record(key.network, &key.name);
-        let written =
-            self.state().services.records.get(&key.network).and_then(|all| all.get(&key.name));
+        let written = self
+            .state()
+            .services
+            .records
+            .get(&key.network)
+            .and_then(|records| records.get(&key.name));
         merge(key.network, received.into_iter().chain(written))
     }
 
@@ -142,14 +172,15 @@ impl Controller {
     }
 
     pub(super) fn write_service(&mut self, key: &ServiceKey, edit: Edit<Box<Service>>) {
-        let (before, me) = (self.record(key), self.config.host.me);
+        let before = self.record(key);
+        let me = self.config.host.me;
         let record = edit.apply(key.name.clone(), before.as_deref(), me, self.now.unix);
         let services = &mut self.store.state_mut().services.records;
         services.entry(key.network).or_default().insert(key.name.clone(), record);
     }
 
     fn remove_service(&mut self, key: &ServiceKey) {
-        let network = self.cache.cluster.network(key.network).map(|it| it.name.as_str());
+        let network = self.cache.cluster.network(key.network).map(|network| network.name.as_str());
         tracing::info!(service = %key.name.as_service(), network, "service removed");
         self.write_service(key, Edit::new(ServiceState::Removed));
     }
@@ -179,7 +210,8 @@ impl Controller {
                 fixed
             }
         };
-        check_subnets(network, fixed, ("vip", "VIP"))?;
+
+        check_subnets(network, fixed, "vip", "VIP")?;
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();
@@ -201,25 +233,22 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let owner_of = self.port_owners(Some((service.network, &service.name)));
-        let had = |is_counted: fn(&&Publication) -> bool| {
-            let mut index = PortIndex::from_iter([]);
-            before.iter().filter(is_counted).for_each(|own| index.add(own, &own.host_ip));
-            move |entry: &Publication, port: &HostPort| index.get(port) == Some(&entry.host_ip)
-        };
-        let everywhere: fn(&&Publication) -> bool = |it| it.mode == PublishMode::Ingress;
-        let (was_published, was_bound) = (had(|_| true), had(everywhere));
-        let mut unseen = BTreeSet::new();
+        let published = host_ips_by_port(before.iter());
         for entry in &service.published {
-            for port in places(entry).filter(|port| !was_published(entry, port)) {
+            for port in places(entry).filter(|port| published.get(port) != Some(&entry.host_ip)) {
                 if let Some(owner) = owner_of(&port) {
                     return Err(Refusal::conflict("published", taken(&port, &owner)).into());
                 }
             }
         }
+
         // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
         // exclude this host.
-        for entry in service.published.iter().filter(everywhere) {
-            for port in places(entry).filter(|port| !was_bound(entry, port)) {
+        let is_ingress = |entry: &&Publication| entry.mode == PublishMode::Ingress;
+        let bound = host_ips_by_port(before.iter().filter(is_ingress));
+        let mut unseen = BTreeSet::new();
+        for entry in service.published.iter().filter(is_ingress) {
+            for port in places(entry).filter(|port| bound.get(port) != Some(&entry.host_ip)) {
                 match scan.of(&port) {
                     PortUse::Free => {}
                     PortUse::Taken(why) => return Err(Refusal::conflict("published", why).into()),
@@ -237,7 +266,7 @@ impl Controller {
         except: Option<(NetworkId, &Label)>,
     ) -> impl Fn(&HostPort) -> Option<String> + use<'a> {
         let mut services = self.cache.cluster.declared_ports();
-        // The cluster lacks local writes until they are on disk.
+        // Add the local writes, which the cluster lacks until they are on disk.
         for (network, records) in &self.state().services.records {
             for service in records.values().filter_map(|record| record.defined()) {
                 let key = ServiceKey { network: *network, name: service.name.clone() };
@@ -245,6 +274,7 @@ impl Controller {
             }
         }
         services.retain(|owner| except != Some((owner.network, &owner.name)));
+
         let containers = PortIndex::of_containers(self.state());
         move |port| {
             let of_service = services.get(port).map(|owner| {
@@ -312,13 +342,17 @@ impl Controller {
 
     fn is_vip_used(&self, id: EndpointId, reservation: &VipReservation) -> bool {
         let VipReservation { network, service } = reservation;
-        let own = Some(VipLease { node: self.config.host.me, id });
-        let has_lease = |record: &ServiceRecord| record.defined().and_then(|it| it.lease) == own;
-        // Merging is slow, and needless while the copies agree.
+        let lease = Some(VipLease { node: self.config.host.me, id });
+        let has_lease =
+            |record: &ServiceRecord| record.defined().and_then(|service| service.lease) == lease;
+
+        // Merging is slow, so skip it if both copies have the lease.
         let received = self.cache.cluster.service_record(*network, service);
-        let written = self.state().services.records.get(network).and_then(|all| all.get(service));
+        let written =
+            self.state().services.records.get(network).and_then(|records| records.get(service));
         received.is_some_and(has_lease) && written.is_some_and(has_lease)
-            || merge(*network, received.into_iter().chain(written)).is_some_and(|it| has_lease(&it))
+            || merge(*network, received.into_iter().chain(written))
+                .is_some_and(|merged| has_lease(&merged))
     }
 
     /// Releases unused VIPs once the local data plane has stopped serving them. Released VIPs are
@@ -335,6 +369,7 @@ impl Controller {
             .filter(|(id, reservation)| !self.is_vip_used(**id, reservation))
             .map(|(id, reservation)| (*id, reservation.network))
             .collect();
+
         for (id, network) in unused {
             if self.is_in_kernel(network, id) {
                 continue;
@@ -355,6 +390,17 @@ impl Controller {
     }
 }
 
+/// Indexes the host address of each of `publications` by its ports.
+fn host_ips_by_port<'a>(
+    publications: impl Iterator<Item = &'a Publication>,
+) -> PortIndex<Option<IpAddr>> {
+    let mut index = PortIndex::from_iter([]);
+    for publication in publications {
+        index.add(publication, &publication.host_ip);
+    }
+    index
+}
+
 /// Returns the only network that has a declared or labelled service called `name`. If `by_members` is set,
 /// endpoints with that name or service also match.
 fn find_service<'a>(
@@ -363,7 +409,7 @@ fn find_service<'a>(
     by_members: bool,
 ) -> Result<&'a Arc<Network>, Refusal> {
     let scope = QualifiedName::of_record(name);
-    let has = |network: &&Arc<Network>| {
+    let has_service = |network: &&Arc<Network>| {
         let declared = cluster.service(network.id, name).is_some_and(|view| is_defined(&view));
         let mut endpoints = cluster.endpoints(network.id);
         declared
@@ -375,9 +421,10 @@ fn find_service<'a>(
                         || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
                 })
     };
-    let found: Vec<_> = cluster.networks().filter(has).collect();
+
+    let networks: Vec<_> = cluster.networks().filter(has_service).collect();
     let name = name.as_service();
-    match found.as_slice() {
+    match networks.as_slice() {
         [network] => Ok(network),
         [] => Err(Refusal::missing(if by_members {
             format!(

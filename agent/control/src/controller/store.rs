@@ -185,11 +185,13 @@ impl Store {
         if let Some(local) = self.durable.endpoints.get(id) {
             self.changes.add_endpoint(local);
         }
+
         let is_written = Arc::ptr_eq(&self.working, &self.durable.0);
         let ended = self.state_mut().endpoints.by_id.remove(&id);
         if is_written {
             self.durable.0 = Arc::clone(&self.working);
         }
+
         let states = [&mut self.durable.0].into_iter().chain(&mut self.writing);
         for state in states.filter(|state| state.endpoints.by_id.contains_key(&id)) {
             Arc::make_mut(state).endpoints.by_id.remove(&id);
@@ -212,6 +214,7 @@ impl Store {
         if self.writing.is_some() {
             return Write::Later;
         }
+
         let is_same = Arc::ptr_eq(&self.working, &self.durable.0) || self.working == self.durable.0;
         // A failed write may still have reached the disk, so write again after a failure even if
         // nothing changed.
@@ -221,11 +224,13 @@ impl Store {
             self.epoch += 1;
             return Write::Done;
         }
+
         let is_backing_off =
             self.failure.as_ref().is_some_and(|failure| now < failure.at + RETRY_DELAY);
         if is_backing_off && !urgent {
             return Write::Later;
         }
+
         self.writing = Some(Arc::clone(&self.working));
         self.write_began = now;
         self.is_ahead_of_disk = false;

@@ -20,15 +20,19 @@ impl ProjectLists {
             let Some(version) = parts(member).next().map(|part| part.version) else {
                 continue;
             };
+
             let known = before.remove(&member.id);
-            let fresh = if known.as_ref().is_some_and(|(known, _)| *known == version) {
-                None
-            } else {
-                decode(&Vec::from_iter(parts(member).cloned()))
-            };
-            has_changed |= fresh.is_some();
-            let latest = fresh.map(|project_list| (version, project_list)).or(known);
-            self.0.extend(latest.map(|latest| (member.id, latest)));
+            let is_current =
+                known.as_ref().is_some_and(|(known_version, _)| *known_version == version);
+            if !is_current
+                && let Some(project_list) = decode(&Vec::from_iter(parts(member).cloned()))
+            {
+                self.0.insert(member.id, (version, project_list));
+                has_changed = true;
+            } else if let Some(known) = known {
+                // The known list also stays until all parts of a new version have arrived.
+                self.0.insert(member.id, known);
+            }
         }
         has_changed || !before.is_empty()
     }

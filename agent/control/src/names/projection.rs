@@ -58,6 +58,22 @@ struct CachedNames {
     names: Arc<NetworkNames>,
 }
 
+impl CachedNames {
+    fn is_built_from(
+        &self,
+        part: Option<&Arc<NetworkState>>,
+        carried: Option<&AppliedNetwork>,
+    ) -> bool {
+        self.part.as_ref().zip(part).is_some_and(|(old, new)| Arc::ptr_eq(old, new))
+            && self.carried.as_ref() == carried
+    }
+
+    /// Returns the cached index, if it is also that of `network` with `contents`.
+    fn into_index_of(self, network: &Network, contents: &Contents) -> Option<Arc<NetworkNames>> {
+        (self.contents == *contents && *self.names.name() == network.name).then_some(self.names)
+    }
+}
+
 /// The record of each endpoint, and its entry with all names and addresses.
 type EndpointEntries = BTreeMap<(EndpointId, NodeId), (Arc<Endpoint>, Arc<Entry>)>;
 
@@ -80,8 +96,15 @@ struct Contents {
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        let (built, clients, by_address, owned, adopted) = Default::default();
-        Self { domain, built, clients, by_address, owned, flags: None, adopted }
+        Self {
+            domain,
+            built: BTreeMap::new(),
+            clients: BTreeMap::new(),
+            by_address: BTreeMap::new(),
+            owned: OwnedProjection::default(),
+            flags: None,
+            adopted: BTreeSet::new(),
+        }
     }
 
     /// Builds the DNS directory: the names in every network, and the networks that each local
@@ -90,8 +113,8 @@ impl NamesProjection {
     /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
     /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
     /// keep their names but lose their addresses after a grace period. After a restart, the kernel
-    /// counts as current until the network's first pass, which
-    /// may take seconds on a host with many networks.
+    /// counts as current until the network's first pass, which may take seconds on a host with many
+    /// networks.
     ///
     /// During warm-up all nodes count as reachable, and queries wait for names that have no address
     /// yet. Queries for unknown names also wait, unless this node has no peers.
@@ -117,40 +140,43 @@ impl NamesProjection {
         stale: &Stale<SandboxId>,
     ) -> bool {
         let warming_up = kernel.warming_up;
-        let flags = (warming_up, cluster.members().all(|member| member.id == me));
+        let is_alone = cluster.members().all(|member| member.id == me);
+        let flags = (warming_up, is_alone);
         let mut has_changed = self.flags.replace(flags) != Some(flags);
-        // A client searches its networks in the order of their names.
+
+        // Rebuild all clients if the networks have changed, because their names set the lookup order.
         let known = self.built.iter().map(|(id, built)| (*id, built.names.name()));
-        let has_same_networks = known.eq(cluster.networks().map(|it| (it.id, &it.name)));
+        let has_same_networks =
+            known.eq(cluster.networks().map(|network| (network.id, &network.name)));
         let stale = if has_same_networks { stale } else { &Stale::All };
         has_changed |= self.update_clients(cluster, state, stale);
         has_changed |= self.owned.update(me, cluster, state, !stale.is_empty());
 
         let active = state.endpoints.networks();
         self.adopted.retain(|id| active.contains(id) && kernel.carried(*id).overlay.is_none());
+
         let mut earlier = mem::take(&mut self.built);
         for network in cluster.networks() {
             let is_checked = active.contains(&network.id) && !self.adopted.contains(&network.id);
             let carried = is_checked.then(|| kernel.carried(network.id));
             let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
-            let is_current = |before: &CachedNames| {
-                before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
-                    && before.carried == carried
-            };
+
             let built = match earlier.remove(&network.id) {
-                Some(before) if is_current(&before) => CachedNames { carried, ..before },
+                Some(before) if before.is_built_from(part.as_ref(), carried.as_ref()) => {
+                    CachedNames { carried, ..before }
+                }
                 mut before => {
-                    let known = before.as_mut().map(|it| mem::take(&mut it.endpoints));
-                    let mut endpoints = known.unwrap_or_default();
-                    let reach =
+                    let mut endpoints = before
+                        .as_mut()
+                        .map(|before| mem::take(&mut before.endpoints))
+                        .unwrap_or_default();
+                    let builder =
                         DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
-                    let contents = reach.contents(network.id, &mut endpoints);
-                    let same = before.filter(|before| {
-                        before.contents == contents && *before.names.name() == network.name
-                    });
-                    has_changed |= same.is_none();
-                    let names =
-                        same.map_or_else(|| Arc::new(index(network, &contents)), |it| it.names);
+                    let contents = builder.contents(network.id, &mut endpoints);
+
+                    let reused = before.and_then(|before| before.into_index_of(network, &contents));
+                    has_changed |= reused.is_none();
+                    let names = reused.unwrap_or_else(|| Arc::new(index(network, &contents)));
                     CachedNames { part, carried, endpoints, contents, names }
                 }
             };
@@ -169,18 +195,21 @@ impl NamesProjection {
         if stale.is_empty() {
             return false;
         }
+
         let fresh = clients(cluster, state, stale);
         let Stale::Only(sandboxes) = stale else {
             self.by_address = fresh.values().flat_map(addresses).collect();
             self.clients = fresh;
             return true;
         };
+
         let before = sandboxes.iter().filter_map(|id| self.clients.remove_entry(id));
         let before: BTreeMap<_, _> = before.collect_tree();
         let has_changed = before != fresh;
         self.clients.extend(fresh);
         if has_changed {
-            // Two sandboxes can briefly have one address, so removing entries could lose a client.
+            // Rebuild the whole table. Two sandboxes can briefly have one address, so removing the
+            // entries of one could lose the other.
             self.by_address = self.clients.values().flat_map(addresses).collect();
         }
         has_changed
@@ -191,9 +220,10 @@ impl NamesProjection {
         let mut directory = Directory::new(self.domain.clone());
         (directory.incomplete, directory.is_alone) = self.flags.unwrap_or_default();
         directory.networks =
-            self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect_tree();
+            self.built.iter().map(|(id, built)| (*id, Arc::clone(&built.names))).collect_tree();
         directory.clients = self.by_address.clone();
         directory.owned = Arc::clone(&self.owned.names);
+
         for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
             let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
             let orphan = Arc::new(Client { attachments, ..Client::default() });
@@ -206,9 +236,8 @@ impl NamesProjection {
     /// Returns whether both projections have the same names and clients.
     #[cfg(any(test, feature = "fixture"))]
     pub(crate) fn agrees_with(&self, other: &Self) -> bool {
-        let [own, others] =
-            [self, other].map(|it| it.built.iter().map(|(id, it)| (id, &it.contents)));
-        own.eq(others)
+        let contents = self.built.iter().map(|(id, built)| (id, &built.contents));
+        contents.eq(other.built.iter().map(|(id, built)| (id, &built.contents)))
             && (&self.clients, &self.by_address) == (&other.clients, &other.by_address)
             && (self.flags, &self.owned.names) == (other.flags, &other.owned.names)
     }
@@ -270,51 +299,72 @@ impl DnsBuilder<'_> {
     ///
     /// Reuses the `known` entries of unchanged endpoints, and replaces them with the current ones.
     fn contents(&self, network: NetworkId, known: &mut EndpointEntries) -> Contents {
-        let hidden = self.hidden_names(network);
-        let is_impaired = self.cluster.is_impaired(network);
-        let (mut entries, mut current) = (Vec::new(), Vec::new());
-        for (placed, record) in self.cluster.endpoint_records(network) {
-            let key = (record.id, placed.node);
-            let node = self.cluster.node(placed.node).map(|node| &node.name);
-            let same = known
-                .get(&key)
-                .filter(|(before, entry)| before == record && entry.is_named_after(node));
-            let mut entry =
-                same.map_or_else(|| Arc::new(Entry::replica(record, node)), |it| Arc::clone(&it.1));
-            current.push((key, (Arc::clone(record), Arc::clone(&entry))));
-            let is_hidden = |name: &DnsName| hidden.has(placed.node, record, name);
-            if entry.names.iter().any(is_hidden) {
-                Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
-            }
-            let is_seen = (placed.alive && !is_impaired) || self.may_reach(network, placed.node);
-            if !is_seen || !self.has_endpoint(placed.node, record) {
-                let entry = Arc::make_mut(&mut entry);
-                (entry.addresses, entry.pending) = (Vec::new(), is_seen);
-            }
-            entries.push(entry);
-        }
-        *known = current.into_iter().collect();
+        let mut entries = self.endpoint_entries(network, known);
+
         let mut services: BTreeMap<&Label, BTreeMap<DnsName, Backend>> = BTreeMap::new();
         let mut spanning = SpanningServices::new();
         for service in self.cluster.services(network) {
             entries.extend(self.service_entries(service).into_iter().map(Arc::new));
-            // A backend has the ports of its own project's service.
+
+            // Services with one short name share their SRV records. If a backend is in two, it gets
+            // the ports of its own project's service.
             let backends = services.entry(service.short_name()).or_default();
             for backend in self.backends(service) {
                 if service.scope().is_some() || !backends.contains_key(&backend.target) {
                     backends.insert(backend.target.clone(), backend);
                 }
             }
+
             if service.definition().is_some() && service.scope().is_none() {
                 let projects = service.backends().map(|backend| backend.endpoint.project());
                 spanning.insert(service.name.clone(), projects.collect_tree());
             }
         }
+
         let services = services.into_iter().map(|(name, backends)| Service {
             name: name.clone(),
             backends: backends.into_values().collect(),
         });
         Contents { entries, services: services.collect(), spanning, ranks: self.ranks(network) }
+    }
+
+    /// Builds the entry of each endpoint, without the names that services have taken and without
+    /// unusable addresses. Replaces the `known` entries.
+    fn endpoint_entries(&self, network: NetworkId, known: &mut EndpointEntries) -> Vec<Arc<Entry>> {
+        let hidden = self.hidden_names(network);
+        let is_impaired = self.cluster.is_impaired(network);
+
+        let mut entries = Vec::new();
+        let mut current = Vec::new();
+        for (placed, record) in self.cluster.endpoint_records(network) {
+            let key = (record.id, placed.node);
+            let node = self.cluster.node(placed.node).map(|node| &node.name);
+            let mut entry = match known.get(&key) {
+                Some((before, entry)) if before == record && entry.is_named_after(node) => {
+                    Arc::clone(entry)
+                }
+                _ => Arc::new(Entry::replica(record, node)),
+            };
+            current.push((key, (Arc::clone(record), Arc::clone(&entry))));
+
+            let is_hidden = |name: &DnsName| hidden.has(placed.node, record, name);
+            if entry.names.iter().any(is_hidden) {
+                Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
+            }
+
+            let is_reachable =
+                (placed.alive && !is_impaired) || self.may_reach(network, placed.node);
+            if !is_reachable || !self.has_endpoint(placed.node, record) {
+                let entry = Arc::make_mut(&mut entry);
+                entry.addresses = Vec::new();
+                // Queries wait if only the kernel's forwarding entry is missing.
+                entry.pending = is_reachable;
+            }
+            entries.push(entry);
+        }
+
+        *known = current.into_iter().collect();
+        entries
     }
 
     fn may_reach(&self, network: NetworkId, node: NodeId) -> bool {
@@ -360,10 +410,12 @@ impl DnsBuilder<'_> {
         let is_used = self.used_backends(service, Replicas::SameProject);
         let mut served_here = BTreeSet::new();
         if service.is_from_labels() {
-            let local = service.backends().filter(|it| service.is_preferred_on(self.me, it));
+            let local =
+                service.backends().filter(|backend| service.is_preferred_on(self.me, backend));
             let ready = local.filter(|backend| is_used(backend));
             served_here.extend(ready.map(|backend| backend.endpoint.project()));
         }
+
         move |backend| {
             is_used(backend)
                 && (backend.node == self.me
@@ -414,6 +466,7 @@ impl DnsBuilder<'_> {
         move |backend| is_candidate(backend) && choice.includes(backend)
     }
 
+    /// Returns whether the kernel can forward to `endpoint`, or does not need to.
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
         match self.carried {
             None => true,
@@ -434,8 +487,10 @@ impl DnsBuilder<'_> {
             // The VIP needs both an address on the gateway and a load balancer frontend.
             let on_gateway =
                 carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
-            let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
-            on_gateway && carried.services.as_deref().is_some_and(is_in)
+            let has_frontend = |balance: &NetworkBalance| {
+                balance.frontends.keys().any(|frontend| frontend.ip == vip)
+            };
+            on_gateway && carried.services.as_deref().is_some_and(has_frontend)
         })
     }
 }
@@ -461,7 +516,8 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
 
 fn index(network: &Network, contents: &Contents) -> NetworkNames {
     let subnets = network.pools.iter().map(|pool| pool.subnet).collect();
-    let (name, entries) = (network.name.clone(), contents.entries.iter().cloned());
+    let name = network.name.clone();
+    let entries = contents.entries.iter().cloned();
     NetworkNames::sharing(name, network.internal, subnets, entries)
         .with_services(contents.services.iter().cloned())
         .with_spanning(contents.spanning.clone())
@@ -476,15 +532,20 @@ fn clients(
     stale: &Stale<SandboxId>,
 ) -> BTreeMap<SandboxId, Arc<Client>> {
     let mut sandboxes: BTreeMap<&SandboxId, Vec<&LocalEndpoint>> = BTreeMap::new();
-    for local in state.endpoints.by_id.values().filter(|it| stale.contains(&it.endpoint.sandbox)) {
+    for local in
+        state.endpoints.by_id.values().filter(|local| stale.contains(&local.endpoint.sandbox))
+    {
         sandboxes.entry(&local.endpoint.sandbox).or_default().push(local);
     }
+
     let mut clients = BTreeMap::new();
     for (sandbox, mut endpoints) in sandboxes {
         endpoints.sort_by_key(|local| {
-            let name: Option<&Label> = cluster.network(local.endpoint.network).map(|n| &n.name);
+            let name: Option<&Label> =
+                cluster.network(local.endpoint.network).map(|network| &network.name);
             (Reverse(local.gateway_priority.unwrap_or_default()), name)
         });
+
         let is_host = endpoints.iter().any(|local| local.sandbox == Sandbox::Host);
         let mut client = Client { is_host, ..Client::default() };
         endpoints.iter().for_each(|local| client.add(&local.endpoint));

@@ -54,7 +54,9 @@ pub fn define(
             format!("network name {} is reserved for {what}; choose another name", request.name),
         ));
     }
-    // The id must not depend on the mark, because an older host may create the same network.
+
+    // Remove the mark for host access before hashing, so that an older host that creates the same
+    // network gets the same id.
     let mut request = request.clone();
     let is_gateway = host_access::unmark(&mut request.labels)
         || DockerMode::of(&request.labels) == Some(DockerMode::Gateway);
@@ -62,6 +64,8 @@ pub fn define(
     if request.driver.is_local() {
         return define_as(request, fresh, me, cluster, now);
     }
+
+    // Try further ids if the first belongs to an existing or removed network.
     let text = serde_json::to_vec(request).expect("a request has only string map keys");
     let mut attempt: u64 = 0;
     loop {
@@ -71,6 +75,7 @@ pub fn define(
         // gossip converges.
         let picked = serde_json::to_vec(&(&network.pools, &network.lenders));
         let id = derived_id(&[seed.as_bytes(), &picked.expect("pools have only string map keys")]);
+
         if !cluster.is_removed(id) && cluster.network(id).is_none() {
             if is_gateway && !network.internal {
                 host_access::mark(&mut network.labels);
@@ -135,34 +140,9 @@ fn define_as(
 ) -> Result<Network, Refusal> {
     let taken = cluster.find_network(request.name.as_str());
     if let Some(network) = taken.filter(|network| network.name == request.name) {
-        let kind = match (network.driver, network.encrypted) {
-            (Driver::Bridge | Driver::Macvlan, _) => "local to this host",
-            (Driver::Overlay, true) => "encrypted",
-            (Driver::Overlay, false) => "not encrypted",
-        };
-        let Network { name, id, .. } = &**network;
-        let has_docker = DockerMode::of(&cluster.with_docker_labels(network).labels);
-        let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));
-        // The update would drop any other option of the request.
-        let mut labels = request.labels.clone();
-        DockerMode::unmark(&mut labels);
-        let is_same = !network.driver.is_local()
-            && (labels.is_empty() && request.options.is_empty() && request.subnets.is_empty())
-            && (network.encrypted || !request.encrypted)
-            && (network.internal || !request.internal);
-        let remedy = if wanted > has_docker && is_same {
-            format!("add it to Docker with `{}`", command!("weft network update {} --docker", name))
-        } else if request.encrypted && !network.encrypted && !network.driver.is_local() {
-            format!("encrypt it with `{}`", command!("weft network update {} --encrypted", name))
-        } else {
-            format!("remove it with `{}`", command!("weft network rm {}", name))
-        };
-        let id = id.short();
-        let message = format!(
-            "network {name} already exists ({kind}, id {id}); choose another name, or {remedy}"
-        );
-        return Err(Refusal::conflict("name", message));
+        return Err(already_exists(request, network, cluster));
     }
+
     let chosen = options(request)?;
     refuse_bulk("labels", label_bytes(&request.labels))?;
     refuse_bulk("aux_addresses", request.aux_addresses.keys().map(String::len).sum())?;
@@ -171,15 +151,16 @@ fn define_as(
     if let Some(macvlan) = &chosen.options.macvlan {
         macvlan::check_shared_parent(request, macvlan, &pools, cluster)?;
     }
+
     // As in Docker, a macvlan network without a parent interface is internal.
-    let alone = chosen.options.macvlan.is_some_and(|macvlan| macvlan.parent.is_none());
+    let lacks_parent = chosen.options.macvlan.is_some_and(|macvlan| macvlan.parent.is_none());
     let network = Network {
         id,
         name: request.name.clone(),
         driver: request.driver,
         vni: free_vni(id, cluster),
         pools,
-        internal: request.internal || alone,
+        internal: request.internal || lacks_parent,
         encrypted: chosen.encrypted,
         labels: request.labels.clone(),
         options: chosen.options,
@@ -193,6 +174,48 @@ fn define_as(
     network.checked().map_err(|error| Refusal::field("subnets", error.to_string()))
 }
 
+/// Builds the error for a `request` with the name of `network`. It suggests an update if that has the
+/// requested effect.
+fn already_exists(request: &CreateNetwork, network: &Network, cluster: &Cluster) -> Refusal {
+    let name = &network.name;
+    let kind = match (network.driver, network.encrypted) {
+        (Driver::Bridge | Driver::Macvlan, _) => "local to this host",
+        (Driver::Overlay, true) => "encrypted",
+        (Driver::Overlay, false) => "not encrypted",
+    };
+
+    let remedy = if only_adds_docker(request, network, cluster) {
+        format!("add it to Docker with `{}`", command!("weft network update {} --docker", name))
+    } else if request.encrypted && !network.encrypted && !network.driver.is_local() {
+        format!("encrypt it with `{}`", command!("weft network update {} --encrypted", name))
+    } else {
+        format!("remove it with `{}`", command!("weft network rm {}", name))
+    };
+
+    let id = network.id.short();
+    let message = format!(
+        "network {name} already exists ({kind}, id {id}); choose another name, or {remedy}"
+    );
+    Refusal::conflict("name", message)
+}
+
+/// Returns whether a higher Docker mode is all that `request` would add to `network`.
+fn only_adds_docker(request: &CreateNetwork, network: &Network, cluster: &Cluster) -> bool {
+    let current = DockerMode::of(&cluster.with_docker_labels(network).labels);
+    let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));
+
+    let mut labels = request.labels.clone();
+    DockerMode::unmark(&mut labels);
+    let adds_more = !labels.is_empty()
+        || !request.options.is_empty()
+        || !request.subnets.is_empty()
+        || request.encrypted && !network.encrypted
+        || request.internal && !network.internal;
+
+    wanted > current && !adds_more && !network.driver.is_local()
+}
+
+/// Builds one address pool for each IP family, with an automatic subnet where `request` has none.
 fn pools(
     request: &CreateNetwork,
     id: NetworkId,
@@ -221,6 +244,7 @@ fn pools(
             address_plan::check_explicit(*subnet, carriers, cluster)?;
         }
     }
+
     if subnets.is_empty() {
         subnets.insert(Family::V4, free_subnet(carriers, cluster, &[])?);
     }
@@ -257,23 +281,26 @@ fn pools(
 /// silently ignored. Also rejects an auxiliary address that equals a gateway.
 fn check_inside_subnets(request: &CreateNetwork, pools: &[Pool]) -> Result<(), Refusal> {
     let subnets = pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
-    let stray = |net: IpNet| !pools.iter().any(|pool| pool.subnet.net().contains(&net));
+    let is_outside = |net: IpNet| !pools.iter().any(|pool| pool.subnet.net().contains(&net));
     let outside = |value: String| {
         format!(
             "{value} is outside the network's subnets ({subnets}); choose a value inside a subnet, \
      or set --subnet"
         )
     };
-    if let Some(ip) = request.gateways.iter().find(|ip| stray(IpNet::from(**ip))) {
+
+    if let Some(ip) = request.gateways.iter().find(|ip| is_outside(IpNet::from(**ip))) {
         return refuse("gateways", outside(ip.to_string()));
     }
-    if let Some(range) = request.ip_ranges.iter().find(|range| stray(**range)) {
+    if let Some(range) = request.ip_ranges.iter().find(|range| is_outside(**range)) {
         return refuse("ip_ranges", outside(range.to_string()));
     }
-    if let Some((name, ip)) = request.aux_addresses.iter().find(|(_, ip)| stray(IpNet::from(**ip)))
+    if let Some((name, ip)) =
+        request.aux_addresses.iter().find(|(_, ip)| is_outside(IpNet::from(**ip)))
     {
         return refuse("aux_addresses", outside(format!("{name}={ip}")));
     }
+
     let gateways: BTreeSet<_> = pools.iter().map(|pool| pool.gateway).collect_tree();
     if let Some((name, ip)) = request.aux_addresses.iter().find(|(_, ip)| gateways.contains(ip)) {
         return refuse(

@@ -20,13 +20,17 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
     if network.encrypted {
         return Ok(after);
     }
+
     let message = |why: &str| format!("cannot encrypt network {}: {why}", network.name);
     if network.driver.is_local() {
         return refuse("driver", message("its traffic never passes between hosts"));
     }
-    // Encryption decides conflicts, so it could disable either network.
+
+    // Refuse a network in a conflict. An encrypted network wins those, so the change could disable one.
     let mut others = cluster.networks().filter(|other| other.id != network.id);
-    if let Some(other) = others.find(|it| it.name == after.name || is_mistakable(it, &after)) {
+    if let Some(other) =
+        others.find(|other| other.name == after.name || is_mistakable(other, &after))
+    {
         let remove = command!("weft network rm {}", other.id.short());
         let why = format!(
             "it conflicts with network {} ({}); remove one of them first, as with `{remove}`",
@@ -35,8 +39,9 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
         );
         return Err(Refusal::conflict("network", message(&why)));
     }
+
     let hosts = hosts(cluster, network);
-    let members = cluster.members().filter(|it| hosts.is_empty() || hosts.contains(&it.id));
+    let members = cluster.members().filter(|member| hosts.is_empty() || hosts.contains(&member.id));
     let nodes = members.filter_map(|member| member.node.as_ref());
     let narrowest = nodes.map(|node| (fitting_mtu(&after, node), &node.name)).min();
     match network.options.mtu.zip(narrowest) {

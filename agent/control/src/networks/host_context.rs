@@ -50,14 +50,15 @@ pub(crate) fn uplink(
     if network.internal || !network.driver.has_gateway() {
         return None;
     }
+
     let slot = *state.networks.uplinks.get(&network.id)?;
     let v4 = u32::from(context.uplink_pool.network()) + 2 * u32::from(slot);
     let v6 = u128::from(UPLINK_POOL_V6.network()) + 2 * u128::from(slot);
-    let with = |family| network.pool(family).is_some();
+    let has_family = |family| network.pool(family).is_some();
     Some(Uplink {
-        v4: with(Family::V4)
+        v4: has_family(Family::V4)
             .then(|| AddressPair { host: Ipv4Addr::from(v4), network: Ipv4Addr::from(v4 + 1) }),
-        v6: with(Family::V6)
+        v6: has_family(Family::V6)
             .then(|| AddressPair { host: Ipv6Addr::from(v6), network: Ipv6Addr::from(v6 + 1) }),
     })
 }

@@ -43,6 +43,7 @@ fn network_of_peers(context: HostContext, cluster: &Cluster) -> Option<OverlayNe
     if remotes.is_empty() {
         return None;
     }
+
     Some(OverlayNetwork {
         id: PROBE_NETWORK,
         name: "path-probes".parse().expect("the probe network name is a valid label"),
@@ -115,7 +116,7 @@ mod tests {
     use super::*;
     use crate::{
         fixture::{Builder, host_context, network, node_id, state_with},
-        projection::desired_state,
+        networks::projection::desired_state_reusing,
     };
 
     #[test]
@@ -136,7 +137,7 @@ mod tests {
                 .change_node(3, |node| node.interface_mtu = Some(1500))
                 .build();
             let state = state_with(&app, "web", "10.1.0.8");
-            let desired = desired_state(host_context(), &cluster, &state, false);
+            let desired = desired_state_reusing(host_context(), &cluster, &state, false, |_| None);
             assert_eq!(desired.probed.keys().copied().collect::<Vec<_>>(), expected);
             // Probes are answered for all peers that support them, even without a shared network.
             let answered =

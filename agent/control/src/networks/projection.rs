@@ -14,7 +14,7 @@ use weft_desired::{
 };
 use weft_model::{
     Capability, CollectTree as _, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId,
-    NodeId,
+    NodeId, VtepAddr,
 };
 
 use super::{
@@ -37,20 +37,11 @@ const VXLAN_OVERHEAD: u16 = 8 + 8 + 14;
 /// Ethernet 14, AEAD tag 16.
 const ENCRYPTED_OVERHEAD: u16 = 8 + 16 + 8 + 14 + 16;
 
-/// Computes this host's desired kernel state, excluding services.
+/// Computes this host's desired kernel state, excluding services. Reuses the networks that `kept`
+/// returns.
 ///
 /// Set `provisional` while peers' records may be incomplete, so that the data plane keeps entries
 /// that are not in the desired state.
-pub fn desired_state(
-    context: HostContext,
-    cluster: &Cluster,
-    state: &LocalState,
-    provisional: bool,
-) -> Desired {
-    desired_state_reusing(context, cluster, state, provisional, |_| None)
-}
-
-/// Computes the same state as [`desired_state`], but reuses the networks that `kept` returns.
 pub(crate) fn desired_state_reusing(
     context: HostContext,
     cluster: &Cluster,
@@ -66,9 +57,11 @@ pub(crate) fn desired_state_reusing(
         Some((*id, kept(*id).unwrap_or_else(derive)))
     });
     let mut networks: BTreeMap<_, _> = networks.collect_tree();
+
     let probed = probed_hosts(context, cluster, &networks);
     let probes = probe_network(context, cluster, &networks, kept(PROBE_NETWORK));
     networks.extend(probes.map(|probes| (probes.id, probes)));
+
     let peers = cluster.members().filter(|member| member.id != context.me);
     Desired {
         networks,
@@ -105,62 +98,22 @@ fn overlay_network(
     state: &LocalState,
     network: &Network,
 ) -> OverlayNetwork {
-    let mut remotes: BTreeMap<MacAddr, RemoteEndpoint> = BTreeMap::new();
-    let (mut flood, mut forwarders) = (BTreeMap::new(), BTreeSet::new());
-    // If two networks are indistinguishable on the wire, only the conflict winner forwards between
-    // hosts.
-    let before = cluster.conflict(network.id);
-    let settled = before.is_none_or(|before| !is_mistakable(before, network));
-    let others = cluster.endpoints(network.id).filter(|p| settled && p.node != context.me);
-    // A previous identity of this host may still be a member, but its containers are local.
-    let orphans = &state.endpoints.orphans;
-    let others = others.filter(|placed| !orphans.contains_key(&placed.endpoint.id));
-    // A host-local network has no remote endpoints, even if a peer publishes some.
-    let others = others.filter(|_| !network.driver.is_local());
-    // A peer must not divert traffic by claiming the MAC address of a local endpoint or the
-    // gateway.
-    let own: BTreeSet<MacAddr> = state
-        .endpoints
-        .of(network.id)
-        .filter(|local| local.state != EndpointState::Detaching)
-        .map(|local| local.endpoint.mac)
-        .chain([MacAddr::for_gateway(network.id)])
-        .collect_tree();
     let floating = cluster.floating(network);
-    for placed in others.filter(|placed| !own.contains(&placed.endpoint.mac)) {
-        let Some(node) = cluster.node(placed.node) else { continue };
-        // A VXLAN device or tunnel socket can reach VTEPs of only one address family.
-        if Family::of(node.vtep.ip()) != Family::of(context.local.ip()) {
-            continue;
+    let Remotes { endpoints: remotes, hosts, mut forwarders } =
+        Remotes::of(context, cluster, state, network, &floating);
+
+    let mut ports = BTreeMap::new();
+    for local in state.endpoints.of(network.id) {
+        let endpoint = &local.endpoint;
+        if local.state != EndpointState::Detaching {
+            let ips = endpoint.ips().chain(endpoint.may_take(network)).collect_tree();
+            ports.insert(endpoint.id, Port { mac: endpoint.mac, ips });
         }
-        let has = |holder: &FloatingHolder| holder.endpoint == placed.endpoint.id;
-        let taken = floating.iter().filter(|(_, holder)| holder.as_ref().is_some_and(has));
-        let ips = placed.endpoint.ips().chain(taken.map(|(ip, _)| *ip)).collect_tree();
-        let endpoint = RemoteEndpoint { node: placed.node, vtep: node.vtep, ips };
-        if placed.endpoint.forwards() {
-            forwarders.insert(placed.endpoint.mac);
+        if endpoint.forwards() {
+            forwarders.insert(endpoint.mac);
         }
-        // If two endpoints claim one MAC address, prefer the endpoint whose IP address the MAC is
-        // derived from.
-        match remotes.entry(placed.endpoint.mac) {
-            Entry::Vacant(entry) => drop(entry.insert(endpoint)),
-            Entry::Occupied(mut entry) if has_derived_mac(placed.endpoint, network.id) => {
-                entry.insert(endpoint);
-            }
-            Entry::Occupied(_) => {}
-        }
-        flood.insert(placed.node, node.vtep);
     }
-    let ports =
-        state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching).map(
-            |local| {
-                let endpoint = &local.endpoint;
-                let ips = endpoint.ips().chain(endpoint.may_take(network)).collect_tree();
-                (endpoint.id, Port { mac: endpoint.mac, ips })
-            },
-        );
-    let own = state.endpoints.of(network.id).map(|local| &local.endpoint);
-    forwarders.extend(own.filter(|endpoint| endpoint.forwards()).map(|endpoint| endpoint.mac));
+
     let policy = network_policy(context.me, cluster, state, network);
     OverlayNetwork {
         id: network.id,
@@ -180,11 +133,100 @@ fn overlay_network(
             .iter()
             .map(|(ip, holder)| (*ip, holder.map(|holder| holder.mac)))
             .collect_tree(),
-        flood: if network.options.multicast { flood } else { BTreeMap::new() },
-        ports: ports.collect_tree(),
+        flood: if network.options.multicast { hosts } else { BTreeMap::new() },
+        ports,
         uplink: uplink(context, state, network),
         ingress: ingress_routes(context, cluster, network),
     }
+}
+
+/// The endpoints of one network on other hosts, to which this host forwards.
+#[derive(Default)]
+struct Remotes {
+    endpoints: BTreeMap<MacAddr, RemoteEndpoint>,
+    hosts: BTreeMap<NodeId, VtepAddr>,
+    /// The endpoints that may forward other sources' packets.
+    forwarders: BTreeSet<MacAddr>,
+}
+
+impl Remotes {
+    fn of(
+        context: HostContext,
+        cluster: &Cluster,
+        state: &LocalState,
+        network: &Network,
+        floating: &BTreeMap<IpAddr, Option<FloatingHolder>>,
+    ) -> Self {
+        let mut remotes = Self::default();
+        if !spans_hosts(cluster, network) {
+            return remotes;
+        }
+
+        let local_macs = local_macs(state, network.id);
+        for placed in cluster.endpoints(network.id).filter(|placed| placed.node != context.me) {
+            let endpoint = placed.endpoint;
+            // A previous identity of this host may still be a member, but its containers are local.
+            let is_orphan = state.endpoints.orphans.contains_key(&endpoint.id);
+            if is_orphan || local_macs.contains(&endpoint.mac) {
+                continue;
+            }
+
+            let Some(node) = cluster.node(placed.node) else { continue };
+            // A VXLAN device or tunnel socket can reach VTEPs of only one address family.
+            if Family::of(node.vtep.ip()) != Family::of(context.local.ip()) {
+                continue;
+            }
+
+            let held = floating
+                .iter()
+                .filter(|(_, holder)| holder.is_some_and(|holder| holder.endpoint == endpoint.id));
+            let ips = endpoint.ips().chain(held.map(|(ip, _)| *ip)).collect_tree();
+            remotes.add(
+                network.id,
+                endpoint,
+                RemoteEndpoint { node: placed.node, vtep: node.vtep, ips },
+            );
+        }
+        remotes
+    }
+
+    fn add(&mut self, network: NetworkId, endpoint: &Endpoint, remote: RemoteEndpoint) {
+        self.hosts.insert(remote.node, remote.vtep);
+        if endpoint.forwards() {
+            self.forwarders.insert(endpoint.mac);
+        }
+
+        // If two endpoints claim one MAC address, prefer the endpoint whose IP address the MAC is
+        // derived from.
+        match self.endpoints.entry(endpoint.mac) {
+            Entry::Vacant(entry) => {
+                entry.insert(remote);
+            }
+            Entry::Occupied(mut entry) if has_derived_mac(endpoint, network) => {
+                entry.insert(remote);
+            }
+            Entry::Occupied(_) => {}
+        }
+    }
+}
+
+/// Returns whether `network` forwards between hosts. A host-local one never does, even if a peer
+/// publishes endpoints in it. Of two that are indistinguishable on the wire, only the winner does.
+fn spans_hosts(cluster: &Cluster, network: &Network) -> bool {
+    !network.driver.is_local()
+        && cluster.conflict(network.id).is_none_or(|winner| !is_mistakable(winner, network))
+}
+
+/// Returns the MAC addresses of the local endpoints and the gateway. A peer must not divert their
+/// traffic by claiming one.
+fn local_macs(state: &LocalState, network: NetworkId) -> BTreeSet<MacAddr> {
+    state
+        .endpoints
+        .of(network)
+        .filter(|local| local.state != EndpointState::Detaching)
+        .map(|local| local.endpoint.mac)
+        .chain([MacAddr::for_gateway(network)])
+        .collect_tree()
 }
 
 fn transport(context: HostContext, network: &Network) -> Transport {
@@ -211,11 +253,10 @@ fn ingress_routes(
     cluster: &Cluster,
     network: &Network,
 ) -> Option<IngressRoutes> {
-    let before = cluster.conflict(network.id);
-    let settled = before.is_none_or(|before| !is_mistakable(before, network));
-    if network.driver.is_local() || !settled || !cluster.has_ingress(network.id) {
+    if !spans_hosts(cluster, network) || !cluster.has_ingress(network.id) {
         return None;
     }
+
     let others = cluster.carriers(network.id).into_iter().filter(|node| *node != context.me);
     let routers = others.filter_map(|node| Some((node, cluster.node(node)?.vtep)));
     let family = Family::of(context.local.ip());
@@ -265,16 +306,19 @@ pub fn local_mtu(me: NodeId, network: &Network, cluster: &Cluster) -> u16 {
 }
 
 fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId) -> bool) -> u16 {
-    // An older agent uses the smallest MTU of all nodes, and its containers drop larger packets.
+    // Count all nodes if an older agent participates. It uses the smallest MTU of all nodes, and its
+    // containers drop larger packets.
     let has_older_agent =
         cluster.members().filter(|member| participates(member.id)).any(|member| {
             member.node.as_ref().is_some_and(|node| !node.supports(Capability::ParticipantMtu))
         });
+
     let carriers = cluster
         .members()
         .filter(|member| !network.driver.is_local() || member.id == network.creator)
         .filter(|member| has_older_agent || participates(member.id))
         .filter_map(|member| member.node.as_ref());
+
     let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
     let least = carriers.map(|node| fitting_mtu(network, node)).min();
     network.options.mtu.or(least).unwrap_or_else(|| 1500 - overhead(network, IP_V4)).max(floor)

@@ -28,12 +28,14 @@ pub fn updated(
         let message = format!("too many port ranges: {count} (the limit is {MAX_PORT_RANGES})");
         return refuse("label_ports", message);
     }
+
     let docker_api = update.docker_api.unwrap_or_else(|| before.docker_api.clone());
     let count = docker_api.iter().flatten().count();
     if count > MAX_PREFIXES {
         let message = format!("too many label prefixes: {count} (the limit is {MAX_PREFIXES})");
         return refuse("docker_api", message);
     }
+
     let is_invalid = |prefix: &&String| {
         !(1..=MAX_PREFIX_BYTES).contains(&prefix.len())
             || prefix.contains(|c: char| c.is_whitespace() || c.is_control() || c == '*')

@@ -27,7 +27,8 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
     }
 }
 
-/// Returns `policy` with its ranges sorted, so that their order does not change its name.
+/// Validates `policy`, and returns it in a canonical form, so that the order of its ranges does not
+/// change its name.
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
@@ -36,18 +37,18 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
         policy =
             policy.with_ranges(plain.ports.into_iter().map(PortRange::from).chain(port_ranges));
     }
-    // A label of which nothing can be read stays, and is refused as reserved.
-    let DecodedPolicy {
-        plain: policy,
-        port_ranges: ranges,
-        domains,
-        lookups: names,
-        to_host: is_to_host,
-        learn_until: until,
-    } = policy.decode();
-    refuse_bulk("resolve", names.iter().map(|it| it.to_string().len()).sum())?;
 
-    refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
+    // An encoded label that cannot be decoded stays in its selector, and is refused there as reserved.
+    let decoded = policy.decode();
+    check_limits(&decoded)?;
+    check_destinations(decoded, network)
+}
+
+/// Checks the selectors of a policy, and the sizes of its lists.
+fn check_limits(decoded: &DecodedPolicy) -> Result<(), Refusal> {
+    let DecodedPolicy { plain: policy, port_ranges: ranges, domains, lookups: names, .. } = decoded;
+    refuse_bulk("resolve", names.iter().map(|name| name.to_string().len()).sum())?;
+    refuse_bulk("to_domain", domains.iter().map(|domain| domain.to_string().len()).sum())?;
     for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
         refuse_bulk(field, label_bytes(&selector.labels))?;
         refuse_reserved(field, &selector.labels)?;
@@ -55,6 +56,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
             return refuse(field, format!("selector `{field}` has a label without a key"));
         }
     }
+
     for (field, items, count, limit) in [
         ("ports", "ports or port ranges", policy.rule().ports.merged().len(), Policy::MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
@@ -71,6 +73,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
             );
         }
     }
+
     if policy.ports.len() > MAX_DENIED_PORTS {
         let why = format!(
             "a deny policy can have only {MAX_DENIED_PORTS} ports; deny all ports, and allow the \
@@ -83,28 +86,39 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
         let why = format!("a policy with --to-domain can have only {limit} ports; omit --port");
         return refuse("ports", why);
     }
+    Ok(())
+}
+
+/// Encodes the policy again, and checks each kind of destination against those encoded before it.
+fn check_destinations(decoded: DecodedPolicy, network: &Network) -> Result<Policy, Refusal> {
+    let DecodedPolicy { plain: policy, port_ranges, domains, lookups, to_host, learn_until } =
+        decoded;
     if policy.audit && policy.action == PolicyAction::Allow {
         return refuse("audit", "only a deny policy can be an audit policy".to_owned());
     }
     if policy.is_egress() {
         check_egress(&policy, network)?;
     }
+
     if !domains.is_empty() {
         check_domains(&policy, network)?;
     }
     let policy = policy.with_domains(domains);
-    if !names.is_empty() {
+
+    if !lookups.is_empty() {
         check_lookups(&policy, network)?;
     }
-    let policy = policy.with_lookups(names);
-    if is_to_host {
+    let policy = policy.with_lookups(lookups);
+
+    if to_host {
         check_host(&policy, network)?;
     }
-    let policy = policy.with_host(is_to_host).with_ranges(ranges);
-    if until.is_some() {
+    let policy = policy.with_host(to_host).with_ranges(port_ranges);
+
+    if learn_until.is_some() {
         check_learning(&policy)?;
     }
-    Ok(policy.with_learning(until))
+    Ok(policy.with_learning(learn_until))
 }
 
 /// Checks the other fields of a policy for the source's host.
@@ -174,6 +188,7 @@ fn check_egress(policy: &Policy, network: &Network) -> Result<(), Refusal> {
         .to_cidr
         .iter()
         .find(|range| network.pools.iter().any(|pool| pool.subnet.net().contains(&range.net())));
+
     let why = match inside {
         _ if !policy.to.is_any() => {
             "a policy cannot have both --to and --to-cidr; add one policy for each".to_owned()

@@ -69,10 +69,13 @@ impl PolicyFields {
             learn_until,
         } = policy.clone().decode();
         let Policy { action, from, to, ports, mut to_cidr, audit } = plain;
-        // A client of 0.3.0 would otherwise read, and copy, a policy for all containers.
+
+        // Add a placeholder destination. A client of 0.3.0 ignores the newer fields, and would otherwise
+        // read, and copy, a policy for all containers.
         if to_cidr.is_empty() && (to_host || learn_until.is_some() || !resolve.is_empty()) {
             to_cidr.push(nowhere());
         }
+
         let fields = Self {
             action,
             from,
@@ -103,6 +106,7 @@ impl PolicyFields {
             learn_until,
             audit,
         } = Deserialize::deserialize(deserializer)?;
+
         if to_cidr == [nowhere()] && (to_host || learn_until.is_some() || !resolve.is_empty()) {
             to_cidr.clear();
         }
@@ -128,7 +132,8 @@ fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Selector, D::E
     let Conditions { name, labels } = Conditions::deserialize(deserializer)?;
     let error = "the selector is empty; specify a name or labels, or omit the field to match all \
                  containers";
-    Some(Selector { name, labels }).filter(|it| !it.is_any()).ok_or_else(|| D::Error::custom(error))
+    let selector = Selector { name, labels };
+    if selector.is_any() { Err(D::Error::custom(error)) } else { Ok(selector) }
 }
 
 fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(

@@ -23,17 +23,21 @@ pub(crate) fn with_host_access(
     if !is_marked(network) || network.internal {
         return policy;
     }
-    let local = || state.endpoints.of(network.id).filter(|it| it.state != EndpointState::Detaching);
-    // An exposed host uses its own address, to which policies apply.
-    if local().any(|it| it.sandbox == Sandbox::Host) {
+
+    let staying =
+        || state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching);
+    // An exposed host gets no such access. It uses its own address, to which policies apply.
+    if staying().any(|local| local.sandbox == Sandbox::Host) {
         policy.admit_host([]);
         return policy;
     }
-    // The gateways keep the host's route while all containers are closed, so that it gets an error.
+
+    // Always admit the gateways. The host then keeps its route while all containers are closed, and its
+    // connections fail with an error.
     policy.admit_host(network.pools.iter().map(|pool| pool.gateway));
-    let endpoints = local().map(|it| &it.endpoint);
-    let open = endpoints.filter(|it| refusing_host(cluster, network, it).is_none());
-    policy.admit_host(open.flat_map(|it| it.ips()));
+    let endpoints = staying().map(|local| &local.endpoint);
+    let open = endpoints.filter(|endpoint| refusing_host(cluster, network, endpoint).is_none());
+    policy.admit_host(open.flat_map(|endpoint| endpoint.ips()));
     policy
 }
 

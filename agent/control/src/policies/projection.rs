@@ -1,4 +1,8 @@
 //! Compiles network policies into the verdicts that the kernel looks up for each connection.
+//!
+//! A verdict for every pair of endpoints would not scale. Sources that match the same policies
+//! therefore form a *group*. The kernel maps a source address to its group, and then looks up the
+//! group, the local destination and the port.
 
 mod egress;
 mod domains;
@@ -21,7 +25,11 @@ use weft_model::{
 };
 
 pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
-use self::{groups::Groups, published::PublishedPorts, table::Table};
+use self::{
+    groups::Groups,
+    published::{PublishedPorts, Restrictions},
+    table::Table,
+};
 use crate::{
     cluster::Cluster,
     services::published_paths::published_ranges,
@@ -94,9 +102,10 @@ pub fn decide(
         let host = placed.and_then(|placed| cluster.node(placed.node));
         host.is_some_and(|host| own_addresses(host).any(|own| own == ip))
     };
+
     ruling(cluster, network, from, port, |policy| match to {
         Target::Endpoint(to) => {
-            policy.destination().map_or(Match::No, |it| test(cluster, it, Some(to)))
+            policy.destination().map_or(Match::No, |selector| test(cluster, selector, Some(to)))
         }
         Target::Outside(ip) if policy.is_to_host() => is_own_host(ip).into(),
         Target::Host(_) if policy.is_to_host() => Match::Yes,
@@ -118,9 +127,12 @@ fn ruling(
         Match::No => Match::No,
         source => source.and(reaches(policy)),
     };
-    let applying = all_policies(cluster, network).filter(|(_, it)| applies(it, matches(it)));
+
+    let applying =
+        all_policies(cluster, network).filter(|(_, policy)| applies(policy, matches(policy)));
     let applying: BTreeMap<_, _> = applying.collect_tree();
-    let (verdict, name) = Table::of(applying.iter().map(|(name, it)| (*name, *it))).get(port)?;
+    let (verdict, name) =
+        Table::of(applying.iter().map(|(name, policy)| (*name, *policy))).get(port)?;
     Some(Ruling {
         verdict: if applying[name].is_learning() { Verdict::Audited } else { verdict },
         policy: name.clone(),
@@ -154,20 +166,24 @@ pub(crate) fn network_policy(
     if policies.by_name.is_empty() {
         return NetworkPolicy::default();
     }
+
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
-    let restricts_endpoints =
-        policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
+    let restricts_endpoints = policies
+        .by_name
+        .values()
+        .any(|policy| policy.action == PolicyAction::Deny && !policy.is_egress());
     let paths = if restricts_endpoints && !network.internal {
         published_ranges(me, cluster, state, network)
     } else {
         Vec::new()
     };
+
     let mut result = NetworkPolicy {
         egress: egress::compile(cluster.node(me), &policies, &paths, state, network),
         verdicts: policies
             .by_name
             .iter()
-            .map(|(name, it)| ((*name).clone(), table::verdict(it)))
+            .map(|(name, policy)| ((*name).clone(), table::verdict(policy)))
             .collect_tree(),
         record: true,
         ..NetworkPolicy::default()
@@ -175,48 +191,105 @@ pub(crate) fn network_policy(
 
     // The ports that this host publishes on its own address in the network.
     let exposed = PublishedPorts::of(&policies, &paths, |ip| destinations.contains_key(ip));
-    let source = |holder: Option<&Endpoint>| {
-        let from = policies.with_source(holder);
-        let restrictions = exposed.restrictions(&policies, &from, holder);
-        (from, restrictions)
-    };
-    let mut groups = Groups::new(BTreeSet::from([source(None)]));
+    let mut groups = Groups::new(BTreeSet::from([Sender::new(&policies, &exposed, None)]));
     for (ip, holders) in sources {
-        result.owners.extend(holders.iter().flatten().next().map(|holder| (ip, holder.id)));
-        result.groups.insert(ip, groups.id(holders.into_iter().map(source).collect_tree()));
+        if let Some(owner) = holders.iter().flatten().next() {
+            result.owners.insert(ip, owner.id);
+        }
+        let senders = holders.into_iter().map(|holder| Sender::new(&policies, &exposed, holder));
+        result.groups.insert(ip, groups.id(senders.collect_tree()));
     }
+
     let gateways = network.pools.iter().map(|pool| pool.gateway);
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     result.groups.extend(gateways.chain(vips).map(|ip| (ip, NetworkPolicy::GATEWAY)));
 
-    let mut alike: BTreeMap<(BTreeSet<Names<'_>>, BTreeSet<usize>), Vec<IpAddr>> = BTreeMap::new();
-    for (ip, holders) in destinations {
-        let matched = holders.into_iter().map(|holder| policies.with_destination(holder));
-        let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
-        alike.entry((matched.collect_tree(), ports)).or_default().push(ip);
-    }
-    for ((targets, ports), ips) in &alike {
+    for (receiver, ips) in Receiver::group(&policies, &exposed, destinations) {
         for (group, senders) in groups.iter() {
-            let pairs = senders.iter().flat_map(|from| targets.iter().map(move |to| (from, to)));
-            let tables = pairs.map(|((from, restrictions), to)| {
-                exposed.restrict(policies.table(&(from & to)), ports, restrictions)
-            });
-            let table = tables.reduce(Table::strictest);
-            for (tag, port, (verdict, name)) in table.iter().flat_map(Table::entries) {
-                let group = group | tag;
-                for connection in ips.iter().map(|to| Connection { group, to: *to, port }) {
-                    let entries = match verdict {
-                        Verdict::Allowed => &mut result.allowed_by,
-                        Verdict::Denied => &mut result.denied,
-                        Verdict::Audited => &mut result.audited,
-                    };
-                    entries.insert(connection, name.clone());
-                }
+            if let Some(table) = receiver.table_for(senders, &policies, &exposed) {
+                add_verdicts(&mut result, group, &ips, &table);
             }
         }
     }
     result.allowed = result.allowed_by.keys().copied().collect_tree();
     result
+}
+
+/// Adds the entries of `table` for the connections from `group` to each of `ips`.
+fn add_verdicts(result: &mut NetworkPolicy, group: u32, ips: &[IpAddr], table: &Table<'_>) {
+    for (tag, port, (verdict, name)) in table.entries() {
+        let entries = match verdict {
+            Verdict::Allowed => &mut result.allowed_by,
+            Verdict::Denied => &mut result.denied,
+            Verdict::Audited => &mut result.audited,
+        };
+        for &to in ips {
+            entries.insert(Connection { group: group | tag, to, port }, name.clone());
+        }
+    }
+}
+
+/// Everything that determines the verdicts for the connections from one endpoint.
+#[derive(Eq, Hash, Ord, PartialEq, PartialOrd)]
+struct Sender<'a> {
+    policies: Names<'a>,
+    restrictions: Restrictions<'a>,
+}
+
+impl<'a> Sender<'a> {
+    fn new(
+        policies: &Policies<'a>,
+        exposed: &PublishedPorts<'a>,
+        endpoint: Option<&Endpoint>,
+    ) -> Self {
+        let selecting = policies.with_source(endpoint);
+        let restrictions = exposed.restrictions(policies, &selecting, endpoint);
+        Self { policies: selecting, restrictions }
+    }
+}
+
+/// Everything that determines the verdicts for the connections to one local address.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Receiver<'a> {
+    /// The policies of each endpoint that may use the address.
+    holders: BTreeSet<Names<'a>>,
+    /// The indexes of the ports that are published on the address.
+    ports: BTreeSet<usize>,
+}
+
+impl<'a> Receiver<'a> {
+    /// Groups the `destinations` that get the same verdicts, so that each table is computed once.
+    fn group(
+        policies: &Policies<'a>,
+        exposed: &PublishedPorts<'a>,
+        destinations: BTreeMap<IpAddr, Vec<Option<&Endpoint>>>,
+    ) -> BTreeMap<Self, Vec<IpAddr>> {
+        let mut receivers: BTreeMap<Self, Vec<IpAddr>> = BTreeMap::new();
+        for (ip, holders) in destinations {
+            let holders =
+                holders.into_iter().map(|holder| policies.with_destination(holder)).collect_tree();
+            let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
+            receivers.entry(Self { holders, ports }).or_default().push(ip);
+        }
+        receivers
+    }
+
+    /// Returns the strictest verdicts between any of `senders` and any holder of this address.
+    fn table_for(
+        &self,
+        senders: &BTreeSet<Sender<'a>>,
+        policies: &Policies<'a>,
+        exposed: &PublishedPorts<'a>,
+    ) -> Option<Table<'a>> {
+        let pairs = senders
+            .iter()
+            .flat_map(|sender| self.holders.iter().map(move |holder| (sender, holder)));
+        let tables = pairs.map(|(sender, holder)| {
+            let table = policies.table(&(&sender.policies & holder));
+            exposed.restrict(table, &self.ports, &sender.restrictions)
+        });
+        tables.reduce(Table::strictest)
+    }
 }
 
 /// The endpoints that may use each address. `None` is an endpoint of unknown identity.
@@ -229,7 +302,7 @@ struct Holders<'a> {
 
 impl<'a> Holders<'a> {
     fn of(cluster: &'a Cluster, state: &'a LocalState, network: &'a Network) -> Self {
-        let mut all = Self::default();
+        let mut holders = Self::default();
         // Use the local state, because an attaching endpoint is not published yet but must already
         // be protected.
         let (leaving, staying): (Vec<_>, Vec<_>) = state
@@ -238,10 +311,11 @@ impl<'a> Holders<'a> {
             .partition(|local| local.state == EndpointState::Detaching);
         for endpoint in staying.iter().map(|local| &local.endpoint) {
             for ip in endpoint.usable_ips(network) {
-                all.destinations.entry(ip).or_default().push(Some(endpoint));
+                holders.destinations.entry(ip).or_default().push(Some(endpoint));
             }
         }
-        all.sources.clone_from(&all.destinations);
+        holders.sources.clone_from(&holders.destinations);
+
         let remote = cluster.endpoints(network.id).map(|placed| placed.endpoint);
         let is_local = |endpoint: &Endpoint| {
             let local = state.endpoints.get(endpoint.id);
@@ -250,20 +324,22 @@ impl<'a> Holders<'a> {
         };
         for endpoint in remote.filter(|endpoint| !is_local(endpoint)) {
             for ip in endpoint.usable_ips(network) {
-                all.sources.entry(ip).or_default().push(Some(endpoint));
+                holders.sources.entry(ip).or_default().push(Some(endpoint));
             }
         }
-        // These ports still exist, but their addresses may already have a new owner.
+
+        // Protect the ports of leaving endpoints and orphans too, unless the address has a new owner.
         for endpoint in leaving.iter().map(|local| &local.endpoint) {
             for ip in endpoint.usable_ips(network) {
-                all.destinations.entry(ip).or_insert_with(|| vec![Some(endpoint)]);
+                holders.destinations.entry(ip).or_insert_with(|| vec![Some(endpoint)]);
             }
         }
-        let orphans = state.endpoints.orphans.values().filter(|it| it.network == network.id);
+        let orphans =
+            state.endpoints.orphans.values().filter(|orphan| orphan.network == network.id);
         for ip in orphans.flat_map(|orphan| &orphan.ips) {
-            all.destinations.entry(*ip).or_insert_with(|| vec![None]);
+            holders.destinations.entry(*ip).or_insert_with(|| vec![None]);
         }
-        all
+        holders
     }
 }
 
@@ -279,18 +355,21 @@ struct Policies<'a> {
 impl<'a> Policies<'a> {
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|it| it.destination().map_or(Match::No, |_| self.test(&it.from, endpoint)))
+        self.applying(|policy| {
+            policy.destination().map_or(Match::No, |_| self.test(&policy.from, endpoint))
+        })
     }
 
     /// Returns the policies for connections to `endpoint`.
     fn with_destination(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|it| it.destination().map_or(Match::No, |to| self.test(to, endpoint)))
+        self.applying(|policy| policy.destination().map_or(Match::No, |to| self.test(to, endpoint)))
     }
 
     /// Returns the policies that apply according to `matches`.
     fn applying(&self, matches: impl Fn(&PolicyRule) -> Match) -> Names<'a> {
-        let all = self.by_name.iter();
-        all.filter(|(_, policy)| applies(policy, matches(policy)))
+        self.by_name
+            .iter()
+            .filter(|(_, policy)| applies(policy, matches(policy)))
             .map(|(name, _)| *name)
             .collect_tree()
     }

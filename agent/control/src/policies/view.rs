@@ -41,9 +41,12 @@ pub(crate) fn merge_policies(view: &ClusterView, network: NetworkId) -> Policies
     for record in published.flat_map(BTreeMap::values) {
         copies.entry(&record.name).or_default().push(record);
     }
-    let merged = copies.into_values().filter_map(|all| merge(network, all.iter().copied()));
+
+    let merged =
+        copies.into_values().filter_map(|versions| merge(network, versions.iter().copied()));
     let records: BTreeMap<_, _> =
         merged.map(|record| (record.name.clone(), record.into_owned())).collect_tree();
-    let rules = records.iter().filter_map(|(name, it)| Some((name.clone(), it.defined()?.rule())));
+    let rules =
+        records.iter().filter_map(|(name, record)| Some((name.clone(), record.defined()?.rule())));
     Policies { rules: rules.collect_tree(), records }
 }

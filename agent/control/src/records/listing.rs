@@ -129,15 +129,19 @@ pub(crate) fn split(
     if json.len() > Listing::MAX_BYTES {
         return Err(json.len());
     }
+
     let digest = endpoint.digest(json.as_bytes());
     let version = u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"));
-    let (mut texts, mut rest) = (Vec::new(), json.as_str());
+
+    let mut texts = Vec::new();
+    let mut rest = json.as_str();
     while !rest.is_empty() {
         let end = (1..=PART_BYTES.min(rest.len())).rfind(|end| rest.is_char_boundary(*end));
         let (text, after) = rest.split_at(end.unwrap_or(rest.len()));
         texts.push(text.to_owned());
         rest = after;
     }
+
     let count = u8::try_from(texts.len()).expect("a listing has at most 17 parts");
     let part = |(index, text)| Arc::new(ListingPart { endpoint, version, index, count, text });
     Ok((0..count).zip(texts).map(part).collect())

@@ -81,25 +81,27 @@ impl<T: Definition> Edit<T> {
         let revision = next_revision(before.map(|before| before.revision), now);
         let fresh = || Registers::empty(History { created: revision, ..History::default() });
         let mut registers = before.map_or_else(fresh, Registers::of);
+
         let old = before.map(|before| fields_of(&before.state)).unwrap_or_default();
         let new = fields_of(&self.state);
-        let all = old.keys().chain(new.keys());
-        let changed = all.filter(|field| old.get(field) != new.get(field));
+        let changed = old.keys().chain(new.keys()).filter(|field| old.get(field) != new.get(field));
         let existence = new.keys().filter(|field| field.is_existence());
         let mut written: BTreeSet<Field> =
             changed.chain(existence).cloned().chain(self.confirmed).collect_tree();
         // Removing or creating a service also settles the conflicts in its other fields.
         if old.get(&Field::Service) != new.get(&Field::Service) {
             let values = registers.values.iter();
-            let set = values.filter(|(_, all)| all.values().any(Option::is_some));
+            let set = values.filter(|(_, concurrent)| concurrent.values().any(Option::is_some));
             written.extend(set.map(|(field, _)| field.clone()));
         }
+
         ranges::settle(&mut written, &registers.values, &new);
         let dot = Dot { revision, writer: Some(writer), auto_vip: self.auto_vip };
         for field in written {
             let value = new.get(&field).cloned();
             registers.values.insert(field, [(dot, value)].into());
         }
+
         registers.context.seen.insert(writer, revision);
         registers.trim();
         Revised { name, revision, writer, history: registers.store(&new), state: self.state }
@@ -142,7 +144,7 @@ fn is_closed<T: Definition>(record: &Revised<T>) -> bool {
 /// Returns whether `copy` has writes that `record` has not seen.
 fn omits<T>(record: &Revised<T>, copy: &Revised<T>) -> bool {
     match history(record).zip(history(copy)) {
-        Some((own, its)) => !includes(own, its),
+        Some((seen, written)) => !includes(seen, written),
         None => copy.supersedes(record),
     }
 }
@@ -171,20 +173,25 @@ fn latest<'a, T: Definition>(
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
     let top = highest(copies.clone())?;
-    let Some(own) = history(top) else { return Some(Cow::Borrowed(top)) };
+    let Some(top_history) = history(top) else { return Some(Cow::Borrowed(top)) };
+
     let is_included = |other: &Revised<T>| {
-        history(other)
-            .is_none_or(|its| includes(own, its) && (top.supersedes(other) || includes(its, own)))
+        history(other).is_none_or(|other_history| {
+            includes(top_history, other_history)
+                && (top.supersedes(other) || includes(other_history, top_history))
+        })
     };
     if copies.clone().all(is_included) {
         return Some(Cow::Borrowed(top));
     }
+
     let mut distinct: Vec<&Revised<T>> = Vec::new();
     for copy in copies.filter(|copy| history(copy).is_some()) {
         if !distinct.contains(&copy) {
             distinct.push(copy);
         }
     }
+
     let registers = distinct.into_iter().map(Registers::of).reduce(Registers::join)?;
     let state = T::from_fields(network, &top.name, &registers.resolve());
     let state = state.map_or(Revision::Removed, Revision::Defined);
@@ -204,25 +211,28 @@ pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
     if !has_conflict(record) {
         return Vec::new();
     }
+
     let actual = fields_of(&record.state);
-    let mut all = Vec::new();
+    let mut changes = Vec::new();
     for (field, values) in Registers::of(record).values {
         let actual = actual.get(&field);
         for (dot, wanted) in values {
+            // Report no value that weft chose itself, because the operator has lost nothing.
             let any_will_do = field == Field::Vip && dot.auto_vip && actual.is_some()
                 || field == Field::named(OverriddenPorts::NAME);
             if wanted.as_ref() != actual && !any_will_do {
-                let (field, actual) = (field.clone(), actual.cloned());
-                all.push(Lost { field, writer: dot.writer, wanted, actual });
+                let field = field.clone();
+                let actual = actual.cloned();
+                changes.push(Lost { field, writer: dot.writer, wanted, actual });
             }
         }
     }
-    all
+    changes
 }
 
 /// Returns whether `record` holds values that differ from its definition.
 pub(crate) fn has_conflict<T>(record: &Revised<T>) -> bool {
-    history(record).is_some_and(|history| history.writes.iter().any(|one| !one.lost.is_empty()))
+    history(record).is_some_and(|history| history.writes.iter().any(|write| !write.lost.is_empty()))
 }
 
 /// Identifies the write of a value. Later writes sort last.
@@ -253,27 +263,37 @@ impl Registers {
         Self { context, values: BTreeMap::new() }
     }
 
+    /// Expands the history of `record`. Without one, all its fields count as a single write.
     fn of<T: Definition>(record: &Revised<T>) -> Self {
         let fields = fields_of(&record.state);
         let Some(History { created, floor, seen, writes }) = history(record) else {
             let dot = Dot { revision: record.revision, writer: None, auto_vip: false };
-            let values = fields.into_iter().map(|(field, one)| (field, [(dot, Some(one))].into()));
+            let values =
+                fields.into_iter().map(|(field, value)| (field, [(dot, Some(value))].into()));
             let context = History { floor: record.revision, ..History::default() };
             return Self { context, values: values.collect_tree() };
         };
-        let (created, floor, seen) = (*created, *floor, seen.clone());
-        let mut registers = Self::empty(History { created, floor, seen, writes: Vec::new() });
+
+        let mut registers = Self::empty(History {
+            created: *created,
+            floor: *floor,
+            seen: seen.clone(),
+            writes: Vec::new(),
+        });
         for write in writes {
             let FieldWrite { revision, writer, auto_vip, .. } = *write;
-            let applied = write.applied.iter().map(|name| (name, None));
-            let lost = write.lost.iter().map(|(name, value)| (name, Some(value)));
-            for (name, lost) in applied.chain(lost) {
-                let Some(field) = Field::parse(name) else { continue };
-                let value = lost.map_or_else(|| fields.get(&field).cloned(), Clone::clone);
-                let values = registers.values.entry(field).or_default();
-                values.insert(Dot { revision, writer, auto_vip }, value);
+            let dot = Dot { revision, writer, auto_vip };
+            for field in write.applied.iter().filter_map(|name| Field::parse(name)) {
+                let value = fields.get(&field).cloned();
+                registers.values.entry(field).or_default().insert(dot, value);
+            }
+            for (name, value) in &write.lost {
+                if let Some(field) = Field::parse(name) {
+                    registers.values.entry(field).or_default().insert(dot, value.clone());
+                }
             }
         }
+
         for (field, value) in fields.into_iter().filter(|(field, _)| field.is_extension()) {
             registers.values.entry(field).or_insert_with(|| [(Dot::UNKNOWN, Some(value))].into());
         }
@@ -299,41 +319,60 @@ impl Registers {
 
     /// Keeps each value unless one side has seen it and no longer has it.
     fn join(self, other: Self) -> Self {
-        let (one, two) = (&self.context, &other.context);
-        let (created, floor) = (one.created.max(two.created), one.floor.max(two.floor));
-        let mut joined = Self::empty(History { created, floor, ..History::default() });
-        for (side, opposite) in [(&self, &other), (&other, &self)] {
-            for (writer, revision) in side.context.seen.iter().filter(|(_, at)| **at > floor) {
-                let latest = joined.context.seen.entry(*writer).or_default();
-                *latest = (*latest).max(*revision);
-            }
-            for (field, values) in &side.values {
-                for (dot, value) in values {
-                    if !opposite.has_replaced(field, *dot, value.is_none()) {
-                        let all = joined.values.entry(field.clone()).or_default();
-                        // Two records without a history can share a revision and differ.
-                        let kept = all.entry(*dot).or_insert_with(|| value.clone());
-                        *kept = kept.take().min(value.clone());
-                    }
-                }
-            }
-        }
+        let mut joined = Self::empty(History {
+            created: self.context.created.max(other.context.created),
+            floor: self.context.floor.max(other.context.floor),
+            ..History::default()
+        });
+        joined.add_surviving(&self, &other);
+        joined.add_surviving(&other, &self);
         joined
     }
 
+    /// Adds the writers of `side`, and those of its values that `opposite` has not replaced.
+    fn add_surviving(&mut self, side: &Self, opposite: &Self) {
+        for (&writer, &revision) in &side.context.seen {
+            if revision > self.context.floor {
+                let latest = self.context.seen.entry(writer).or_default();
+                *latest = revision.max(*latest);
+            }
+        }
+
+        for (field, values) in &side.values {
+            for (dot, value) in values {
+                if opposite.has_replaced(field, *dot, value.is_none()) {
+                    continue;
+                }
+                // Two records without a history can share a revision and differ. Keep the lesser value,
+                // so that all hosts agree.
+                let concurrent = self.values.entry(field.clone()).or_default();
+                let kept = concurrent.entry(*dot).or_insert_with(|| value.clone());
+                *kept = kept.take().min(value.clone());
+            }
+        }
+    }
+
     fn has_replaced(&self, field: &Field, dot: Dot, is_removal: bool) -> bool {
-        // Tombstones expire, so an object that is created again may not know its earlier removal.
+        // A removal from before the object's creation counts as seen. Tombstones expire, so the history
+        // of an object that is created again may not include it.
         let is_obsolete = is_removal && dot.revision < self.context.created;
         (is_obsolete || has_seen(&self.context, dot.writer, dot.revision))
             && !self.values.get(field).is_some_and(|values| values.contains_key(&dot))
     }
 
+    /// Combines the concurrent values of each field into the most restrictive one.
     fn resolve(&self) -> Fields {
-        let resolve = |(field, values): (&Field, &Values)| {
-            let combine = |earlier, later| restriction::combine(field, earlier, later);
-            Some((field.clone(), values.values().cloned().reduce(combine)??))
-        };
-        let mut fields = self.values.iter().filter_map(resolve).collect_tree();
+        let mut fields = Fields::new();
+        for (field, values) in &self.values {
+            let combined = values
+                .values()
+                .cloned()
+                .reduce(|earlier, later| restriction::combine(field, earlier, later));
+            if let Some(value) = combined.flatten() {
+                fields.insert(field.clone(), value);
+            }
+        }
+
         ranges::narrow(&mut fields, &self.values);
         fields
     }
@@ -347,12 +386,14 @@ impl Registers {
             self.context.floor = self.context.floor.max(floor);
             self.context.seen.retain(|_, revision| *revision > floor);
         }
-        let unset = self.values.iter().filter(|(_, all)| all.values().all(Option::is_none));
+
+        let unset = self.values.iter().filter(|(_, values)| values.values().all(Option::is_none));
         let mut unset: Vec<_> =
-            unset.map(|(field, all)| (field.clone(), all.keys().last().copied())).collect();
+            unset.map(|(field, values)| (field.clone(), values.keys().last().copied())).collect();
         unset.sort_by_key(|(field, dot)| {
             (matches!(field, Field::Label(_)), !field.is_extension(), Reverse(*dot))
         });
+
         let mut bytes = 0;
         for (field, _) in unset {
             bytes += field.to_string().len() + WRITE_BYTES;

@@ -80,6 +80,7 @@ impl PeerCache {
         if missing.is_empty() {
             return Arc::clone(view);
         }
+
         let mut whole = ClusterView::clone(view);
         for (id, peer) in missing {
             let is_up = view.stopped.contains(id);
@@ -160,12 +161,14 @@ impl PeerCache {
             let peer = CachedPeer { heard, was_alive: false, member: Arc::clone(member) };
             self.nodes.insert(member.id, peer);
         }
+
         for (id, peer) in &mut self.nodes {
             peer.was_alive = view.stopped.contains(id) || view.agent(*id).is_running();
             if peer.was_alive && peer.heard.abs_diff(now) >= LAST_SEEN_STEP_SECONDS {
                 peer.heard = now;
             }
         }
+
         self.nodes.retain(|_, peer| {
             !peer.member.loans.is_empty() || peer.heard.saturating_add(PEER_TTL_SECONDS) > now
         });
@@ -252,7 +255,8 @@ fn keyed<K: Ord, T>(
     networks: BTreeMap<NetworkId, Vec<T>>,
     key: impl Fn(&T) -> K,
 ) -> BTreeMap<NetworkId, BTreeMap<K, T>> {
-    let by_key = |records: Vec<T>| records.into_iter().map(|r| (key(&r), r)).collect_tree();
+    let by_key =
+        |records: Vec<T>| records.into_iter().map(|record| (key(&record), record)).collect_tree();
     networks.into_iter().map(|(id, records)| (id, by_key(records))).collect_tree()
 }
 

@@ -6,9 +6,9 @@ use std::{
 };
 
 use weft_model::{
-    Bucket, CheckResult, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key,
-    ListingPart, LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord,
-    WantRecord, reserved::project_list,
+    Bucket, CheckResult, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
+    Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, WantRecord,
+    reserved::project_list,
 };
 
 use crate::{
@@ -74,29 +74,20 @@ impl Stale<RecordGroup> {
 }
 
 impl OwnRecords {
-    /// Returns the member that has the public and the private records.
+    /// Returns the member that has the public and the private records. Host-local networks thereby use
+    /// the same DNS and IPAM code as overlay networks.
     pub(crate) fn member(&self, me: NodeId) -> Member {
         let records = self.public.iter().chain(&self.private).map(|(key, record)| (*key, record));
         Member::with_records(me, true, records)
     }
 }
 
-/// Builds all of this node's records from its state.
-pub fn own_records<'a>(
-    me: NodeId,
-    node: &Node,
-    state: &LocalState,
-    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
-    is_connected: impl Fn(EndpointId) -> bool,
-) -> OwnRecords {
-    stale_records(&Stale::All, (me, node), state, ipam_records, is_connected, &BTreeSet::new())
-}
-
 /// Builds those of this node's records that are `stale`. The `exited` endpoints drain, although `state`
 /// still has them as attached.
 pub(crate) fn stale_records<'a>(
     stale: &Stale<RecordGroup>,
-    (me, node): (NodeId, &Node),
+    me: NodeId,
+    node: &Node,
     state: &LocalState,
     ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
@@ -106,26 +97,19 @@ pub(crate) fn stale_records<'a>(
         let network = key.network().and_then(|id| state.networks.by_id.get(&id));
         network.is_some_and(|network| network.driver.is_local())
     };
-    let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
-    let mut all = BTreeMap::from([(Key::Node, Record::Node(node))]);
-    if !stale.is_empty() {
-        all.extend(network_records(stale, me, state, ipam_records));
-        all.extend(declaration_records(stale, state));
-        all.extend(endpoint_records(stale, state, is_connected));
-        all.extend(condition_records(stale, state, exited));
-        all.extend(listing_records(stale, state));
-    }
-    let all = all.into_iter();
-    let (private, public) = all.partition(|(key, _)| is_private(key));
-    OwnRecords { public, private }
-}
 
-/// Returns `view` with this node's member entry replaced by `own`, including the private records.
-/// Host-local networks thereby use the same DNS and IPAM code as overlay networks.
-pub fn with_own(view: &ClusterView, me: NodeId, own: &OwnRecords) -> Arc<ClusterView> {
-    let mut whole = view.clone();
-    whole.members.insert(me, Arc::new(own.member(me)));
-    Arc::new(whole)
+    let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
+    let mut records = BTreeMap::from([(Key::Node, Record::Node(node))]);
+    if !stale.is_empty() {
+        records.extend(network_records(stale, me, state, ipam_records));
+        records.extend(declaration_records(stale, state));
+        records.extend(endpoint_records(stale, state, is_connected));
+        records.extend(condition_records(stale, state, exited));
+        records.extend(listing_records(stale, state));
+    }
+
+    let (private, public) = records.into_iter().partition(|(key, _)| is_private(key));
+    OwnRecords { public, private }
 }
 
 /// Builds the definitions, tombstones and allocation tables of networks.
@@ -140,6 +124,7 @@ fn network_records<'a>(
         let record = NetworkRecord::Defined(network.clone());
         records.insert(Key::Network(network.id), Record::Network(record));
     }
+
     for network in state.networks.removed.keys().filter(|id| stale.has_tables(**id)) {
         let record = if state.networks.unused.contains(network) {
             NetworkRecord::Unused
@@ -148,19 +133,20 @@ fn network_records<'a>(
         };
         records.insert(Key::Network(*network), Record::Network(record));
     }
-    for (network, own) in ipam_records.filter(|(id, _)| stale.has_tables(*id)) {
+
+    for (network, tables) in ipam_records.filter(|(id, _)| stale.has_tables(*id)) {
         // A block owner publishes even an empty table, to state that nothing is delegated. Other
         // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);
         let lends = defined.is_some_and(|network| network.lenders.contains(&me));
-        if lends || *own.loans != LoanRecord::default() {
-            records.insert(Key::Loan(network), Record::Loan(Arc::new(own.loans.clone())));
+        if lends || *tables.loans != LoanRecord::default() {
+            records.insert(Key::Loan(network), Record::Loan(Arc::new(tables.loans.clone())));
         }
-        if *own.holds != HoldRecord::default() {
-            records.insert(Key::Hold(network), Record::Hold(Arc::new(own.holds.clone())));
+        if *tables.holds != HoldRecord::default() {
+            records.insert(Key::Hold(network), Record::Hold(Arc::new(tables.holds.clone())));
         }
-        if *own.wants != WantRecord::default() {
-            records.insert(Key::Want(network), Record::Want(Arc::new(own.wants.clone())));
+        if *tables.wants != WantRecord::default() {
+            records.insert(Key::Want(network), Record::Want(Arc::new(tables.wants.clone())));
         }
     }
     records
@@ -178,10 +164,13 @@ fn endpoint_records(
         let endpoint = Endpoint { default_route: local.default_route, ..local.endpoint.clone() };
         buckets.entry(key).or_default().push(Arc::new(endpoint));
     }
+
     for (id, orphan) in &state.endpoints.orphans {
         let space = state.spaces.get(&orphan.network);
         let grants = space.into_iter().flat_map(|space| space.grants_of(*id)).collect();
-        if let Some(endpoint) = orphan.endpoint(*id, grants).filter(|it| stale.has_endpoint(it)) {
+        if let Some(endpoint) =
+            orphan.endpoint(*id, grants).filter(|endpoint| stale.has_endpoint(endpoint))
+        {
             let key = Key::Endpoints(orphan.network, Bucket::of(*id));
             buckets.entry(key).or_default().push(Arc::new(endpoint));
         }
@@ -193,8 +182,8 @@ fn attached<'a>(
     stale: &'a Stale<RecordGroup>,
     state: &'a LocalState,
 ) -> impl Iterator<Item = &'a LocalEndpoint> {
-    let all = state.endpoints.by_id.values();
-    all.filter(|local| {
+    let endpoints = state.endpoints.by_id.values();
+    endpoints.filter(|local| {
         local.state == EndpointState::Attached && stale.has_endpoint(&local.endpoint)
     })
 }
@@ -212,13 +201,16 @@ fn declaration_records(
         }
     }
     let services = services.into_iter().map(|(key, bucket)| (key, Record::Services(bucket)));
+
     let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
     let drained =
         state.services.drained.iter().filter(move |(id, _)| stale.has_tables(**id) && is_known(id));
-    let drained = drained.map(|(id, gone)| (Key::Drained(*id), Record::Drained(gone.clone())));
+    let drained = drained.map(|(id, acks)| (Key::Drained(*id), Record::Drained(acks.clone())));
+
     let policies = state.policies.iter().filter(|(id, _)| stale.has_tables(**id));
-    let policies = policies
-        .map(|(id, all)| (Key::Policies(*id), Record::Policies(all.values().cloned().collect())));
+    let policies = policies.map(|(id, by_name)| {
+        (Key::Policies(*id), Record::Policies(by_name.values().cloned().collect()))
+    });
     services.chain(drained).chain(policies)
 }
 
@@ -259,15 +251,19 @@ fn listing_records(
 ) -> impl Iterator<Item = (Key, Record)> {
     let mut buckets: BTreeMap<Key, Vec<Arc<ListingPart>>> = BTreeMap::new();
     for (id, parts) in &state.listings {
-        if let Some(local) = state.endpoints.get(*id).filter(|it| stale.has_endpoint(&it.endpoint))
+        if let Some(local) =
+            state.endpoints.get(*id).filter(|local| stale.has_endpoint(&local.endpoint))
         {
             let key = Key::Listings(local.endpoint.network, Bucket::of(*id));
             buckets.entry(key).or_default().extend(parts.iter().cloned());
         }
     }
-    let projects =
-        state.listings.get(&project_list::ENDPOINT).filter(|_| stale.has_key(project_lists::key()));
-    buckets.extend(projects.map(|parts| (project_lists::key(), parts.clone())));
+
+    if let Some(parts) = state.listings.get(&project_list::ENDPOINT)
+        && stale.has_key(project_lists::key())
+    {
+        buckets.insert(project_lists::key(), parts.clone());
+    }
     buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
 }
 
@@ -293,6 +289,7 @@ mod tests {
     use crate::{
         cluster::Cluster,
         fixture::{Builder, network, node_id, state_with},
+        projection::{own_records, with_own},
     };
 
     #[test]

@@ -1,6 +1,6 @@
 //! Turns changes to this node's records into gossip writes, and tracks the writes that failed.
 //!
-//! The [projection](crate::projection::own_records) builds records of any size. The publisher moves
+//! The [projection](super::projection) builds records of any size. The publisher moves
 //! the entries that do not fit to other keys, which readers merge again.
 
 mod layout;
@@ -74,8 +74,10 @@ impl Publisher {
             self.outdated.extend(&self.overflowing);
         }
         self.old_peers = old_peers;
+
         for key in changed {
-            let (group, record) = (group_of(key), after.get(&key));
+            let group = group_of(key);
+            let record = after.get(&key);
             let bytes = record.map_or(0, json_bytes);
             if bytes > MAX_RECORD_BYTES || self.overflowing.contains(&group) {
                 self.outdated.insert(group);
@@ -83,14 +85,17 @@ impl Publisher {
                 self.set(key, record.cloned(), bytes);
             }
         }
+
         for group in mem::take(&mut self.outdated) {
             self.lay_out(group, after);
         }
         self.take_due()
     }
 
+    /// Distributes the `wanted` entries of `group` over its keys, and queues the records that change.
     fn lay_out(&mut self, group: Key, wanted: &Records) {
         let slots = slots(group);
+        // Older peers read no parts, so keep a table in one record for as long as gossip accepts it.
         let keeps_whole = self.old_peers.is_some()
             && slots.last().is_some_and(|slot| matches!(slot, Key::Part(..)))
             && !self.too_large.contains(&group);
@@ -99,6 +104,7 @@ impl Publisher {
         } else {
             lay_out(&slots, wanted, &self.records)
         };
+
         self.overflowing.remove(&group);
         for slot in slots {
             let record = laid_out.remove(&slot);
@@ -150,6 +156,7 @@ impl Publisher {
                 changed |= self.failed.remove(&key).is_some();
                 continue;
             };
+
             if self.is_oversized(key) && self.too_large.insert(key) {
                 self.outdated.insert(group_of(key));
             }
@@ -159,6 +166,7 @@ impl Publisher {
                 changed = true;
             }
         }
+
         if !self.failed.is_empty() {
             let batches = self.failed.len().div_ceil(RETRY_BATCH) as u32;
             self.retry_at.get_or_insert(now + RETRY_DELAY * batches);

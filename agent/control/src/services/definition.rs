@@ -37,19 +37,7 @@ pub(crate) fn changed(
                 let bare = Service::bare(create.name.clone(), network.id);
                 updated(&bare, create.clone().into(), &order.more()).map(Some)
             }
-            Some(_) => Err(Refusal::conflict(
-                "name",
-                format!(
-                    "service {} already exists in network {}; change it with `{}`",
-                    create.name.as_service(),
-                    network.name,
-                    command!(
-                        "weft service update {} --network {}",
-                        create.name.as_service(),
-                        network.name
-                    )
-                ),
-            )),
+            Some(_) => Err(already_exists(&create.name, network)),
         },
         ServiceOrder::Update { name, update }
         | ServiceOrder::UpdateExtended { name, update, .. } => {
@@ -71,6 +59,7 @@ pub(crate) fn changed(
                     && entry.protocol == *protocol;
                 !is_match
             });
+
             if service.published.len() < before {
                 Ok(Some(kept(service)))
             } else {
@@ -102,15 +91,34 @@ pub(crate) fn confirmed(order: &ServiceOrder) -> Vec<Field> {
         }
         ServiceOrder::Update { update, .. } | ServiceOrder::UpdateExtended { update, .. } => {
             let options = [Options::of(update), order.more()];
-            let options = options.iter().flat_map(Options::given).map(|it| Field::named(it.name));
-            let ports = update.ports.is_some().then_some(Field::Ports);
-            options.chain(ports).chain(update.check.is_some().then_some(Field::Check)).collect()
+            let mut fields: Vec<_> = options
+                .iter()
+                .flat_map(Options::given)
+                .map(|option| Field::named(option.name))
+                .collect();
+            if update.ports.is_some() {
+                fields.push(Field::Ports);
+            }
+            if update.check.is_some() {
+                fields.push(Field::Check);
+            }
+            fields
         }
         ServiceOrder::Create(_)
         | ServiceOrder::CreateExtended(..)
         | ServiceOrder::Unpublish { .. }
         | ServiceOrder::Remove(_) => Vec::new(),
     }
+}
+
+fn already_exists(service: &weft_model::Label, network: &Network) -> Refusal {
+    let service = service.as_service();
+    let update = command!("weft service update {} --network {}", service, network.name);
+    let message = format!(
+        "service {service} already exists in network {}; change it with `{update}`",
+        network.name
+    );
+    Refusal::conflict("name", message)
 }
 
 fn missing(service: &weft_model::Label, network: &Network) -> Refusal {
@@ -130,12 +138,15 @@ fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<C
     service.affinity = update.affinity.unwrap_or(service.affinity).filter(|seconds| *seconds > 0);
     service.check = update.check.unwrap_or(service.check);
     service.published = update.published.unwrap_or(service.published);
-    // A client that predates `allow_from` omits it when it sends the list back.
+
+    // Keep each port's restriction, because a client that predates `allow_from` omits it when it
+    // sends the list back.
     for port in service.published.iter_mut().filter(|port| !port.is_restricted()) {
         if let Some(before) = current.published.iter().find(|before| before.listens_like(port)) {
             *port = port.with_clients(before.allow_from);
         }
     }
+
     let labels = update.labels.unwrap_or_else(|| current.user_labels());
     refuse_reserved("labels", &labels)?;
     service.set_labels(labels, more.applied_to(current.extensions())?);
@@ -182,6 +193,7 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
             ),
         );
     }
+
     refuse_bulk("labels", label_bytes(&service.user_labels()))?;
     for (field, count) in [("ports", service.ports.len()), ("published", service.published.len())] {
         if count > MAX_SERVICE_PORTS {
@@ -189,10 +201,12 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
             return refuse(field, format!("too many ports in field `{field}`: {count} ({limit})"));
         }
     }
-    let count: usize = service.published.iter().map(|it| usize::from(it.count())).sum();
+    let count: usize =
+        service.published.iter().map(|publication| usize::from(publication.count())).sum();
     if count > MAX_HOST_PORTS {
         return refuse("published", too_many_host_ports(count));
     }
+
     let mut ports = BTreeSet::new();
     for ServicePort { protocol, port, .. } in &service.ports {
         if !ports.insert((protocol, port)) {
@@ -202,6 +216,7 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
             );
         }
     }
+
     if let Some(check) = &service.check {
         check_health_check(check)?;
     }
@@ -224,13 +239,12 @@ pub(crate) fn too_many_host_ports(count: usize) -> String {
     )
 }
 
+/// Validates one published port of `service`.
 fn check_publication(
     service: &Service,
     publication: &Publication,
     network: &Network,
 ) -> Result<(), Refusal> {
-    let Publication { protocol, mode, source, host_ip, proxy_protocol, .. } = *publication;
-    let at = format!("port {}/{protocol}", publication.ports());
     if network.internal {
         return refuse(
             "published",
@@ -241,7 +255,21 @@ fn check_publication(
             ),
         );
     }
-    if proxy_protocol && protocol == Protocol::Udp {
+
+    check_proxy_protocol(publication)?;
+    check_families(publication, network)?;
+    check_overlap(service, publication, network)
+}
+
+/// Rejects the settings that cannot be combined with the PROXY protocol.
+fn check_proxy_protocol(publication: &Publication) -> Result<(), Refusal> {
+    let Publication { protocol, mode, source, proxy_protocol, .. } = *publication;
+    if !proxy_protocol {
+        return Ok(());
+    }
+
+    let at = describe_port(publication);
+    if protocol == Protocol::Udp {
         return refuse(
             "published",
             format!(
@@ -250,7 +278,7 @@ fn check_publication(
             ),
         );
     }
-    if proxy_protocol && publication.is_range() {
+    if publication.is_range() {
         return refuse(
             "published",
             format!(
@@ -259,7 +287,7 @@ fn check_publication(
             ),
         );
     }
-    if proxy_protocol && mode == PublishMode::Host && source == Source::Local {
+    if mode == PublishMode::Host && source == Source::Local {
         return refuse(
             "published",
             format!(
@@ -268,7 +296,12 @@ fn check_publication(
             ),
         );
     }
-    let family = host_ip.map(weft_model::Family::of);
+    Ok(())
+}
+
+/// Checks that the network, the host address and the permitted clients have an IP family in common.
+fn check_families(publication: &Publication, network: &Network) -> Result<(), Refusal> {
+    let family = publication.host_ip.map(weft_model::Family::of);
     if let Some(family) = family.filter(|family| network.pool(*family).is_none()) {
         return refuse(
             "published",
@@ -279,11 +312,13 @@ fn check_publication(
             ),
         );
     }
+
     let is_usable = |range: &Cidr| {
         family.is_none_or(|family| family == range.family())
             && network.pool(range.family()).is_some()
     };
     if publication.is_restricted() && !publication.allow_from.ranges().iter().any(is_usable) {
+        let at = describe_port(publication);
         return refuse(
             "published",
             format!(
@@ -294,11 +329,22 @@ fn check_publication(
             ),
         );
     }
+    Ok(())
+}
+
+/// Rejects a port that overlaps another published port of the same service.
+fn check_overlap(
+    service: &Service,
+    publication: &Publication,
+    network: &Network,
+) -> Result<(), Refusal> {
     let Some(other) =
-        service.published.iter().find(|it| *it != publication && clash(it, publication))
+        service.published.iter().find(|other| *other != publication && clash(other, publication))
     else {
         return Ok(());
     };
+
+    let at = describe_port(publication);
     Err(Refusal::conflict(
         "published",
         format!(
@@ -308,16 +354,20 @@ fn check_publication(
                 "weft unpublish {} TARGET --port {} --protocol {} --network {}",
                 service.name.as_service(),
                 other.port,
-                protocol,
+                publication.protocol,
                 network.name
             )
         ),
     ))
 }
 
+fn describe_port(publication: &Publication) -> String {
+    format!("port {}/{}", publication.ports(), publication.protocol)
+}
+
 pub(crate) fn check_health_check(check: &Check) -> Result<(), Refusal> {
     let Check { probe, interval, timeout, rise, fall, .. } = check;
-    let wrong = match probe {
+    let problem = match probe {
         _ if *interval < MIN_INTERVAL_MS => Some("the interval must be at least 100 ms"),
         _ if *timeout == 0 => Some("the timeout must be greater than 0"),
         _ if *rise == 0 || *fall == 0 => Some("rise and fall must be at least 1"),
@@ -325,8 +375,8 @@ pub(crate) fn check_health_check(check: &Check) -> Result<(), Refusal> {
         Probe::Exec { command } if command.is_empty() => Some("the command must not be empty"),
         Probe::Tcp { .. } | Probe::Exec { .. } | Probe::Engine => None,
     };
-    match wrong {
-        Some(wrong) => refuse("check", format!("invalid health check: {wrong}")),
+    match problem {
+        Some(problem) => refuse("check", format!("invalid health check: {problem}")),
         None => refuse_bulk("check", serde_json::to_vec(check).map_or(0, |text| text.len())),
     }
 }

@@ -36,8 +36,11 @@ pub fn places(publication: &Publication) -> impl Iterator<Item = HostPort> + use
 
 /// Returns whether two publications could match the same connection.
 pub(crate) fn clash(one: &Publication, other: &Publication) -> bool {
+    // If the ranges overlap, both contain the higher of their first ports.
     let port = one.port.max(other.port);
-    let at = |it: &Publication| host_ports(it.host_ip, it.protocol, port.get());
+    let places = |publication: &Publication| {
+        host_ports(publication.host_ip, publication.protocol, port.get())
+    };
     port <= one.ports().last.min(other.ports().last)
-        && at(one).any(|one| at(other).any(|other| overlap(&one, &other)))
+        && places(one).any(|one| places(other).any(|other| overlap(&one, &other)))
 }

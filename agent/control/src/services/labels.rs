@@ -44,6 +44,7 @@ impl ServiceLabels {
                 parsed.set(key, text).map_err(|why| (key, why))?;
             }
         }
+
         let Options(options) = Options::of_labels(labels)?;
         parsed.prefer = options.get("prefer").and_then(|value| Prefer::deserialize(value).ok());
         Ok(Some(parsed).filter(|parsed| *parsed != Self::default() || !options.is_empty()))
@@ -83,9 +84,10 @@ fn publications(text: &str) -> Result<Vec<Publication>, String> {
             published.push(syntax::publication(entry)?);
         }
     }
+
     published.sort();
     published.dedup();
-    match published.iter().map(|it| usize::from(it.count())).sum() {
+    match published.iter().map(|publication| usize::from(publication.count())).sum() {
         ..=MAX_HOST_PORTS => Ok(published),
         count => Err(too_many_host_ports(count)),
     }

@@ -123,7 +123,7 @@ pub struct Successors(BTreeMap<Label, EndpointId>);
 
 impl Successors {
     pub fn get(&self, role: &str) -> Option<EndpointId> {
-        // Most containers have none, so save the digest.
+        // Most containers have no successor, so avoid computing the role's digest.
         if self.is_empty() {
             return None;
         }

@@ -128,21 +128,23 @@ impl Options {
         Self(
             OPTIONS
                 .iter()
-                .filter_map(|it| Some((it.field, body.get(it.field)?.clone())))
+                .filter_map(|option| Some((option.field, body.get(option.field)?.clone())))
                 .collect_tree(),
         )
     }
 
     /// Returns the options that a record stores in `extensions`.
     pub fn of_extensions(extensions: &Extensions) -> Self {
-        let value = |it: &ServiceOption| extensions.get_json(it.extension.as_ref()?);
-        Self(OPTIONS.iter().filter_map(|it| Some((it.field, value(it)?))).collect_tree())
+        let value = |option: &ServiceOption| extensions.get_json(option.extension.as_ref()?);
+        Self(
+            OPTIONS.iter().filter_map(|option| Some((option.field, value(option)?))).collect_tree(),
+        )
     }
 
     /// Parses a container's labels. An error has the key of the invalid label.
     pub(crate) fn of_labels(labels: &Labels) -> Result<Self, (&'static str, String)> {
         let mut options = Self::default();
-        for (option, key) in OPTIONS.iter().filter_map(|it| Some((it, it.label?))) {
+        for (option, key) in OPTIONS.iter().filter_map(|option| Some((option, option.label?))) {
             if let Some(text) = labels.get(key).filter(|text| !parse::trim(text).is_empty()) {
                 let value = option.syntax.parse(parse::trim(text)).map_err(|why| (key, why))?;
                 options.0.insert(option.field, value);

@@ -11,8 +11,14 @@ use super::host_port::{host_ports, overlap};
 #[derive(Debug)]
 pub struct PortIndex<T> {
     singles: BTreeMap<(Protocol, u16), Vec<(HostPort, T)>>,
-    /// The first port and the last port number of each range.
-    ranges: Vec<(HostPort, u16, T)>,
+    ranges: Vec<OwnedRange<T>>,
+}
+
+#[derive(Debug)]
+struct OwnedRange<T> {
+    first: HostPort,
+    last: u16,
+    owner: T,
 }
 
 impl<T> PortIndex<T> {
@@ -29,14 +35,22 @@ impl<T> PortIndex<T> {
         host_ports(host_ip, protocol, port.get()).find_map(|first| self.within(first, last))
     }
 
+    /// Returns the owner of a port from `first` to `last`. Single ports take precedence over ranges.
     fn within(&self, first: HostPort, last: u16) -> Option<&T> {
-        let meets = |other: &HostPort| overlap(other, &HostPort { port: other.port, ..first });
+        let shares_address =
+            |other: &HostPort| overlap(other, &HostPort { port: other.port, ..first });
+
         let singles = self.singles.range((first.protocol, first.port)..=(first.protocol, last));
-        let single = singles.flat_map(|(_, all)| all).find(|(other, _)| meets(other));
-        single.map(|(_, owner)| owner).or_else(|| {
-            let mut near = self.ranges.iter().filter(|it| it.0.port <= last && first.port <= it.1);
-            near.find(|(other, ..)| meets(other)).map(|(.., owner)| owner)
-        })
+        let single = singles.flat_map(|(_, ports)| ports).find(|(port, _)| shares_address(port));
+        if let Some((_, owner)) = single {
+            return Some(owner);
+        }
+
+        self.ranges
+            .iter()
+            .filter(|range| range.first.port <= last && first.port <= range.last)
+            .find(|range| shares_address(&range.first))
+            .map(|range| &range.owner)
     }
 
     fn insert(&mut self, port: HostPort, owner: T) {
@@ -50,7 +64,8 @@ impl<T> PortIndex<T> {
     {
         for first in host_ports(publication.host_ip, publication.protocol, publication.port.get()) {
             if publication.is_range() {
-                self.ranges.push((first, publication.ports().last.get(), owner.clone()));
+                let last = publication.ports().last.get();
+                self.ranges.push(OwnedRange { first, last, owner: owner.clone() });
             } else {
                 self.insert(first, owner.clone());
             }
@@ -59,7 +74,7 @@ impl<T> PortIndex<T> {
 
     pub(crate) fn retain(&mut self, keep: impl Fn(&T) -> bool) {
         self.singles.values_mut().for_each(|ports| ports.retain(|(_, owner)| keep(owner)));
-        self.ranges.retain(|(.., owner)| keep(owner));
+        self.ranges.retain(|range| keep(&range.owner));
     }
 }
 

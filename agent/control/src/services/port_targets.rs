@@ -39,7 +39,8 @@ pub(super) struct Addresses<'a> {
 }
 
 type Frontends = BTreeMap<Frontend, Arc<Pool>>;
-/// The range on each alias. The data plane can share one slot table for each address and protocol.
+/// The pool of the port range on each alias. An alias takes only one range for each protocol, because
+/// the data plane shares one slot table among its ports.
 type RangePools = BTreeMap<(IpAddr, Protocol), Arc<Pool>>;
 
 impl Addresses<'_> {
@@ -57,19 +58,23 @@ impl Addresses<'_> {
             targets.into_iter().partition(|(at, target)| self.previous(at, target).is_some());
         // Ranges come last, so that they move no hashed port.
         new.sort_by_key(|(_, target)| target.is_in_range);
-        let (mut ports, mut ranges) = (BTreeMap::new(), RangePools::new());
+
+        let mut ports = BTreeMap::new();
+        let mut ranges = RangePools::new();
         for (at, mut target) in kept.into_iter().chain(new) {
             let to = self.alias(&at, &target, frontends, &ranges);
             let to = to.or_else(|| self.same_port(&at, &target, frontends, &ranges));
-            match to {
-                _ if !target.is_in_range => {}
-                Some(to) => drop(ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool))),
-                // A hashed port differs from the backends' port, so it needs a pool of its own.
-                None => {
-                    let backends = Arc::make_mut(&mut target.pool).backends.values_mut();
-                    backends.for_each(|backend| backend.port = Some(target.port));
+            if target.is_in_range {
+                if let Some(to) = to {
+                    ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool));
+                } else {
+                    // A hashed port differs from the backends' port, so it needs a pool of its own.
+                    for backend in Arc::make_mut(&mut target.pool).backends.values_mut() {
+                        backend.port = Some(target.port);
+                    }
                 }
             }
+
             if let Some(to) = to.or_else(|| self.hashed(&at, &target, frontends)) {
                 frontends.insert(frontend(&at, to), Arc::clone(&target.pool));
                 ports.insert(at, (to, target));
@@ -80,10 +85,13 @@ impl Addresses<'_> {
 
     /// Returns the port's previous target, if that is still a valid alias.
     fn previous(&self, at: &HostPort, target: &PublishedTarget) -> Option<SocketAddr> {
-        let (block, to) = (self.block(at, target)?, *self.previous_targets.get(at)?);
+        let block = self.block(at, target)?;
+        let to = *self.previous_targets.get(at)?;
         (block.net.contains(&to.ip()) && to.port() == target.port).then_some(to)
     }
 
+    /// Picks an alias for a port: its previous one, or else the first that no other service has just
+    /// used. The search starts at the alias that corresponds to the container or VIP.
     fn alias(
         &self,
         at: &HostPort,
@@ -93,16 +101,19 @@ impl Addresses<'_> {
     ) -> Option<SocketAddr> {
         let PublishedTarget { pool, owner, port, .. } = target;
         let was_free = |to: &SocketAddr| {
-            let before = self.previous_balance.and_then(|it| it.frontends.get(&frontend(at, *to)));
+            let before =
+                self.previous_balance.and_then(|balance| balance.frontends.get(&frontend(at, *to)));
             before.is_none_or(|before| before.service == pool.service)
         };
+
         let start = owner.unwrap_or_else(|| Ipv4Addr::from(digest(pool.service.as_str())).into());
         let unused = self.block(at, target)?.starting_at(start);
         let unused = unused.map(|ip| SocketAddr::new(ip, *port)).filter(was_free);
+
         // Host ports with the same backends and settings share a frontend.
         let fits = |to: &SocketAddr| {
             let range = ranges.get(&(to.ip(), at.protocol)).filter(|_| target.is_in_range);
-            frontends.get(&frontend(at, *to)).into_iter().chain(range).all(|it| it == pool)
+            frontends.get(&frontend(at, *to)).into_iter().chain(range).all(|other| other == pool)
         };
         self.previous(at, target).into_iter().chain(unused).find(fits)
     }
@@ -124,7 +135,7 @@ impl Addresses<'_> {
     ) -> Option<SocketAddr> {
         let to = SocketAddr::new(self.uplink_end(at).filter(|_| target.is_in_range)?, target.port);
         let others = [frontends.get(&frontend(at, to)), ranges.get(&(to.ip(), at.protocol))];
-        others.into_iter().flatten().all(|it| *it == target.pool).then_some(to)
+        others.into_iter().flatten().all(|other| *other == target.pool).then_some(to)
     }
 
     fn uplink_end(&self, at: &HostPort) -> Option<IpAddr> {

@@ -27,30 +27,15 @@ use super::{
 };
 use crate::{
     addresses::aliases::Aliases,
-    cluster::{self, BackendState, Cluster, Placed, ServiceView},
+    cluster::{self, BackendState, Cluster, ServiceView},
     networks::host_context::{HostContext, uplink},
     records::projection::Drained,
     request::PublishedPort,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 
-/// Computes the desired load balancer state and the published ports of every network that this host
-/// participates in.
-///
-/// Parts that are equal to those in `before` reuse the same `Arc`. While `warming_up`, backends on
-/// peers that have not been seen yet keep their cached state.
-pub fn desired_services(
-    context: HostContext,
-    cluster: &Cluster,
-    state: &LocalState,
-    before: Option<&DesiredServices>,
-    warming_up: bool,
-) -> DesiredServices {
-    let mut projection = ServicesProjection::new(context, Aliases::default(), before.cloned());
-    projection.update(cluster, state, warming_up, |_| false).clone()
-}
-
-/// Derives the [`desired_services`], reusing those of unchanged networks.
+/// Derives the load balancer and the published ports of every network that this host participates in.
+/// Parts that have not changed keep their `Arc`.
 #[derive(Debug)]
 pub(crate) struct ServicesProjection {
     context: HostContext,
@@ -89,6 +74,13 @@ struct ForwardedPort {
     proxied: bool,
     is_spare: bool,
     allow_from: Option<Vec<Cidr>>,
+}
+
+/// Whether a network has a published port, or only keeps a frontend ready for it.
+#[derive(Clone, Copy, PartialEq)]
+enum PortRole {
+    Held,
+    Spare,
 }
 
 impl ServicesProjection {
@@ -130,6 +122,8 @@ impl ServicesProjection {
     }
 
     /// Derives the networks that are new or not `is_unchanged`, and returns the whole state.
+    ///
+    /// While `warming_up`, backends on peers that have not been seen yet keep their cached state.
     pub(crate) fn update(
         &mut self,
         cluster: &Cluster,
@@ -138,14 +132,25 @@ impl ServicesProjection {
         is_unchanged: impl Fn(NetworkId) -> bool,
     ) -> &DesiredServices {
         let mut earlier = mem::take(&mut self.networks);
-        let (context, aliases, before) = (self.context, &self.aliases, self.desired.as_ref());
-        let container_ports = OnceCell::new();
-        let view = View { context, aliases, cluster, state, before, container_ports, warming_up };
+        let before = self.desired.as_ref();
+        let view = View {
+            context: self.context,
+            aliases: &self.aliases,
+            cluster,
+            state,
+            before,
+            container_ports: OnceCell::new(),
+            warming_up,
+        };
+
         let mut has_same_ports = !earlier.is_empty();
         for id in carried(cluster, state) {
             let network =
                 cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
-            let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
+            let Some(network) = network.filter(|network| network.driver.has_gateway()) else {
+                continue;
+            };
+
             let derived = match earlier.remove(&id) {
                 Some(known) if is_unchanged(id) => known,
                 known => match (view.declared(network), known) {
@@ -153,7 +158,7 @@ impl ServicesProjection {
                     (declared, known) => {
                         let derived = view.derive(declared);
                         has_same_ports &=
-                            known.map(|it| it.ports).unwrap_or_default() == derived.ports;
+                            known.map(|known| known.ports).unwrap_or_default() == derived.ports;
                         derived
                     }
                 },
@@ -161,12 +166,16 @@ impl ServicesProjection {
             self.networks.insert(id, derived);
         }
         has_same_ports &= earlier.values().all(|gone| gone.ports.is_empty());
+
         let host = match before {
             Some(before) if has_same_ports => Arc::clone(&before.host),
             _ => reusing(before.map(|before| &before.host), self.host(state)),
         };
-        let served = self.networks.iter().filter(|(_, it)| !it.balance.frontends.is_empty());
-        let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect_tree();
+
+        let served =
+            self.networks.iter().filter(|(_, network)| !network.balance.frontends.is_empty());
+        let networks =
+            served.map(|(id, network)| (*id, Arc::clone(&network.balance))).collect_tree();
         let mut desired = DesiredServices { networks, host };
         self.is_handing_over = self.keep_former_frontends(&mut desired);
         self.desired.insert(desired)
@@ -178,13 +187,15 @@ impl ServicesProjection {
         let Some((before, applied)) = self.desired.as_ref().zip(self.applied.as_ref()) else {
             return false;
         };
+
         let mut has_kept = false;
         for (id, balance) in &mut desired.networks {
             let Some(before) = before.networks.get(id) else { continue };
             for port in self.networks[id].ports.iter().filter(|port| port.is_spare) {
                 let targets = if port.proxied { &applied.proxies } else { &applied.ports };
                 let former = targets.get(&port.at).map(|to| frontend(&port.at, *to));
-                if let Some((at, pool)) = former.and_then(|it| before.frontends.get_key_value(&it))
+                if let Some((at, pool)) =
+                    former.and_then(|former| before.frontends.get_key_value(&former))
                 {
                     Arc::make_mut(balance).frontends.insert(*at, Arc::clone(pool));
                     has_kept = true;
@@ -248,30 +259,28 @@ pub fn drained(
     for id in carried.iter().filter(|id| before.held || cluster.has_draining(**id)) {
         let wanted = desired.networks.get(id);
         let applied = status.networks.get(id).and_then(|status| status.applied.as_ref());
-        let settled = match (applied, wanted) {
-            (Some(applied), Some(wanted)) => Arc::ptr_eq(applied, wanted) || applied == wanted,
-            (None, Some(_)) => false,
-            // A network without frontends has no desired state to wait for.
-            (_, None) => true,
-        };
-        let Acknowledged { drained: before, held } = before;
-        let before =
-            |endpoint: &EndpointId| before.get(id).is_some_and(|before| before.contains(endpoint));
-        let is_draining = |placed: &Placed<'_>| {
-            cluster.condition(placed).is_some_and(|condition| condition.draining)
-                || held && !placed.alive && before(&placed.endpoint.id)
-        };
-        let kept = cluster.fallback_ids(*id);
-        let draining = cluster
-            .endpoints(*id)
-            .filter(|it| is_draining(it) && !kept.contains(&(it.node, it.endpoint.id)));
-        let gone: BTreeSet<EndpointId> = draining
-            .map(|placed| placed.endpoint.id)
-            .filter(|id| settled || before(id))
-            .filter(|id| !applied.into_iter().chain(wanted).any(|balance| is_backend(balance, *id)))
-            .collect_tree();
-        if !gone.is_empty() {
-            drained.insert(*id, gone);
+        // A network without frontends has no desired state to wait for.
+        let is_applied = wanted.is_none_or(|wanted| {
+            applied.is_some_and(|applied| Arc::ptr_eq(applied, wanted) || applied == wanted)
+        });
+        let earlier_acks = before.drained.get(id);
+        let fallbacks = cluster.fallback_ids(*id);
+
+        for placed in cluster.endpoints(*id) {
+            let endpoint = placed.endpoint.id;
+            let was_acked = earlier_acks.is_some_and(|acks| acks.contains(&endpoint));
+            let is_draining =
+                cluster.condition(&placed).is_some_and(|condition| condition.draining)
+                    || before.held && !placed.alive && was_acked;
+            if !is_draining || !(is_applied || was_acked) {
+                continue;
+            }
+
+            let is_in_use = fallbacks.contains(&(placed.node, endpoint))
+                || applied.into_iter().chain(wanted).any(|balance| is_backend(balance, endpoint));
+            if !is_in_use {
+                drained.entry(*id).or_default().insert(endpoint);
+            }
         }
     }
     drained
@@ -285,6 +294,7 @@ fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
     balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
 }
 
+/// The inputs of one update.
 struct View<'a> {
     context: HostContext,
     aliases: &'a Aliases,
@@ -297,32 +307,40 @@ struct View<'a> {
 
 impl View<'_> {
     fn declared(&self, network: &Network) -> Declared {
-        let (mut vips, mut published) = (BTreeMap::new(), BTreeMap::new());
+        let mut vips = BTreeMap::new();
+        let mut published = BTreeMap::new();
         for service in self.cluster.services(network.id) {
             self.add_vips(&service, &mut vips);
             if !network.internal {
                 self.add_published(&service, &mut published);
             }
         }
+
         let uplink = uplink(self.context, self.state, network).unwrap_or_default();
         let silent = self.reset_timeouts(network);
         Declared { network: network.clone(), uplink, vips, published, silent }
     }
 
+    /// Adds the containers' own ports to `declared`, and gives each published port its target.
     fn derive(&self, declared: Declared) -> DerivedNetwork {
         let Declared { network, uplink, vips, published, silent } = &declared;
-        let (mut frontends, mut targets) = (vips.clone(), published.clone());
+        let mut frontends = vips.clone();
+        let mut targets = published.clone();
         if !network.internal {
             self.add_endpoint_ports(network, &mut targets);
         }
-        let before = self.before.and_then(|it| it.networks.get(&network.id));
+
+        let before = self.before.and_then(|before| before.networks.get(&network.id));
         let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
         let addresses = Addresses {
             uplink,
             blocks: &UplinkPools(&self.aliases.pools(self.context)).blocks(uplink, &subnets),
-            previous_targets: self.before.map_or(&self.aliases.adopted, |it| &it.host.ports),
+            previous_targets: self
+                .before
+                .map_or(&self.aliases.adopted, |before| &before.host.ports),
             previous_balance: before.map(Arc::as_ref),
         };
+
         let ports = addresses.assign(targets, &mut frontends).into_iter();
         let ports =
             ports.map(|(at, (to, PublishedTarget { proxied, is_spare, allow_from, .. }))| {
@@ -344,6 +362,7 @@ impl View<'_> {
         if self.warming_up {
             return silent;
         }
+
         for service in self.cluster.services(network.id) {
             let of_labels = service.is_from_labels().then_some(RESET_AFTER);
             let Some(timeout) = service.definition().map_or(of_labels, Service::patience) else {
@@ -389,50 +408,66 @@ impl View<'_> {
         service: &ServiceView<'_>,
         targets: &mut BTreeMap<HostPort, PublishedTarget>,
     ) {
+        for publication in service.published() {
+            self.add_publication(service, publication, PortRole::Held, targets);
+        }
+        for publication in service.spare_ports() {
+            self.add_publication(service, publication, PortRole::Spare, targets);
+        }
+    }
+
+    /// Adds a target for each port number and address family of `publication`.
+    fn add_publication(
+        &self,
+        service: &ServiceView<'_>,
+        publication: &Publication,
+        role: PortRole,
+        targets: &mut BTreeMap<HostPort, PublishedTarget>,
+    ) {
+        let local_only = is_local_only(publication);
+        let candidates = || {
+            service
+                .backends_of(publication)
+                .filter(|backend| !local_only || backend.node == self.context.me)
+        };
+        if local_only && candidates().next().is_none() {
+            return;
+        }
+
         let definition = service.definition();
-        let held = service.published().map(|port| (port, false));
-        for (publication, is_spare) in held.chain(service.spare_ports().map(|port| (port, true))) {
-            let local_only = is_local_only(publication);
-            let candidates = || {
-                let all = service.backends_of(publication);
-                all.filter(|backend| !local_only || backend.node == self.context.me)
-            };
-            if local_only && candidates().next().is_none() {
-                continue;
-            }
-            let (source, _) = source_in_force(service, publication);
-            let Publication { protocol, port, host_ip, .. } = *publication;
-            for first in host_ports(host_ip, protocol, port.get()) {
-                // The ports of a range share one pool, whose backends keep the frontend's port.
-                let target = (!publication.is_range()).then_some(publication.target.get());
-                let pool = Arc::new(Pool {
-                    service: service.name.clone(),
-                    backends: self.backends(service, candidates(), first.family, target),
-                    spread: definition.map(|definition| definition.spread).unwrap_or_default(),
-                    affinity: affinity(definition.and_then(|definition| definition.affinity)),
-                    source,
-                });
-                let owner = service.vips.iter().copied().find(|ip| Family::of(*ip) == first.family);
-                let ranges = publication.allow_from.ranges().iter().copied();
-                let ranges = ranges.filter(|range| range.family() == first.family);
-                for (port, target) in publication.pairs() {
-                    let at = HostPort { port, ..first };
-                    // A container's own port replaces an overlapping service port on its host.
-                    let own =
-                        self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
-                    if own.get(&at).is_some() {
-                        continue;
-                    }
-                    targets.entry(at).or_insert_with(|| PublishedTarget {
-                        pool: Arc::clone(&pool),
-                        owner,
-                        port: target,
-                        is_in_range: publication.is_range(),
-                        proxied: publication.proxy_protocol,
-                        is_spare,
-                        allow_from: publication.is_restricted().then(|| ranges.clone().collect()),
-                    });
+        let (source, _) = source_in_force(service, publication);
+        let Publication { protocol, port, host_ip, .. } = *publication;
+        for first in host_ports(host_ip, protocol, port.get()) {
+            // The ports of a range share one pool, whose backends keep the frontend's port.
+            let target = (!publication.is_range()).then_some(publication.target.get());
+            let pool = Arc::new(Pool {
+                service: service.name.clone(),
+                backends: self.backends(service, candidates(), first.family, target),
+                spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+                affinity: affinity(definition.and_then(|definition| definition.affinity)),
+                source,
+            });
+
+            let owner = service.vips.iter().copied().find(|ip| Family::of(*ip) == first.family);
+            let clients = publication.allow_from.ranges().iter().copied();
+            let clients = clients.filter(|range| range.family() == first.family);
+            for (port, target) in publication.pairs() {
+                let at = HostPort { port, ..first };
+                // A container's own port replaces an overlapping service port on its host.
+                let container_ports =
+                    self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
+                if container_ports.get(&at).is_some() {
+                    continue;
                 }
+                targets.entry(at).or_insert_with(|| PublishedTarget {
+                    pool: Arc::clone(&pool),
+                    owner,
+                    port: target,
+                    is_in_range: publication.is_range(),
+                    proxied: publication.proxy_protocol,
+                    is_spare: role == PortRole::Spare,
+                    allow_from: publication.is_restricted().then(|| clients.clone().collect()),
+                });
             }
         }
     }
@@ -471,6 +506,7 @@ impl View<'_> {
             };
             (EndpointId::from(OWN_PORT), backend)
         });
+
         let pool = Pool {
             service: local.endpoint.name.clone(),
             backends: backends.collect_tree(),
@@ -498,11 +534,13 @@ impl View<'_> {
         port: Option<u16>,
     ) -> BTreeMap<EndpointId, Backend> {
         let me = self.context.me;
-        let ready =
-            candidates.filter(|one| self.state.services.sends_to(service, one, self.warming_up));
+        let ready = candidates
+            .filter(|backend| self.state.services.sends_to(service, backend, self.warming_up));
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
-        let has_family =
-            |one: &cluster::Backend<'_>| one.endpoint.ips().any(|ip| Family::of(ip) == family);
+
+        let has_family = |backend: &cluster::Backend<'_>| {
+            backend.endpoint.ips().any(|ip| Family::of(ip) == family)
+        };
         let usable = ready.iter().map(|(backend, _)| *backend).filter(has_family);
         let choice = service.choose(Replicas::All, usable);
         ready.retain(|(backend, _)| choice.includes(backend));
@@ -511,21 +549,18 @@ impl View<'_> {
         }
 
         let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
-        let found = ready.into_iter().filter_map(|(backend, share)| {
-            let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;
-            let node = backend.node;
+        let mut backends = BTreeMap::new();
+        for (cluster::Backend { node, endpoint, .. }, share) in ready {
+            let Some(ip) = endpoint.ips().find(|ip| Family::of(*ip) == family) else { continue };
             // While any backend is in slow start, scale all weights by ten so that partial weights
             // are integers.
             let tenths = if is_full_weight { 1 } else { u16::from(share / 10).max(1) };
-            let weight = weight(backend.endpoint).saturating_mul(tenths);
-            let backend_of = Backend { ip, port, weight, node, local: node == me };
-            Some((backend.endpoint.id, backend_of))
-        });
-        let mut backends = BTreeMap::new();
-        for (id, backend) in found {
+            let weight = weight(endpoint).saturating_mul(tenths);
+
             // A forged duplicate endpoint id must not displace another node's backend.
-            let id = if backends.contains_key(&id) { distinct(id, backend.node) } else { id };
-            backends.insert(id, backend);
+            let is_duplicate = backends.contains_key(&endpoint.id);
+            let id = if is_duplicate { distinct(endpoint.id, node) } else { endpoint.id };
+            backends.insert(id, Backend { ip, port, weight, node, local: node == me });
         }
         backends
     }
@@ -546,6 +581,7 @@ pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> 
         (Source::Snat, _) | (_, Some(_)) => Source::Snat,
         (source, None) => source,
     };
+
     let why = match (publication.source, stray) {
         _ if publication.proxy_protocol => {
             "proxied; the client address is sent in a PROXY protocol header".into()

@@ -25,7 +25,7 @@ pub struct PublishedPath<'a> {
     pub backends: Vec<&'a Endpoint>,
 }
 
-/// A path and the ports that follow it.
+/// The paths of `count` consecutive host ports.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct PublishedRange<'a> {
@@ -40,8 +40,9 @@ impl<'a> PublishedRange<'a> {
         (port.protocol == self.first.port.protocol && offset < self.count).then(|| self.nth(offset))
     }
 
-    fn nth(&self, offset: u16) -> PublishedPath<'a> {
-        let (port, target) = (after(self.first.port, offset), after(self.first.target, offset));
+    pub(crate) fn nth(&self, offset: u16) -> PublishedPath<'a> {
+        let port = after(self.first.port, offset);
+        let target = after(self.first.target, offset);
         PublishedPath { port, target, ..self.first.clone() }
     }
 }
@@ -52,17 +53,6 @@ pub(crate) fn after(first: PolicyPort, offset: u16) -> PolicyPort {
 
 /// Returns the ports of the network's services on all hosts, and the ports of its containers on the
 /// host `me`. Peers do not share the ports of their containers.
-pub fn published_paths<'a>(
-    me: NodeId,
-    cluster: &'a Cluster,
-    state: &'a LocalState,
-    network: &Network,
-) -> Vec<PublishedPath<'a>> {
-    let ranges = published_ranges(me, cluster, state, network);
-    ranges.iter().flat_map(|range| (0..range.count).map(|offset| range.nth(offset))).collect()
-}
-
-/// Returns the same ports as [`published_paths`], with one entry for each range.
 #[doc(hidden)]
 pub fn published_ranges<'a>(
     me: NodeId,
@@ -72,6 +62,7 @@ pub fn published_ranges<'a>(
 ) -> Vec<PublishedRange<'a>> {
     let hosts = Hosts::of(me, cluster, state, network);
     let mut paths = Vec::new();
+
     for service in cluster.services(network.id) {
         for publication in service.published() {
             let nodes: BTreeSet<NodeId> = if is_local_only(publication) {
@@ -81,6 +72,7 @@ pub fn published_ranges<'a>(
             } else {
                 cluster.members().map(|member| member.id).collect_tree()
             };
+
             let port = PolicyPort { protocol: publication.protocol, port: publication.port };
             let first = PublishedPath {
                 addresses: hosts.listening(&nodes, publication.host_ip, port),
@@ -94,6 +86,7 @@ pub fn published_ranges<'a>(
             paths.push(PublishedRange { first, count: publication.count() });
         }
     }
+
     for local in state.endpoints.of(network.id) {
         paths.extend(local.ports.iter().filter_map(|published| {
             let protocol = published.protocol;
@@ -107,7 +100,8 @@ pub fn published_ranges<'a>(
             Some(PublishedRange { first, count: 1 })
         }));
     }
-    paths.retain(|it| !it.first.addresses.is_empty() && !it.first.backends.is_empty());
+
+    paths.retain(|range| !range.first.addresses.is_empty() && !range.first.backends.is_empty());
     paths
 }
 
@@ -123,11 +117,14 @@ impl<'a> Hosts<'a> {
     fn of(me: NodeId, cluster: &'a Cluster, state: &LocalState, network: &'a Network) -> Self {
         let mut exposed = BTreeMap::new();
         let peers = cluster.endpoints(network.id);
-        for placed in peers.filter(|it| it.node != me && it.endpoint.sandbox == Sandbox::HOST_ID) {
+        for placed in
+            peers.filter(|placed| placed.node != me && placed.endpoint.sandbox == Sandbox::HOST_ID)
+        {
             exposed.extend(placed.endpoint.ips().map(|ip| (ip, placed.node)));
         }
+
         // The gateway leads to this host's addresses in other networks too.
-        for local in state.endpoints.by_id.values().filter(|it| it.sandbox == Sandbox::Host) {
+        for local in state.endpoints.by_id.values().filter(|local| local.sandbox == Sandbox::Host) {
             let is_here = local.endpoint.network == network.id;
             let ips = local.endpoint.ips().filter(|ip| is_here || network.pool_of(*ip).is_none());
             exposed.extend(ips.map(|ip| (ip, me)));
@@ -144,14 +141,18 @@ impl<'a> Hosts<'a> {
     ) -> BTreeSet<IpAddr> {
         let Self { cluster, network, exposed } = self;
         let is_exposed = |ip: &IpAddr| exposed.get(ip).is_some_and(|node| nodes.contains(node));
-        let all: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
+        let bound: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
             Some(ip) => [ip].into(),
             None => {
-                let of = |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
-                let own = nodes.iter().filter_map(|id| cluster.node(*id)).flat_map(of);
-                own.chain(exposed.keys().copied().filter(is_exposed)).collect_tree()
+                let addresses_of =
+                    |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
+                let underlay =
+                    nodes.iter().filter_map(|id| cluster.node(*id)).flat_map(addresses_of);
+                underlay.chain(exposed.keys().copied().filter(is_exposed)).collect_tree()
             }
         };
+
+        // An address inside the network's subnets leads to a host only after `weft expose`.
         let is_reached = |ip: &IpAddr| {
             let family = Family::of(*ip);
             host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family)
@@ -159,7 +160,7 @@ impl<'a> Hosts<'a> {
                 && network.pool(family).is_some()
                 && (network.pool_of(*ip).is_none() || is_exposed(ip))
         };
-        all.into_iter().filter(is_reached).collect_tree()
+        bound.into_iter().filter(is_reached).collect_tree()
     }
 }
 
@@ -169,7 +170,10 @@ mod tests {
     use weft_model::Service;
 
     use super::*;
-    use crate::fixture::{Builder, network, node_id};
+    use crate::{
+        fixture::{Builder, network, node_id},
+        projection::published_paths,
+    };
 
     #[test]
     fn path_has_every_address_that_listens() {

@@ -1,5 +1,10 @@
 //! Derives each network's services, backends and VIPs from the records of all members.
+//!
+//! [`derive_services`] merges the members' copies of each definition, and finds its backends. It then
+//! adjusts their states for unreachable hosts, fallbacks and standbys, in that order, and validates
+//! the VIPs. Host ports are awarded afterwards, because all networks compete for them.
 
+mod backends;
 pub(crate) mod choice;
 mod closed_ports;
 mod declared_ports;
@@ -22,10 +27,10 @@ use std::{
 };
 
 use weft_model::{
-    AddressGrant, Capability, Check, ClusterView, CollectTree as _, Condition, DockerMode,
-    Endpoint, Label, Liveness, Network, NetworkId, NetworkSettings, NodeId, Pending, PortRange,
-    Prefer, Publication, PublishMode, QualifiedName, Service, ServiceRecord,
-    reserved::{Extensions, OverriddenPorts, Settings},
+    Check, ClusterView, CollectTree as _, Condition, DockerMode, Endpoint, Label, Liveness,
+    Network, NetworkId, NetworkSettings, NodeId, Pending, Prefer, Publication, PublishMode,
+    QualifiedName, Service, ServiceRecord,
+    reserved::{Extensions, Settings},
 };
 
 pub use self::{
@@ -33,7 +38,7 @@ pub use self::{
     label_faults::{LabelFault, LabelFaultKind},
 };
 use self::{
-    backend_state::{condition, health, state, state_if_reachable},
+    backend_state::{condition, state_if_reachable},
     declared_ports::LostPorts,
     label_ports::Claim,
     vips::confirmed,
@@ -44,7 +49,7 @@ pub use self::{
     fallback::{Tier, is_withdrawn},
     readiness::Readiness,
 };
-use super::{labels::ServiceLabels, options::Options, weight::weight};
+use super::{options::Options, weight::weight};
 use crate::{
     cluster::{Cluster, EndpointKey, Placed},
     reachability::{Impaired, Reach},
@@ -90,8 +95,9 @@ impl<'a> ServiceView<'a> {
             return definition.extensions();
         }
         let labelled = self.backends().filter(|_| self.is_from_labels());
-        let mut all = labelled.map(|backend| Options::extensions_in(&backend.endpoint.labels));
-        all.find(|extensions| !extensions.0.is_empty()).unwrap_or_default()
+        let mut extensions =
+            labelled.map(|backend| Options::extensions_in(&backend.endpoint.labels));
+        extensions.find(|extensions| !extensions.0.is_empty()).unwrap_or_default()
     }
 
     /// Returns whether container labels define the service, which then has no definition.
@@ -139,9 +145,13 @@ impl<'a> ServiceView<'a> {
     ) -> impl Iterator<Item = Backend<'a>> + use<'a> {
         let mut claims = self.held_claims().chain(self.spare_claims());
         let claim = claims.find(|claim| claim.publication == *publication);
-        let is_member =
-            move |at| claim.is_none_or(|claim| claim.members.binary_search(&at).is_ok());
-        self.backends().enumerate().filter(move |(at, _)| is_member(*at)).map(|(_, one)| one)
+        let is_member = move |position| {
+            claim.is_none_or(|claim| claim.members.binary_search(&position).is_ok())
+        };
+        self.backends()
+            .enumerate()
+            .filter(move |(position, _)| is_member(*position))
+            .map(|(_, backend)| backend)
     }
 
     /// Returns the health check of `backend`: that of the definition, or that of its own labels.
@@ -176,31 +186,54 @@ impl<'a> ServiceView<'a> {
         backend: &Backend<'_>,
         is_remembered: impl Fn(&Backend<'_>) -> bool,
     ) -> bool {
-        let is_remembered =
-            |one: &Backend<'_>| one.derived.reach != Reach::AgentStopped && is_remembered(one);
-        let is_regular = |one: &Backend<'_>| match one.state {
-            _ if one.derived.is_fallback => false,
+        if !self.is_usable(backend, &is_remembered) {
+            return false;
+        }
+
+        let is_outranked = backend.prefer() == Prefer::Standby
+            && self.backends().any(|other| {
+                other.derived.outranks(backend.derived) && self.is_usable(&other, &is_remembered)
+            });
+        !is_outranked
+    }
+
+    /// Returns whether `backend` could serve, and is not a fallback beside a replica of an earlier tier.
+    fn is_usable(
+        &self,
+        backend: &Backend<'_>,
+        is_remembered: &impl Fn(&Backend<'_>) -> bool,
+    ) -> bool {
+        if !self.could_serve(backend, is_remembered) {
+            return false;
+        }
+
+        let is_preceded = backend.derived.is_fallback
+            && self.backends().any(|other| {
+                other.derived.tier < backend.derived.tier
+                    && self.could_serve(&other, is_remembered)
+                    && self.are_replicas(backend, &other)
+            });
+        !is_preceded
+    }
+
+    /// Returns whether `backend` would get connections if it had no replica.
+    fn could_serve(
+        &self,
+        backend: &Backend<'_>,
+        is_remembered: &impl Fn(&Backend<'_>) -> bool,
+    ) -> bool {
+        let DerivedBackend { reach, is_fallback, .. } = *backend.derived;
+        match backend.state {
             BackendState::Ready | BackendState::Standby => true,
-            BackendState::Unreachable => is_remembered(one) && self.is_ready_if_reachable(one),
-            BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => false,
-        };
-        let is_fallback = |one: &Backend<'_>| {
-            one.derived.is_fallback
-                && (*one.state != BackendState::Unreachable || is_remembered(one))
-        };
-        let is_usable = |one: &Backend<'_>| {
-            let precedes = |other: Backend<'_>| {
-                other.derived.tier < one.derived.tier
-                    && (is_regular(&other) || is_fallback(&other))
-                    && self.are_replicas(one, &other)
-            };
-            is_regular(one) || is_fallback(one) && !self.backends().any(precedes)
-        };
-        let is_outranked = || {
-            self.backends()
-                .any(|other| other.derived.outranks(backend.derived) && is_usable(&other))
-        };
-        is_usable(backend) && !(backend.prefer() == Prefer::Standby && is_outranked())
+            BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => {
+                is_fallback
+            }
+            BackendState::Unreachable => {
+                reach != Reach::AgentStopped
+                    && is_remembered(backend)
+                    && (is_fallback || self.is_ready_if_reachable(backend))
+            }
+        }
     }
 
     fn are_replicas(&self, one: &Backend<'_>, other: &Backend<'_>) -> bool {
@@ -365,9 +398,10 @@ impl Cluster {
     /// comes first.
     #[doc(hidden)]
     pub fn service_for(&self, endpoint: &Endpoint, name: &Label) -> Option<ServiceView<'_>> {
-        let own = QualifiedName::within(name, endpoint).and_then(|it| it.record_name());
-        let own = own.and_then(|own| self.service(endpoint.network, &own));
-        own.or_else(|| self.service(endpoint.network, name))
+        let scoped =
+            QualifiedName::within(name, endpoint).and_then(|qualified| qualified.record_name());
+        let scoped = scoped.and_then(|scoped| self.service(endpoint.network, &scoped));
+        scoped.or_else(|| self.service(endpoint.network, name))
     }
 
     fn service_view<'a>(
@@ -379,7 +413,10 @@ impl Cluster {
         ServiceView {
             name,
             network,
-            record: derived.record.as_ref().and_then(|one| one.get(&self.view, network, name)),
+            record: derived
+                .record
+                .as_ref()
+                .and_then(|latest| latest.get(&self.view, network, name)),
             vips: &derived.vips,
             cluster: self,
             derived,
@@ -390,8 +427,8 @@ impl Cluster {
     /// of its settings.
     pub fn service_records(&self, network: NetworkId) -> impl Iterator<Item = &ServiceRecord> {
         let parts = self.parts.get(&network).into_iter();
-        let all = parts.flat_map(|part| part.services.records());
-        all.filter_map(move |(name, latest)| latest.get(&self.view, network, name))
+        let records = parts.flat_map(|part| part.services.records());
+        records.filter_map(move |(name, latest)| latest.get(&self.view, network, name))
     }
 
     /// Returns the latest revision of the service `name`, which may be a tombstone.
@@ -474,16 +511,19 @@ pub(crate) fn derive_services(
             }
         }
     }
-    add_backends(view, network, places, &mut services);
+
+    backends::add(view, network, places, &mut services);
+
     for (name, derived) in &mut services.current {
         choice::apply_reach(&mut derived.backends, impaired);
         let is_declared = definition(view, network.id, name, derived).is_some();
         let short = derived.scope.as_ref().map_or(name, |scope| &scope.service);
-        fallback::restore(view, (network.id, short), &mut derived.backends, is_declared);
+        fallback::restore(view, network.id, short, &mut derived.backends, is_declared);
         standby::elect(&mut derived.backends, is_declared, |key| {
             endpoint_at(view, network.id, key)
         });
     }
+
     if !services.current.is_empty() {
         confirm_vips(view, network, ipam_records, places, &mut services.current);
     }
@@ -499,10 +539,12 @@ fn latest(view: &ClusterView, network: NetworkId) -> impl Iterator<Item = (&Labe
             copies.entry(&record.name).or_default().push((record, member.id));
         }
     }
-    copies.into_iter().filter_map(move |(name, all)| {
-        let latest = match merge(network, all.iter().map(|(record, _)| *record))? {
+
+    copies.into_iter().filter_map(move |(name, copies)| {
+        let latest = match merge(network, copies.iter().map(|(record, _)| *record))? {
             Cow::Borrowed(record) => {
-                Latest::PublishedBy(all.iter().find(|(copy, _)| ptr::eq(*copy, record))?.1)
+                let (_, publisher) = copies.iter().find(|(copy, _)| ptr::eq(*copy, record))?;
+                Latest::PublishedBy(*publisher)
             }
             Cow::Owned(record) => Latest::Merged(Arc::new(record)),
         };
@@ -543,100 +585,6 @@ fn labelled_service(endpoint: &Endpoint) -> &Label {
     endpoint.service.as_ref().unwrap_or(&endpoint.name)
 }
 
-/// Adds each endpoint as a backend of the service that it names. An endpoint that names no service
-/// backs every declared service matching its name or an alias.
-///
-/// A service that is declared for the endpoint's project replaces the implied one. If the network permits it, an endpoint's labels configure its service, unless that is declared.
-fn add_backends(
-    view: &ClusterView,
-    network: &Network,
-    places: &[EndpointKey],
-    Services { current, settings: Settings { lists: settings, extensions }, .. }: &mut Services,
-) {
-    let overridden = OverriddenPorts::read(extensions);
-    let declared: BTreeMap<String, Label> =
-        current.keys().map(|name| (name.to_string(), name.clone())).collect_tree();
-    let mut scoped: BTreeMap<String, Vec<(QualifiedName, Label)>> = BTreeMap::new();
-    for (name, scope) in current.iter().filter_map(|(name, it)| Some((name, it.scope.clone()?))) {
-        scoped.entry(scope.service.to_string()).or_default().push((scope, name.clone()));
-    }
-    for &key in places {
-        let endpoint = endpoint_at(view, network.id, key);
-        if !may_serve(endpoint) {
-            continue;
-        }
-        let mut served: BTreeMap<&Label, Option<ServiceLabels>> = match &endpoint.service {
-            Some(service) => [(service, None)].into(),
-            None => {
-                let names = endpoint.service_names().filter_map(|name| declared.get(name));
-                names.map(|name| (name, None)).collect_tree()
-            }
-        };
-        let own = labelled_service(endpoint);
-        if !settings.label_ports.is_empty()
-            && !declared.contains_key(own.as_str())
-            && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
-        {
-            served.insert(own, Some(labels));
-        }
-        let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());
-        let candidates = names.filter_map(|name| scoped.get(name)).flatten();
-        for (scope, name) in candidates.filter(|(scope, _)| scope.has_project_of(endpoint)) {
-            served.retain(|own, _| **own != scope.service || declared.contains_key(own.as_str()));
-            served.insert(name, None);
-        }
-        // Release 0.3.0 restarts a Compose container under Podman without its service, so that it backs
-        // the service only by an alias.
-        let by_alias = served.keys().filter(|name| endpoint.service.is_none() && **name != own);
-        let by_alias: Vec<_> = by_alias.copied().collect();
-        let is_closed =
-            |port| by_alias.iter().any(|name| overridden.contains(name, endpoint, port));
-        let condition = condition(&view.members[&key.node], endpoint);
-        for (name, labels) in served {
-            let derived = current.entry(name.clone()).or_default();
-            derived.from_labels |= labels.is_some();
-            let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
-            for publication in published {
-                if label_ports::refusal(&publication, network, settings).is_none()
-                    && !is_closed(PortRange::of(&publication))
-                {
-                    derived.claim(publication, endpoint, condition.is_some_and(|it| it.draining));
-                }
-            }
-            let service = definition(view, network.id, name, derived);
-            let checked = check.is_some() || service.is_some_and(|service| service.check.is_some());
-            // After a rollback, a host no longer checks the backends of one project's service.
-            let node = view.members[&key.node].node.as_ref();
-            let checked = checked
-                && (derived.scope.is_none()
-                    || node.is_none_or(|it| it.supports(Capability::Projects)));
-            let prefer = service.map(|service| service.prefer).or(prefer).unwrap_or_default();
-            // A project's new service uses the result of the labels' check until it has its own.
-            let former = derived.scope.as_ref().map(|scope| &scope.service).filter(|former| {
-                !declared.contains_key(former.as_str())
-                    && condition.is_some_and(|it| !it.verdicts.contains_key(name))
-            });
-            let state = state(&view.members[&key.node], endpoint, former.unwrap_or(name), checked);
-            let tier =
-                condition.filter(|it| it.draining).and_then(|it| Tier::of_draining(view, it));
-            let tier =
-                tier.filter(|_| health(condition, former.unwrap_or(name), checked).is_ready());
-            derived.backends.push(DerivedBackend {
-                key,
-                reach: Reach::Works,
-                is_kept: false,
-                state,
-                check: check.map(Box::new),
-                prefer,
-                rank: None,
-                is_fallback: tier.is_some(),
-                is_withdrawn: false,
-                tier: tier.unwrap_or_default(),
-            });
-        }
-    }
-}
-
 /// Accepts each VIP whose grant is valid and whose address is not used by an endpoint or by an
 /// alphabetically earlier service.
 fn confirm_vips(
@@ -650,16 +598,21 @@ fn confirm_vips(
         .iter()
         .flat_map(|place| view.members[&place.node].endpoints[&network.id][&place.endpoint].ips())
         .collect_tree();
+
     for (name, derived) in current {
-        let Some(record) = derived.record.as_ref().and_then(|one| one.get(view, network.id, name))
+        let Some(record) =
+            derived.record.as_ref().and_then(|latest| latest.get(view, network.id, name))
         else {
             continue;
         };
         let Some(service) = defined(record) else { continue };
         let holder = service.lease.map_or(record.writer, |lease| lease.node);
-        let counts = |grant: &&AddressGrant| confirmed(view, network, holder, grant, ipam_records);
-        let ips = service.vips.iter().filter(counts).map(|grant| grant.ip);
-        derived.vips = ips.filter(|ip| taken.insert(*ip)).collect();
+
+        for grant in &service.vips {
+            if confirmed(view, network, holder, grant, ipam_records) && taken.insert(grant.ip) {
+                derived.vips.push(grant.ip);
+            }
+        }
     }
 }
 

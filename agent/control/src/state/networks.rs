@@ -73,10 +73,12 @@ impl Networks {
         if self.uplinks.contains_key(&network) {
             return true;
         }
+
         let taken: BTreeSet<u16> = self.uplinks.values().copied().collect_tree();
         let free = (first..capacity).chain(0..first).find(|slot| !taken.contains(slot));
-        self.uplinks.extend(free.map(|slot| (network, slot)));
-        free.is_some()
+        let Some(slot) = free else { return false };
+        self.uplinks.insert(network, slot);
+        true
     }
 }
 

@@ -37,6 +37,7 @@ pub(crate) fn check_explicit(
             hides(subnet.net(), node, *route)
                 || has_host && Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route)
         };
+
         if let Some(route) = routes.find(is_in_the_way) {
             return refuse(
                 "subnets",
@@ -47,6 +48,7 @@ pub(crate) fn check_explicit(
                 ),
             );
         }
+
         if let Some(resolver) = node.resolvers.iter().find(|ip| subnet.contains(**ip)) {
             return refuse(
                 "subnets",
@@ -70,12 +72,13 @@ pub fn alias_conflict(
     is_shared: bool,
 ) -> Option<Conflict> {
     let mut routes: Vec<_> = ranges(node).collect();
-    // The node lists the range among its routes. It is missing only from a summary, which also
-    // covers addresses that have no route.
+    // The node lists the range itself among its routes, so skip that entry. If it is missing, the list
+    // is a summary, which also covers addresses that have no route, and so proves no conflict.
     match routes.iter().position(|route| *route == SiteRange::Route(range)) {
-        Some(own) => drop(routes.remove(own)),
+        Some(position) => drop(routes.remove(position)),
         None => routes.clear(),
     }
+
     let mut routes = routes.into_iter().filter_map(|route| match route {
         SiteRange::Route(route) => Some(route),
         SiteRange::PolicyRoute(route) => (!is_shared).then_some(route.into()),
@@ -97,15 +100,16 @@ pub fn subnet_conflict(
         SiteRange::Engine(pool) => Some(IpNet::V4(pool)),
         SiteRange::Route(_) | SiteRange::PolicyRoute(_) => None,
     });
-    // Containers cannot reach another engine's bridges in any case.
-    let own: Vec<_> = engines.chain(aliases.iter().copied()).collect();
-    let is_site = |net: IpNet| !own.iter().any(|own| own.contains(&net));
+    // Ignore the engines' bridges and the aliases, which containers cannot reach in any case.
+    let ignored: Vec<_> = engines.chain(aliases.iter().copied()).collect();
+    let is_site = |net: IpNet| !ignored.iter().any(|range| range.contains(&net));
+
     let mut routes = ranges(node).filter_map(|range| match range {
         SiteRange::Route(route) => Some(route),
         SiteRange::PolicyRoute(route) => Some(route.into()),
         SiteRange::Engine(_) => None,
     });
-    // A route to the subnet itself usually leads to a router in the network.
+    // A route to the subnet itself is no conflict, because it usually leads to a router in the network.
     let net = subnet.net();
     let route = routes.find(|route| *route != net && hides(net, node, *route) && is_site(*route));
     route.map(Conflict::Route).or_else(|| address_in(net, cluster, node, |ip| is_site(ip.into())))
@@ -113,21 +117,22 @@ pub fn subnet_conflict(
 
 /// Returns a network that another host gave the same automatic subnet, before it knew of `network`.
 pub fn twin<'a>(cluster: &'a Cluster, network: &Network) -> Option<&'a Network> {
-    let subnet = |network: &Network| {
-        let net = network.pools.first()?.subnet.net();
-        let is_automatic = OVERLAY_POOLS.iter().any(|pool| IpNet::V4(*pool).contains(&net));
-        (is_automatic
-            && net.prefix_len() == super::LARGE_PREFIX
-            && network.driver == Driver::Overlay)
-            .then_some(net)
-    };
-    let own = subnet(network)?;
+    let subnet = automatic_subnet(network)?;
     cluster.networks().map(AsRef::as_ref).find(|other| {
-        subnet(other) == Some(own)
+        automatic_subnet(other) == Some(subnet)
             && other.name != network.name
             && other.creator != network.creator
             && other.created.abs_diff(network.created) <= CONCURRENT_SECS
     })
+}
+
+/// Returns the first subnet of an overlay network, if weft could have chosen it.
+fn automatic_subnet(network: &Network) -> Option<IpNet> {
+    let net = network.pools.first()?.subnet.net();
+    let is_automatic = network.driver == Driver::Overlay
+        && net.prefix_len() == super::LARGE_PREFIX
+        && OVERLAY_POOLS.iter().any(|pool| IpNet::V4(*pool).contains(&net));
+    is_automatic.then_some(net)
 }
 
 /// Returns whether `range` overlaps addresses that are known to be behind `route` of `node`.

@@ -3,8 +3,8 @@
 
 use super::{Controller, Mode, keep_empty_buckets};
 use crate::{
-    networks::projection::desired_network,
-    projection::{Kernel, NamesProjection, desired_state},
+    networks::projection::{desired_network, desired_state_reusing},
+    projection::{Kernel, NamesProjection},
     records::projection::stale_records,
     services::projection::ServicesProjection,
     state::stale::Stale,
@@ -18,14 +18,19 @@ impl Controller {
     }
 
     pub(super) fn compare_desired(&self) {
-        let (host, cluster, state) = (self.config.host, &self.cache.cluster, self.store.durable());
-        let (provisional, before) = (self.is_warming_up(), self.outputs.services().cloned());
-        let mut full = desired_state(host, cluster, state, provisional);
+        let host = self.config.host;
+        let cluster = &self.cache.cluster;
+        let state = self.store.durable();
+        let provisional = self.is_warming_up();
+        let before = self.outputs.services().cloned();
+
+        let mut full = desired_state_reusing(host, cluster, state, provisional, |_| None);
         full.host.uplink_pools = self.aliases.pools(host);
         for network in self.outputs.unused.keys().filter_map(|id| cluster.network(*id)) {
             let unused = desired_network(host, cluster, state, network, provisional);
             full.networks.insert(network.id, unused);
         }
+
         let mut services = ServicesProjection::new(host, self.aliases.clone(), before);
         services.set_applied(self.host.data_plane.services.host.applied.clone());
         full.services = services.update(cluster, state, provisional, |_| false).clone();
@@ -33,23 +38,27 @@ impl Controller {
     }
 
     pub(super) fn compare_names(&self, kernel: Kernel<'_>) {
-        let (names, mut full) =
-            (&self.outputs.names, NamesProjection::new(self.config.domain.clone()));
+        let names = &self.outputs.names;
+        let mut full = NamesProjection::new(self.config.domain.clone());
         full.adopted.clone_from(&names.adopted);
         full.directory(self.config.host.me, &self.cache.cluster, self.store.durable(), kernel);
         assert!(names.agrees_with(&full), "the DNS directory is stale: {names:?} != {full:?}");
     }
 
     pub(super) fn compare_records(&self) {
-        let (me, state, own) = (self.config.host.me, self.store.durable(), self.cache.own());
+        let me = self.config.host.me;
+        let state = self.store.durable();
+        let own = self.cache.own();
         let is_connected = |id| {
             let local = state.endpoints.get(id);
             !self.disconnected_endpoints().any(|disconnected| disconnected == id)
                 && !local.is_some_and(|local| self.cache.cluster.must_withhold(&local.endpoint))
         };
+
         let mut full = stale_records(
             &Stale::All,
-            (me, &self.host.node),
+            me,
+            &self.host.node,
             state,
             self.spaces.ipam_records(),
             is_connected,

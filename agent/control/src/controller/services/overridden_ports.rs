@@ -1,33 +1,34 @@
 //! Keeps each network's [`OverriddenPorts`] up to date, so that a rollback opens none of them.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use weft_model::{Capability, CollectTree as _, Network, PortRange, reserved::OverriddenPorts};
+use weft_model::{Capability, Network, NodeId, PortRange, reserved::OverriddenPorts};
 
 use crate::{
-    cluster::{Backend, Cluster},
+    cluster::{Cluster, ServiceView},
     controller::Controller,
     services::labels::ServiceLabels,
 };
 
 impl Controller {
-    /// Only the running agent with the lowest ID writes, so that hosts do not undo each other's work.
+    /// Records, in each network's settings, the ports from labels that declared services keep closed.
     pub(in crate::controller) fn record_overridden_ports(&mut self) {
         if self.is_warming_up() || self.store.failure().is_some() {
             return;
         }
-        let (cluster, me) = (Arc::clone(&self.cache.cluster), self.config.host.me);
-        let is_writer = |network: &Network| {
-            let mut lower = cluster.running().filter(|it| it.id < me).flat_map(|it| &it.node);
-            network.driver.is_local() || !lower.any(|it| it.supports(Capability::OverriddenPorts))
-        };
+
+        let cluster = Arc::clone(&self.cache.cluster);
         for network in cluster.networks() {
             let Some(extensions) = cluster.network_extensions(network.id) else { continue };
             let is_unused = cluster.settings(network.id).label_ports.is_empty()
                 && !extensions.0.contains_key(OverriddenPorts::NAME);
-            if is_unused || !is_writer(network) {
+            if is_unused || !is_writer(&cluster, network, self.config.host.me) {
                 continue;
             }
+
             let recorded = OverriddenPorts::read(extensions);
             let current = overridden(&cluster, network, &recorded);
             if current != recorded {
@@ -37,34 +38,57 @@ impl Controller {
     }
 }
 
-/// A service without containers keeps its `recorded` ports, because they may start after a rollback.
+/// Returns whether `me` writes the list of `network`. Only the running agent with the lowest ID does,
+/// so that hosts do not undo each other's work.
+fn is_writer(cluster: &Cluster, network: &Network, me: NodeId) -> bool {
+    let mut lower =
+        cluster.running().filter(|member| member.id < me).flat_map(|member| &member.node);
+    network.driver.is_local() || !lower.any(|node| node.supports(Capability::OverriddenPorts))
+}
+
+/// Returns the overridden ports of all declared services. One without containers keeps its `recorded`
+/// ports, because they may start after a rollback.
 fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) -> OverriddenPorts {
     let allowed = &cluster.settings(network.id).label_ports;
-    let declared = || cluster.services(network.id).filter(|it| it.definition().is_some());
-    let overflow = recorded.overflow().filter(|_| {
-        !allowed.is_empty() && declared().any(|service| service.backends().next().is_none())
-    });
-    let ports = declared().filter_map(|service| {
-        let before = recorded.0.get(service.name);
-        let is_stopped = service.backends().next().is_none();
-        let of_backend = |backend: Backend<'_>| {
-            let is_affected = OverriddenPorts::applies(service.name, backend.endpoint);
-            let labels = ServiceLabels::parse(&backend.endpoint.labels).ok().flatten();
-            let ports =
-                labels.unwrap_or_default().published.into_iter().map(|it| PortRange::of(&it));
-            // A container that 0.3.0 has restarted backs the service only by an alias.
-            let is_recorded = |port| recorded.contains(service.name, backend.endpoint, port);
-            Vec::from_iter(ports.filter(|port| is_affected || is_recorded(*port)))
-        };
-        let ports: BTreeSet<_> = service
-            .backends()
-            .flat_map(of_backend)
-            .chain(before.filter(|_| is_stopped).into_iter().flatten().copied())
-            .filter(|range| range.is_within(allowed))
-            .collect_tree();
-        (!ports.is_empty()).then(|| (service.name.clone(), ports))
-    });
-    OverriddenPorts(ports.chain(overflow).collect_tree()).bounded()
+
+    let mut by_service = BTreeMap::new();
+    let mut has_stopped_service = false;
+    for service in cluster.services(network.id).filter(|service| service.definition().is_some()) {
+        let mut ports = ports_in_labels(service, recorded);
+        if service.backends().next().is_none() {
+            has_stopped_service = true;
+            ports.extend(recorded.0.get(service.name).into_iter().flatten());
+        }
+
+        ports.retain(|range| range.is_within(allowed));
+        if !ports.is_empty() {
+            by_service.insert(service.name.clone(), ports);
+        }
+    }
+
+    // The overflow entry may stand for the ports of a stopped service, so it stays too.
+    if has_stopped_service && !allowed.is_empty() {
+        by_service.extend(recorded.overflow());
+    }
+    OverriddenPorts(by_service).bounded()
+}
+
+/// Returns the ports in the labels of a declared service's backends that a rollback could open.
+fn ports_in_labels(service: ServiceView<'_>, recorded: &OverriddenPorts) -> BTreeSet<PortRange> {
+    let mut ports = BTreeSet::new();
+    for backend in service.backends() {
+        let Ok(Some(labels)) = ServiceLabels::parse(&backend.endpoint.labels) else { continue };
+        let is_affected = OverriddenPorts::applies(service.name, backend.endpoint);
+
+        // Keep recorded ports too. A container that 0.3.0 has restarted backs the service only by an
+        // alias, and so no longer counts as affected.
+        for port in labels.published.iter().map(PortRange::of) {
+            if is_affected || recorded.contains(service.name, backend.endpoint, port) {
+                ports.insert(port);
+            }
+        }
+    }
+    ports
 }
 
 #[cfg(test)]

@@ -50,7 +50,8 @@ impl Changes {
         let Endpoints { by_id, orphans, draining, drains_all, verdicts, stopping, rerouted: _ } =
             endpoints;
         let before = &old.endpoints;
-        // The record of an orphan lists its leases.
+        // Rebuild everything if the orphans or their leases have changed, because an orphan's record
+        // lists its leases.
         if before.orphans != *orphans || !orphans.is_empty() && old.spaces != *spaces {
             *self = Self::all();
         }
@@ -60,12 +61,14 @@ impl Changes {
         {
             self.records = Stale::All;
         }
+
         for (_, old, new) in differences(&before.by_id, by_id) {
             old.into_iter().chain(new).for_each(|local| self.add_endpoint(local));
         }
         if old.listings.get(&project_list::ENDPOINT) != listings.get(&project_list::ENDPOINT) {
             self.add_bucket(project_list::NETWORK, project_list::ENDPOINT);
         }
+
         let described = changed_keys(&before.verdicts, verdicts)
             .chain(changed_keys(&before.stopping, stopping))
             .chain(changed_keys(&old.listings, listings))
@@ -81,7 +84,7 @@ impl Changes {
         LocalEndpoint { endpoint, sandbox, ports, .. }: &LocalEndpoint,
     ) {
         self.networks.insert(endpoint.network);
-        // The containers of every network can reach the host's address in this one.
+        // Rebuild every network, because all their containers can reach the host's address in this one.
         if *sandbox == Sandbox::Host {
             self.networks = Stale::All;
         }
@@ -111,7 +114,7 @@ impl Changes {
         let Services { records, drained, claimed, lost, vips: _ } = new;
         self.add_tables(&old.records, records);
         self.add_tables(&old.drained, drained);
-        // These select the backends during warm-up.
+        // Acks and failovers select the backends during warm-up, so they affect the kernel state too.
         changed_keys(&old.drained, drained).for_each(|id| self.networks.insert(id));
         if old.lost != *lost {
             self.networks = Stale::All;

@@ -14,8 +14,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct OwnedProjection {
     pub(super) names: Arc<OwnedNames>,
-    /// This host's stored project list, with its version.
-    own: (Option<u64>, ProjectList),
+    /// This host's stored project list.
+    own: ProjectList,
+    own_version: Option<u64>,
     peers: ProjectLists,
 }
 
@@ -30,16 +31,19 @@ impl OwnedProjection {
     ) -> bool {
         let parts = state.listings.get(&project_list::ENDPOINT).map_or(&[][..], Vec::as_slice);
         let version = parts.first().map(|part| part.version);
-        let has_new_project_list = self.own.0 != version;
+        let has_new_project_list = self.own_version != version;
         if has_new_project_list {
-            self.own = (version, decode(parts).unwrap_or_default());
+            self.own = decode(parts).unwrap_or_default();
+            self.own_version = version;
         }
+
         let has_new_peers = self.peers.update(cluster.members().filter(|member| member.id != me));
         if !(has_new_endpoints || has_new_project_list || has_new_peers) {
             return false;
         }
+
         let local = state.endpoints.by_id.values().map(|local| &local.endpoint);
-        let names = OwnedNames::new(&self.own.1, self.peers.iter().map(|it| it.1), local);
+        let names = OwnedNames::new(&self.own, self.peers.iter().map(|(_, list)| list), local);
         let has_changed = *self.names != names;
         if has_changed {
             self.names = Arc::new(names);

@@ -22,7 +22,7 @@ pub(super) struct HiddenNames<'a> {
 impl HiddenNames<'_> {
     pub(super) fn has(&self, node: NodeId, endpoint: &Endpoint, name: &DnsName) -> bool {
         self.everywhere.contains(name.as_str())
-            || self.of_backends.get(&(node, endpoint.id)).is_some_and(|all| all.contains(name))
+            || self.of_backends.get(&(node, endpoint.id)).is_some_and(|names| names.contains(name))
     }
 }
 
@@ -35,20 +35,24 @@ struct Addresses {
 }
 
 impl<'a> DnsBuilder<'a> {
+    /// Collects the names that endpoints lose: to a declared service, or because they are backends
+    /// that must get no connections.
     pub(super) fn hidden_names(&self, network: NetworkId) -> HiddenNames<'a> {
         let mut hidden = HiddenNames::default();
         for service in self.cluster.services(network) {
             if service.definition().is_some() && service.scope().is_none() {
                 hidden.everywhere.insert(service.name.as_str());
             }
-            let (name, is_named) = (service.short_name(), self.named_backends(service));
+
+            let name = service.short_name();
+            let is_named = self.named_backends(service);
             for backend in
-                service.backends().filter(|it| service.scope().is_some() || !is_named(it))
+                service.backends().filter(|backend| service.scope().is_some() || !is_named(backend))
             {
                 let names = qualified(name, backend.endpoint.project().as_deref());
-                let own =
+                let hidden_names =
                     hidden.of_backends.entry((backend.node, backend.endpoint.id)).or_default();
-                own.extend(names.into_iter().chain([name.clone().into()]));
+                hidden_names.extend(names.into_iter().chain([name.clone().into()]));
             }
         }
         hidden
@@ -56,11 +60,14 @@ impl<'a> DnsBuilder<'a> {
 
     /// Returns the entries of `service`. Each project gets its own, even if it has no ready backend.
     pub(super) fn service_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
-        let (name, mut projects) = (service.short_name(), self.addresses_by_project(service));
+        let name = service.short_name();
+        let mut projects = self.addresses_by_project(service);
         let has_vip = service.definition().is_some_and(|definition| !definition.vips.is_empty());
         let vips = || service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip)).collect();
         let is_spanning = service.definition().is_some() && service.scope().is_none();
+
         let mut entries = Vec::new();
+        // A service for all projects has the bare name, and each project gets only its qualified names.
         if is_spanning {
             let used = self.answering(service, Replicas::All);
             let all: Vec<_> = used.flat_map(|backend| backend.endpoint.ips()).collect();
@@ -70,13 +77,17 @@ impl<'a> DnsBuilder<'a> {
         } else if let Some(scope) = service.scope().filter(|_| projects.is_empty()) {
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
+
         for (project, Addresses { named, all }) in projects {
             let mut names = qualified(name, project.as_deref());
-            names.extend((!is_spanning).then(|| name.clone().into()));
+            if !is_spanning {
+                names.push(name.clone().into());
+            }
+
             let tasks = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
             let tasks = Entry::new(tasks.collect(), all);
-            let own = Entry::new(names, if has_vip && !is_spanning { vips() } else { named });
-            entries.extend([own, tasks].map(|entry| Entry { project: project.clone(), ..entry }));
+            let main = Entry::new(names, if has_vip && !is_spanning { vips() } else { named });
+            entries.extend([main, tasks].map(|entry| Entry { project: project.clone(), ..entry }));
         }
         entries
     }
@@ -88,11 +99,12 @@ impl<'a> DnsBuilder<'a> {
         let mut projects: BTreeMap<_, Addresses> = BTreeMap::new();
         let is_used = self.used_backends(service, Replicas::SameProject);
         let is_named = self.named_backends(service);
+
         for backend in service.backends() {
-            let own = projects.entry(backend.endpoint.project()).or_default();
+            let addresses = projects.entry(backend.endpoint.project()).or_default();
             if is_used(&backend) && self.has_endpoint(backend.node, backend.endpoint) {
-                own.all.extend(backend.endpoint.ips());
-                own.named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+                addresses.all.extend(backend.endpoint.ips());
+                addresses.named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
             }
         }
         projects
@@ -100,8 +112,11 @@ impl<'a> DnsBuilder<'a> {
 
     /// Returns whether a service with the name of `spanning` is declared for `project`.
     fn has_own_service(&self, spanning: ServiceView<'_>, project: Option<&str>) -> bool {
-        let own = project.and_then(|it| QualifiedName::new(spanning.name, it)?.record_name());
-        own.is_some_and(|own| self.cluster.service(spanning.network, &own).is_some())
+        let record_name =
+            project.and_then(|project| QualifiedName::new(spanning.name, project)?.record_name());
+        record_name.is_some_and(|record_name| {
+            self.cluster.service(spanning.network, &record_name).is_some()
+        })
     }
 }
 

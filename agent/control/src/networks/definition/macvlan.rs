@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{CollectTree as _, Macvlan, MacvlanMode, Network, Pool, Subnet, command};
+use weft_model::{CollectTree as _, Macvlan, MacvlanMode, Pool, command};
 
 use crate::{cluster::Cluster, refusal::Refusal, request::CreateNetwork};
 
@@ -18,10 +18,14 @@ pub(super) fn check_shared_parent(
     cluster: &Cluster,
 ) -> Result<(), Refusal> {
     let Some(parent) = macvlan.parent else { return Ok(()) };
-    let of = |network: &Network| network.options.macvlan.filter(|it| it.parent == Some(parent));
-    let beside = cluster.networks().filter_map(|network| Some((network, of(network)?)));
-    for (other, has) in beside {
-        if [macvlan.mode, has.mode].contains(&MacvlanMode::Passthru) {
+    for other in cluster.networks() {
+        let Some(existing) =
+            other.options.macvlan.filter(|existing| existing.parent == Some(parent))
+        else {
+            continue;
+        };
+
+        if [macvlan.mode, existing.mode].contains(&MacvlanMode::Passthru) {
             return Err(Refusal::conflict(
                 "options",
                 format!(
@@ -29,12 +33,13 @@ pub(super) fn check_shared_parent(
                      passthru mode requires exclusive use; choose another parent for network {}, \
                      or run `{}`",
                     other.name,
-                    has.mode,
+                    existing.mode,
                     request.name,
                     command!("weft network rm {}", other.name)
                 ),
             ));
         }
+
         for pool in pools {
             let same =
                 other.pools.iter().find(|existing| pool.subnet.overlaps(existing.subnet.net()));
@@ -55,17 +60,24 @@ pub(super) fn check_shared_parent(
 
 /// Reserves the host's own addresses on the parent interface as auxiliary addresses (`host`,
 /// `host-2` and so on), so that IPAM never assigns them to a container.
-pub(crate) fn reserve_host_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> CreateNetwork {
-    let inside = |ip: &IpAddr| request.subnets.iter().any(|subnet| subnet.contains(*ip));
-    let known: BTreeSet<IpAddr> =
+pub(crate) fn reserve_host_addresses(
+    mut request: CreateNetwork,
+    host_ips: &[IpAddr],
+) -> CreateNetwork {
+    let mut reserved: BTreeSet<IpAddr> =
         request.aux_addresses.values().chain(&request.gateways).copied().collect_tree();
-    let first = |subnet: &Subnet| {
-        let given = request.gateways.iter().any(|gateway| subnet.contains(*gateway));
-        (!given).then(|| subnet.first_host())
-    };
-    let gateways: BTreeSet<IpAddr> = request.subnets.iter().filter_map(first).collect_tree();
-    let own = own.iter().filter(|ip| inside(ip) && !known.contains(ip) && !gateways.contains(ip));
-    for ip in own.copied().collect::<Vec<_>>() {
+    for subnet in &request.subnets {
+        // The first address is the default gateway.
+        if !request.gateways.iter().any(|gateway| subnet.contains(*gateway)) {
+            reserved.insert(subnet.first_host());
+        }
+    }
+
+    for &ip in host_ips {
+        if reserved.contains(&ip) || !request.subnets.iter().any(|subnet| subnet.contains(ip)) {
+            continue;
+        }
+
         let mut names = (1..).map(|n| if n == 1 { "host".into() } else { format!("host-{n}") });
         let free = names
             .find(|name| !request.aux_addresses.contains_key(name))

@@ -26,22 +26,10 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
         macvlan: (request.driver == Driver::Macvlan).then(Macvlan::default),
         ..NetworkOptions::default()
     };
+
     for (key, value) in &request.options {
         match key.as_str() {
-            "mtu" => {
-                let mtu = parse::trim(value).parse().ok().filter(|mtu| MTU_RANGE.contains(mtu));
-                let (least, most) = (MTU_RANGE.start(), MTU_RANGE.end());
-                let Some(mtu) = mtu else {
-                    return refuse(
-                        "options",
-                        format!(
-                            "invalid option mtu={value}: expected a number of bytes from {least} \
-                         to {most}"
-                        ),
-                    );
-                };
-                options.mtu = Some(mtu);
-            }
+            "mtu" => options.mtu = Some(mtu(value)?),
             "multicast" => {
                 options.multicast = parse_bool(key, value)?;
                 if request.driver.is_local() && options.multicast {
@@ -55,6 +43,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
                     );
                 }
             }
+
             "transient" => options.transient = parse_bool(key, value)?,
             "icc" | DOCKER_ICC => {
                 options.isolated = !parse_bool(key, value)?;
@@ -69,6 +58,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
                     );
                 }
             }
+
             "parent" | "macvlan_mode" => {
                 let Some(macvlan) = &mut options.macvlan else {
                     return refuse(
@@ -85,6 +75,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
                     _ => macvlan.mode = mode(value)?,
                 }
             }
+
             "encrypted" => {
                 encrypted = parse_bool(key, value)?;
                 if request.encrypted && !encrypted {
@@ -109,6 +100,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
             }
         }
     }
+
     if request.driver.is_local() && encrypted {
         return refuse(
             "encrypted",
@@ -137,6 +129,20 @@ pub(super) fn check_ipv6_mtu(options: &NetworkOptions, pools: &[Pool]) -> Result
     }
 }
 
+fn mtu(value: &str) -> Result<u16, Refusal> {
+    if let Ok(mtu) = parse::trim(value).parse()
+        && MTU_RANGE.contains(&mtu)
+    {
+        return Ok(mtu);
+    }
+
+    let (least, most) = MTU_RANGE.into_inner();
+    refuse(
+        "options",
+        format!("invalid option mtu={value}: expected a number of bytes from {least} to {most}"),
+    )
+}
+
 fn parent(name: &str) -> Result<InterfaceName, Refusal> {
     parse::trim(name).parse().map_err(|error| {
         Refusal::field("options", format!("invalid option parent={name}: {error}"))
@@ -145,12 +151,12 @@ fn parent(name: &str) -> Result<InterfaceName, Refusal> {
 
 fn mode(name: &str) -> Result<MacvlanMode, Refusal> {
     let choices = MacvlanMode::ALL.map(|mode| (mode.as_str(), mode));
-    let found = parse::keyword("mode", name, &choices).ok();
-    found.ok_or_else(|| {
-        let all = MacvlanMode::ALL.map(MacvlanMode::as_str).join(", ");
+    let mode = parse::keyword("mode", name, &choices).ok();
+    mode.ok_or_else(|| {
+        let names = MacvlanMode::ALL.map(MacvlanMode::as_str).join(", ");
         Refusal::field(
             "options",
-            format!("invalid option macvlan_mode={name}: expected one of {all}"),
+            format!("invalid option macvlan_mode={name}: expected one of {names}"),
         )
     })
 }

@@ -8,7 +8,7 @@ use weft_model::{
     PolicyPorts, PolicyRule, is_admissible,
 };
 
-use super::{Ruling, Target, decide, ruling};
+use super::{Ruling, Target, decide, ruling, test};
 use crate::cluster::Cluster;
 
 /// The effect of one network's policies on an endpoint's queries for external names.
@@ -33,18 +33,18 @@ impl<'a> NameRules<'a> {
     /// Derives the rules for `endpoint`. `None` is a source of unknown identity.
     pub fn of(cluster: &'a Cluster, network: &Network, endpoint: Option<&Endpoint>) -> Self {
         let mut rules = Self::default();
-        let (mut denied, mut allowed, mut responsible) = (Vec::new(), Vec::new(), None);
         let is_learning = cluster.rules(network.id).any(|(_, policy)| {
             let selects = |endpoint| policy.from.matches(cluster.identity(endpoint)).is_certain();
             policy.is_learning() && endpoint.is_some_and(selects)
         });
+
+        let mut denied = Vec::new();
+        let mut allowed = Vec::new();
+        let mut responsible = None;
         let policies = cluster.rules(network.id);
-        for (name, policy) in policies.filter(|(_, it)| it.is_egress() && !network.internal) {
-            let selected = match endpoint {
-                Some(endpoint) => policy.from.matches(cluster.identity(endpoint)),
-                None if policy.from.is_any() => Match::Yes,
-                None => Match::Unknown,
-            };
+        for (name, policy) in policies.filter(|(_, policy)| policy.is_egress() && !network.internal)
+        {
+            let selected = test(cluster, &policy.from, endpoint);
             let ranges = policy.ranges().iter().map(|range| range.net());
             match (policy.action, selected) {
                 (_, Match::No) => {}
@@ -52,13 +52,18 @@ impl<'a> NameRules<'a> {
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
                 (PolicyAction::Allow, Match::Yes) => {
                     rules.has_domains |= policy.has_domains();
-                    rules.admitting.extend(policy.has_domains().then_some((name, policy)));
-                    rules.resolving.extend(policy.is_lookup().then_some((name, policy)));
+                    if policy.has_domains() {
+                        rules.admitting.push((name, policy));
+                    }
+                    if policy.is_lookup() {
+                        rules.resolving.push((name, policy));
+                    }
                     allowed.extend(ranges);
                 }
                 (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
+
                     let is_lifted = is_learning && policy.is_default_deny();
                     if !policy.audit && policy.ports == PolicyPorts::All && !is_lifted {
                         // The policy with the widest range explains a refusal best.
@@ -69,6 +74,7 @@ impl<'a> NameRules<'a> {
                 }
             }
         }
+
         let mut families = network.pools.iter().map(|pool| pool.subnet.family());
         if families.all(|family| covers(&denied, family) && !covers(&allowed, family)) {
             rules.closed_by = responsible.map(|(_, name)| name);
@@ -78,8 +84,13 @@ impl<'a> NameRules<'a> {
 
     /// Returns the first policy that allows DNS queries for `name`.
     pub fn allowing(&self, name: &str) -> Option<&'a Label> {
-        let mut all = self.admitting.iter().chain(&self.resolving);
-        all.find(|(_, policy)| policy.resolves(name)).map(|(name, _)| *name)
+        let mut policies = self.admitting.iter().chain(&self.resolving);
+        policies.find(|(_, policy)| policy.resolves(name)).map(|(name, _)| *name)
+    }
+
+    /// Returns the policy that closes egress, unless another allows queries for `name`.
+    fn closing(&self, name: &str) -> Option<&'a Label> {
+        self.closed_by.filter(|_| self.allowing(name).is_none())
     }
 }
 
@@ -98,12 +109,14 @@ pub fn refusing_name(
     from: &Endpoint,
     name: &str,
 ) -> Option<Label> {
-    let own = NameRules::of(cluster, network, Some(from));
-    let policy = own.closed_by.filter(|_| own.allowing(name).is_none())?;
-    let mut has_domains = own.has_domains;
+    let rules = NameRules::of(cluster, network, Some(from));
+    let policy = rules.closing(name)?;
+
+    // All of the container's networks must be closed to the name, and one must have a domain policy.
+    let mut has_domains = rules.has_domains;
     for (network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal) {
         let rules = NameRules::of(cluster, network, Some(sibling));
-        rules.closed_by.filter(|_| rules.allowing(name).is_none())?;
+        rules.closing(name)?;
         has_domains |= rules.has_domains;
     }
     has_domains.then(|| policy.clone())
@@ -115,10 +128,15 @@ fn siblings<'a>(
     endpoint: &'a Endpoint,
 ) -> impl Iterator<Item = (&'a Network, &'a Endpoint)> {
     let host = cluster.members().find(|member| {
-        member.endpoints.get(&endpoint.network).is_some_and(|all| all.contains_key(&endpoint.id))
+        member
+            .endpoints
+            .get(&endpoint.network)
+            .is_some_and(|endpoints| endpoints.contains_key(&endpoint.id))
     });
-    let all = host.into_iter().flat_map(|host| host.endpoints.values()).flat_map(|it| it.values());
-    all.filter(|other| other.sandbox == endpoint.sandbox && other.id != endpoint.id)
+    let endpoints =
+        host.into_iter().flat_map(|host| host.endpoints.values()).flat_map(|by_id| by_id.values());
+    endpoints
+        .filter(|other| other.sandbox == endpoint.sandbox && other.id != endpoint.id)
         .filter_map(|other| Some((&**cluster.network(other.network)?, &**other)))
 }
 
@@ -135,6 +153,7 @@ pub fn decide_named(
     if !is_admissible(ip) || addresses(cluster).any(|host| host == ip) {
         return decide(cluster, network, from, Target::Outside(ip), port);
     }
+
     let is_named = |policy: &PolicyRule| names.iter().any(|name| policy.covers_name(name));
     ruling(cluster, network, from, port, |policy| {
         (policy.covers_address(ip) || is_named(policy) || policy.is_learning()).into()

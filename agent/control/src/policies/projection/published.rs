@@ -41,23 +41,28 @@ impl<'a> PublishedPorts<'a> {
         paths: &[PublishedRange<'_>],
         is_checked: impl Fn(&IpAddr) -> bool,
     ) -> Self {
-        let mut all = Self { ports: Vec::new(), by_address: BTreeMap::new() };
-        for range in paths.iter().filter(|it| it.first.addresses.iter().any(&is_checked)) {
+        let mut published = Self { ports: Vec::new(), by_address: BTreeMap::new() };
+        for range in paths.iter().filter(|range| range.first.addresses.iter().any(&is_checked)) {
             let path = &range.first;
             let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for backend in &path.backends {
                 alike.entry(policies.with_destination(Some(backend))).or_default().push(backend.id);
             }
+
             for part in boundaries(policies, range).windows(2) {
                 for ip in path.addresses.iter().copied().filter(&is_checked) {
-                    all.by_address.entry(ip).or_default().insert(all.ports.len());
+                    published.by_address.entry(ip).or_default().insert(published.ports.len());
                 }
-                let (port, target) = (after(path.port, part[0]), after(path.target, part[0]));
-                let (count, alike) = (part[1] - part[0], alike.clone());
-                all.ports.push(PublishedPort { port, count, target, alike });
+                let offset = part[0];
+                published.ports.push(PublishedPort {
+                    port: after(path.port, offset),
+                    count: part[1] - offset,
+                    target: after(path.target, offset),
+                    alike: alike.clone(),
+                });
             }
         }
-        all
+        published
     }
 
     /// Returns for each port the strictest outcome of a connection from `source` to a backend other
@@ -85,23 +90,24 @@ impl<'a> PublishedPorts<'a> {
         indexes: &BTreeSet<usize>,
         restrictions: &Restrictions<'a>,
     ) -> Table<'a> {
-        let of = |&index: &usize| {
+        let table_of = |&index: &usize| {
             let PublishedPort { port, count, .. } = self.ports[index];
             Some(Table::of_ports(port, after(port, count - 1), restrictions[index]?))
         };
-        indexes.iter().filter_map(of).fold(table, Table::strictest)
+        indexes.iter().filter_map(table_of).fold(table, Table::strictest)
     }
 }
 
 /// Returns the offsets that divide `range` around the backend ports that a policy names, from 0 to
 /// its length.
 fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
-    let (first, mut offsets) = (range.first.target, BTreeSet::from([0, range.count]));
+    let first = range.first.target;
+    let mut offsets = BTreeSet::from([0, range.count]);
     if range.count > 1 {
         let edges = policies.by_name.values().flat_map(|policy| policy.ports.edges());
-        let edges = edges.filter(|it| it.protocol == first.protocol);
-        let edges = edges.filter_map(|it| it.port.get().checked_sub(first.port.get()));
-        offsets.extend(edges.filter(|at| *at < range.count));
+        let edges = edges.filter(|edge| edge.protocol == first.protocol);
+        let edges = edges.filter_map(|edge| edge.port.get().checked_sub(first.port.get()));
+        offsets.extend(edges.filter(|offset| *offset < range.count));
     }
     offsets.into_iter().collect()
 }

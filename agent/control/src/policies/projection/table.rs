@@ -19,18 +19,22 @@ pub(super) struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
+    /// Combines `policies`. A learning policy has no entries of its own, and instead takes the place of
+    /// each default deny.
     pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a PolicyRule)>) -> Self {
-        let (learning, others): (Vec<_>, Vec<_>) = policies.partition(|(_, it)| it.is_learning());
-        let learner = first(learning.into_iter().map(|(name, it)| (verdict(it), name)));
+        let (learning, others): (Vec<_>, Vec<_>) =
+            policies.partition(|(_, policy)| policy.is_learning());
+        let learner = first(learning.into_iter().map(|(name, policy)| (verdict(policy), name)));
         let outcome = |(name, policy): (&'a Label, &PolicyRule)| {
             learner.filter(|_| policy.is_default_deny()).unwrap_or_else(|| (verdict(policy), name))
         };
+
         let for_all = others.iter().filter(|(_, policy)| policy.ports == PolicyPorts::All);
         let mut table = Self { rest: first(for_all.copied().map(outcome)), ..Self::default() };
         for (name, policy) in others {
-            let own = outcome((name, policy));
+            let added = outcome((name, policy));
             for range in policy.ports.merged() {
-                table.update(range.ends(), |other| first(other.into_iter().chain([own])));
+                table.update(range.ends(), |other| first(other.into_iter().chain([added])));
             }
         }
         table
@@ -62,11 +66,13 @@ impl<'a> Table<'a> {
 
     /// Returns the table that has the stricter of the two outcomes for each port.
     pub(super) fn strictest(mut self, other: Self) -> Self {
+        // Add the other table's boundaries first, so that each range has one outcome in both tables.
         for (first, (last, _)) in &other.ranges {
-            self.update((*first, *last), |own| own.or_else(|| other.get(Some(*first))));
+            self.update((*first, *last), |outcome| outcome.or_else(|| other.get(Some(*first))));
         }
-        for (first, (_, own)) in &mut self.ranges {
-            *own = strictest(other.get(Some(*first)).into_iter().chain([*own])).unwrap_or(*own);
+        for (first, (_, outcome)) in &mut self.ranges {
+            *outcome = strictest(other.get(Some(*first)).into_iter().chain([*outcome]))
+                .unwrap_or(*outcome);
         }
         self.rest = strictest(self.rest.into_iter().chain(other.rest));
         self
@@ -78,16 +84,25 @@ impl<'a> Table<'a> {
         (first, last): (PolicyPort, PolicyPort),
         change: impl Fn(Option<Outcome<'a>>) -> Option<Outcome<'a>>,
     ) {
-        [Some(first), next(last)].into_iter().flatten().for_each(|port| self.split_before(port));
-        let mut at = Some(first);
-        while let Some(start) = at.filter(|port| *port <= last) {
+        self.split_before(first);
+        if let Some(following) = next(last) {
+            self.split_before(following);
+        }
+
+        // Visit each existing range, and each gap between them.
+        let mut cursor = Some(first);
+        while let Some(start) = cursor.filter(|port| *port <= last) {
             let (end, outcome) = match self.ranges.range(start..=last).next() {
-                Some((own, (end, outcome))) if *own == start => (*end, Some(*outcome)),
+                Some((range_start, (end, outcome))) if *range_start == start => {
+                    (*end, Some(*outcome))
+                }
                 Some((later, _)) => (previous(*later), self.rest),
                 None => (last, self.rest),
             };
-            self.ranges.extend(change(outcome).map(|outcome| (start, (end, outcome))));
-            at = next(end);
+            if let Some(outcome) = change(outcome) {
+                self.ranges.insert(start, (end, outcome));
+            }
+            cursor = next(end);
         }
     }
 

@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU16};
 
 use serde::{Serialize, de::DeserializeOwned};
 use weft_model::{
-    Label, NetworkId, NetworkSettings, Policy, PolicyAction, Protocol, Publication, Service,
+    Label, NetworkId, NetworkSettings, Policy, PolicyAction, Protocol, Publication, PublishMode,
+    Service, Source,
     reserved::{Extensions, Settings},
 };
 
@@ -76,7 +77,7 @@ impl Field {
     }
 
     pub(crate) fn named(name: &str) -> Self {
-        let known = NAMES.into_iter().find(|(_, own)| *own == name);
+        let known = NAMES.into_iter().find(|(_, known_name)| *known_name == name);
         known.map_or_else(|| Self::Extension(name.to_owned()), |(field, _)| field)
     }
 
@@ -108,11 +109,12 @@ impl Field {
             }
             .to_owned();
         };
+
         let list = |items: Vec<String>| items.join(" and ");
         let described = match self {
             Self::Service | Self::Allow | Self::Deny => Some("present".to_owned()),
             Self::Published(..) => decode::<Vec<Publication>>(value)
-                .map(|all| list(all.iter().map(describe_publication).collect())),
+                .map(|publications| list(publications.iter().map(describe_publication).collect())),
             Self::Vip => decode::<(Vec<weft_model::AddressGrant>, serde_json::Value)>(value)
                 .map(|(vips, _)| list(vips.iter().map(|vip| vip.ip.to_string()).collect())),
             _ => None,
@@ -145,6 +147,7 @@ impl Definition for Box<Service> {
             set_extensions(&mut fields, extensions);
             return fields;
         }
+
         set(&mut fields, Field::Service, &true);
         set(&mut fields, Field::Vip, &(self.vips.clone(), self.lease));
         set(&mut fields, Field::Ports, &self.ports);
@@ -153,14 +156,19 @@ impl Definition for Box<Service> {
         set(&mut fields, Field::Affinity, &self.affinity);
         set(&mut fields, Field::Check, &self.check);
         set(&mut fields, Field::ResetAfter, &self.reset_after);
+
         let mut by_port: BTreeMap<Field, Vec<&Publication>> = BTreeMap::new();
-        for one in &self.published {
-            by_port.entry(Field::Published(one.port, one.protocol)).or_default().push(one);
+        for publication in &self.published {
+            by_port
+                .entry(Field::Published(publication.port, publication.protocol))
+                .or_default()
+                .push(publication);
         }
-        for (field, mut all) in by_port {
-            all.sort();
-            fields.insert(field, encode(&all));
+        for (field, mut publications) in by_port {
+            publications.sort();
+            fields.insert(field, encode(&publications));
         }
+
         let labels = self.user_labels().into_iter();
         fields.extend(labels.map(|(key, value)| (Field::Label(key), encode(&value))));
         set_extensions(&mut fields, self.extensions());
@@ -174,6 +182,7 @@ impl Definition for Box<Service> {
                 extensions.0.insert(name.clone(), get(fields, field));
             }
         }
+
         if Settings::is_record(network, name) {
             let lists = NetworkSettings {
                 label_ports: get(fields, &Field::LabelPorts),
@@ -181,6 +190,7 @@ impl Definition for Box<Service> {
             };
             return Settings { lists, extensions }.to_record(network).map(Self::new);
         }
+
         fields.get(&Field::Service)?;
         let (vips, lease) = get(fields, &Field::Vip);
         let mut service = Service {
@@ -194,6 +204,7 @@ impl Definition for Box<Service> {
             reset_after: get(fields, &Field::ResetAfter),
             ..Service::bare(name.clone(), network)
         };
+
         for field in fields.keys() {
             if let Field::Published(..) = field {
                 service.published.extend(get::<Vec<Publication>>(fields, field));
@@ -239,8 +250,8 @@ fn set<T: Default + PartialEq + Serialize>(fields: &mut Fields, field: Field, va
     }
 }
 
-fn set_extensions(fields: &mut Fields, Extensions(all): Extensions) {
-    fields.extend(all.into_iter().map(|(name, text)| (Field::Extension(name), encode(&text))));
+fn set_extensions(fields: &mut Fields, Extensions(texts): Extensions) {
+    fields.extend(texts.into_iter().map(|(name, text)| (Field::Extension(name), encode(&text))));
 }
 
 fn get<T: Default + DeserializeOwned>(fields: &Fields, field: &Field) -> T {
@@ -251,10 +262,18 @@ fn get<T: Default + DeserializeOwned>(fields: &Fields, field: &Field) -> T {
 fn describe_publication(publication: &Publication) -> String {
     let Publication { mode, host_ip, source, proxy_protocol, allow_from, .. } = publication;
     let mut words = vec![format!("target={}", publication.targets())];
-    words.extend(host_ip.map(|ip| format!("host-ip={ip}")));
-    words.extend((*mode != <_>::default()).then(|| format!("mode={mode:?}").to_lowercase()));
-    words.extend((*source != <_>::default()).then(|| format!("source={source:?}").to_lowercase()));
-    words.extend(proxy_protocol.then(|| "proxy-protocol=v2".to_owned()));
+    if let Some(ip) = host_ip {
+        words.push(format!("host-ip={ip}"));
+    }
+    if *mode != PublishMode::default() {
+        words.push(format!("mode={mode:?}").to_lowercase());
+    }
+    if *source != Source::default() {
+        words.push(format!("source={source:?}").to_lowercase());
+    }
+    if *proxy_protocol {
+        words.push("proxy-protocol=v2".to_owned());
+    }
     words.extend(allow_from.ranges().iter().map(|range| format!("allow-from={range}")));
     words.join(",") + if allow_from.is_empty() { " for all clients" } else { "" }
 }

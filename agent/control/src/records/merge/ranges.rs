@@ -2,6 +2,9 @@
 //!
 //! A write to a range also writes the fields that it overlaps. Overlapping values that remain were
 //! therefore written concurrently, and each restricts the other.
+//!
+//! For example, one host publishes 8000-8009 for all clients, while another publishes 8005-8014 for
+//! one subnet. The result is 8000-8009 for that subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,55 +28,83 @@ pub(super) fn settle(
     new: &Fields,
 ) {
     let lists = lists(values);
-    let ranges = |field: &Field| {
-        let live = lists.get(field).into_iter().flat_map(|all| all.values().flatten().copied());
-        Vec::from_iter(live.chain(list(new.get(field))))
-    };
-    let is_unsettled = |field: &&Field| {
-        new.get(*field).is_none_or(|own| values[*field].values().any(|it| it.as_ref() != Some(own)))
-    };
-    let mut due =
-        Vec::from_iter(written.iter().filter(|it| matches!(it, Field::Published(..))).cloned());
+
+    // A field that is added overrides its own neighbours in turn.
+    let mut due: Vec<_> =
+        written.iter().filter(|field| matches!(field, Field::Published(..))).cloned().collect();
     while let Some(field) = due.pop() {
-        let own = ranges(&field);
-        for other in lists.keys().copied().filter(is_unsettled) {
-            let overlaps = |range: &Publication| {
-                starts_in(other, range) || ranges(other).iter().any(|it| shares_ports(it, range))
-            };
-            if own.iter().any(overlaps) && written.insert(other.clone()) {
+        let ranges = ranges_of(&field, &lists, new);
+        for &other in lists.keys() {
+            if is_settled(&values[other], new.get(other)) {
+                continue;
+            }
+
+            let other_ranges = ranges_of(other, &lists, new);
+            let overlaps = ranges.iter().any(|range| {
+                starts_in(other, range)
+                    || other_ranges.iter().any(|other| shares_ports(other, range))
+            });
+            if overlaps && written.insert(other.clone()) {
                 due.push(other.clone());
             }
         }
     }
 }
 
+/// Returns the publications of `field` in all its concurrent values, and in the `new` definition.
+fn ranges_of(field: &Field, lists: &Lists<'_>, new: &Fields) -> Vec<Publication> {
+    let concurrent = lists.get(field).into_iter().flat_map(|writes| writes.values().flatten());
+    concurrent.copied().chain(list(new.get(field))).collect()
+}
+
+/// Returns whether a field is set, and all its concurrent `values` equal the `new` one.
+fn is_settled(values: &Values, new: Option<&String>) -> bool {
+    new.is_some() && values.values().all(|value| value.as_ref() == new)
+}
+
 /// Restricts each publication in `resolved` by the concurrent values of the fields that it overlaps.
 /// Of two that still overlap, the one with the lower first port stays.
 pub(super) fn narrow(resolved: &mut Fields, values: &BTreeMap<Field, Values>) {
     let lists = lists(values);
-    if !lists.values().flat_map(|all| all.values().flatten()).any(Publication::is_range) {
+    if !lists.values().flat_map(|writes| writes.values().flatten()).any(Publication::is_range) {
         return;
     }
+
     let mut kept: Vec<Publication> = Vec::new();
-    for (field, writes) in &lists {
-        let mut own = list(resolved.remove(field).as_ref());
-        for (other, its_writes) in lists.iter().filter(|(other, _)| *other != field) {
-            // A write that has replaced the other range competes with all other changes to it.
-            let has_replaced =
-                writes.keys().any(|dot| its_writes.get(dot).is_some_and(Vec::is_empty));
-            for (dot, theirs) in its_writes.iter().filter(|(dot, _)| !writes.contains_key(dot)) {
-                if !theirs.is_empty() {
-                    own = own.iter().flat_map(|it| restricted(it, theirs, has_replaced)).collect();
-                } else if has_replaced && !is_replacement(&lists, other, dot) {
-                    own.retain(|it| !starts_in(other, it));
-                }
-            }
+    for &field in lists.keys() {
+        let mut ranges = list(resolved.remove(field).as_ref());
+        for &other in lists.keys().filter(|other| **other != field) {
+            restrict_by_field(&mut ranges, field, other, &lists);
         }
-        own.retain(|it| !kept.iter().any(|earlier| clash(earlier, it)));
-        if !own.is_empty() {
-            resolved.insert((*field).clone(), encode(&BTreeSet::from_iter(&own)));
+
+        ranges.retain(|range| !kept.iter().any(|earlier| clash(earlier, range)));
+        if !ranges.is_empty() {
+            resolved.insert(field.clone(), encode(&BTreeSet::from_iter(&ranges)));
         }
-        kept.extend(own);
+        kept.extend(ranges);
+    }
+}
+
+/// Restricts the `ranges` of `field` by the concurrent writes to the field `other`.
+fn restrict_by_field(
+    ranges: &mut Vec<Publication>,
+    field: &Field,
+    other: &Field,
+    lists: &Lists<'_>,
+) {
+    let writes = &lists[field];
+    let other_writes = &lists[other];
+    // A write that set `field` and unset `other` has replaced that range. It then conflicts with every
+    // concurrent change to it, even a removal or a move to another host address.
+    let has_replaced = writes.keys().any(|dot| other_writes.get(dot).is_some_and(Vec::is_empty));
+
+    for (dot, theirs) in other_writes.iter().filter(|(dot, _)| !writes.contains_key(dot)) {
+        if !theirs.is_empty() {
+            *ranges =
+                ranges.iter().flat_map(|range| restricted(range, theirs, has_replaced)).collect();
+        } else if has_replaced && !is_replacement(lists, other, dot) {
+            ranges.retain(|range| !starts_in(other, range));
+        }
     }
 }
 
@@ -85,7 +116,9 @@ fn restricted(own: &Publication, theirs: &[Publication], on_any_address: bool) -
     if !theirs.iter().any(|other| overlaps(&other)) {
         return vec![*own];
     }
-    let offset = |it: &Publication| it.target.get().wrapping_sub(it.port.get());
+
+    // Two ranges accept the same connection only if they map its host port to the same target.
+    let offset = |range: &Publication| range.target.get().wrapping_sub(range.port.get());
     let alike = theirs.iter().filter(overlaps).filter(|other| offset(other) == offset(own));
     let aligned = alike.filter_map(|other| other.with_ports(own.ports(), own.targets()).ok());
     aligned.filter_map(|other| restriction::publication(&other, own)).collect()
@@ -94,7 +127,7 @@ fn restricted(own: &Publication, theirs: &[Publication], on_any_address: bool) -
 /// Returns whether the write `dot` has unset `field` in favour of a range that contains its port.
 fn is_replacement(lists: &Lists<'_>, field: &Field, dot: &Dot) -> bool {
     let mut written = lists.values().filter_map(|writes| writes.get(dot)).flatten();
-    written.any(|it| starts_in(field, it))
+    written.any(|range| starts_in(field, range))
 }
 
 fn starts_in(field: &Field, range: &Publication) -> bool {
@@ -108,9 +141,10 @@ fn shares_ports(one: &Publication, other: &Publication) -> bool {
 
 fn lists(values: &BTreeMap<Field, Values>) -> Lists<'_> {
     let published = values.iter().filter(|(field, _)| matches!(field, Field::Published(..)));
-    let decoded =
-        |all: &Values| all.iter().map(|(dot, it)| (*dot, list(it.as_ref()))).collect_tree();
-    published.map(|(field, all)| (field, decoded(all))).collect_tree()
+    let decoded = |writes: &Values| {
+        writes.iter().map(|(dot, value)| (*dot, list(value.as_ref()))).collect_tree()
+    };
+    published.map(|(field, writes)| (field, decoded(writes))).collect_tree()
 }
 
 fn list(value: Option<&String>) -> Vec<Publication> {

@@ -15,7 +15,7 @@ use weft_model::{
 };
 
 use super::{
-    Definition, Dot, Field, Registers, Values, fields_of, has_conflict, has_seen, history,
+    Definition, Dot, Field, Fields, Registers, Values, fields_of, has_conflict, has_seen, history,
 };
 
 /// Returns `record`, which includes all of `copies`, with their latest extensions. Returns `None` if
@@ -30,7 +30,10 @@ pub(super) fn restore<'a, T: Definition + 'a>(
     if others.peek().is_none() && !has_conflict(record) {
         return None;
     }
-    let (mut registers, mut restored) = (Registers::of(record), Vec::new());
+
+    // Take the later writes of extensions from the other copies, and then the fields that they hide.
+    let mut registers = Registers::of(record);
+    let mut restored = Vec::new();
     let others: Vec<_> = others.map(registers_of).collect();
     for (field, values) in others.iter().flat_map(extensions) {
         if is_later(field, values, &registers) {
@@ -42,61 +45,94 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         restored.extend(restore_hidden(&mut registers, copy));
     }
 
-    // An older agent also resolves a conflict without the rules for extensions and ranges.
-    let is_port = |field: &Field| matches!(field, Field::Published(..));
-    let has_rule = |field: &Field| kind(field).is_some() || is_port(field) && has_conflict(record);
-    let is_resolved_here = |field: &Field| has_rule(field) || restored.contains(field);
     let before = fields_of(&record.state);
-    let mut fields = before.clone();
-    fields.retain(|field, _| !is_resolved_here(field));
-    fields.extend(registers.resolve().into_iter().filter(|(field, _)| is_resolved_here(field)));
+    let fields = resolve_again(record, &before, &registers, &restored);
     let definition = T::from_fields(network, &record.name, &fields);
+
     let state = definition.map_or(Revision::Removed, Revision::Defined);
     let after = fields_of(&state);
     if restored.is_empty() && after == before {
         return None;
     }
+
     if state == Revision::Removed {
         // The removal of a service unsets its extensions.
         let unset = registers.values.iter_mut().filter(|(field, _)| restored.contains(field));
         unset.flat_map(|(_, values)| values.values_mut()).for_each(|value| *value = None);
     }
-    let must_close = |field: &Field| {
-        let narrows = kind(field).is_some_and(|kind| kind.older_agents == OlderAgents::MustClose);
-        (narrows || field.grants_access()) && after.get(field) != before.get(field)
-    };
-    let closes = restored.iter().chain(before.keys().filter(|it| is_port(it))).any(must_close);
-    let revision = record.revision.saturating_add(closes.into());
+
+    // Older agents adopt only a higher revision, so raise it if the change affects access.
+    let ports = before.keys().filter(|field| matches!(field, Field::Published(..)));
+    let changes_access = restored
+        .iter()
+        .chain(ports)
+        .any(|field| controls_access(field) && after.get(field) != before.get(field));
+    let revision = record.revision.saturating_add(changes_access.into());
     Some(Revised { state, revision, history: registers.store(&after), ..record.clone() })
+}
+
+/// Returns the `fields` of `record`, with new values from `registers` for the `restored` ones.
+///
+/// Known extensions and conflicting ports get new values too, because an older agent may have resolved
+/// them without their rules.
+fn resolve_again<T>(
+    record: &Revised<T>,
+    fields: &Fields,
+    registers: &Registers,
+    restored: &[Field],
+) -> Fields {
+    let is_outdated = |field: &Field| {
+        kind(field).is_some()
+            || matches!(field, Field::Published(..)) && has_conflict(record)
+            || restored.contains(field)
+    };
+
+    let mut fields = fields.clone();
+    fields.retain(|field, _| !is_outdated(field));
+    fields.extend(registers.resolve().into_iter().filter(|(field, _)| is_outdated(field)));
+    fields
+}
+
+/// Returns whether `field` grants access, or is an extension that narrows it.
+fn controls_access(field: &Field) -> bool {
+    field.grants_access()
+        || kind(field).is_some_and(|kind| kind.older_agents == OlderAgents::MustClose)
 }
 
 /// Returns whether `copy` has a write of an extension that an older agent has erased from `record`.
 pub(super) fn is_erased<T: Definition>(record: &Revised<T>, copy: &Revised<T>) -> bool {
-    let (own, copy) = (Registers::of(record), registers_of(copy));
-    extensions(&copy).any(|(field, values)| is_later(field, values, &own))
+    let current = Registers::of(record);
+    let copy = registers_of(copy);
+    extensions(&copy).any(|(field, values)| is_later(field, values, &current))
 }
 
 /// Takes the values of hidden fields from `copy`, if it has a current extension. Returns the fields
 /// that have changed.
-fn restore_hidden(own: &mut Registers, copy: &Registers) -> Vec<Field> {
+fn restore_hidden(current: &mut Registers, copy: &Registers) -> Vec<Field> {
     let is_current = |(field, values): (&Field, &Values)| {
-        let own = own.values.get(field);
-        values.iter().any(|(dot, value)| own.is_some_and(|own| own.get(dot) == Some(value)))
+        let current = current.values.get(field);
+        values
+            .iter()
+            .any(|(dot, value)| current.is_some_and(|current| current.get(dot) == Some(value)))
     };
+
     // Release 0.3.0 writes a reserved label only when it removes the service. A service that has
     // been created again must not inherit the ports.
     let is_removal = |(field, values): (&Field, &Values)| {
         matches!(field, Field::Label(key) if is_reserved_label(key))
             && values.keys().any(|dot| !has_seen(&copy.context, dot.writer, dot.revision))
     };
+
     let mut restored = Vec::new();
-    if !extensions(copy).any(is_current) || own.values.iter().any(is_removal) {
+    if !extensions(copy).any(is_current) || current.values.iter().any(is_removal) {
         return restored;
     }
-    for (field, values) in own.values.iter_mut().filter(|(field, _)| field.grants_access()) {
+    for (field, values) in current.values.iter_mut().filter(|(field, _)| field.grants_access()) {
         for (dot, value) in values.iter_mut().filter(|(_, value)| value.is_none()) {
-            *value = copy.values.get(field).and_then(|all| all.get(dot)).cloned().flatten();
-            restored.extend(value.is_some().then(|| field.clone()));
+            *value = copy.values.get(field).and_then(|copied| copied.get(dot)).cloned().flatten();
+            if value.is_some() {
+                restored.push(field.clone());
+            }
         }
     }
     restored
@@ -118,7 +154,7 @@ fn extensions(registers: &Registers) -> impl Iterator<Item = (&Field, &Values)> 
 }
 
 fn is_later(field: &Field, values: &Values, than: &Registers) -> bool {
-    than.values.get(field).is_none_or(|own| values.keys().rev().gt(own.keys().rev()))
+    than.values.get(field).is_none_or(|current| values.keys().rev().gt(current.keys().rev()))
 }
 
 fn kind(field: &Field) -> Option<&'static ExtensionKind> {

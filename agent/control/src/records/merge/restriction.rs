@@ -20,6 +20,7 @@ pub(super) fn combine(
     if earlier == later {
         return later;
     }
+
     match field {
         Field::Service | Field::Allow => earlier.and(later),
         Field::Deny => later.or(earlier),
@@ -29,7 +30,7 @@ pub(super) fn combine(
             Some(encode(&pairs(&earlier?, &later?, |a: &String, b| longer_prefix(a, b))))
         }
         Field::Extension(name) => {
-            // An agent that knows the extension corrects this result.
+            // Take the later value of an unknown extension. An agent that knows it corrects the result.
             let Some(kind) = ExtensionKind::named(name) else { return later };
             let [earlier, later] = [earlier, later].map(|value| decode::<String>(&value?));
             (kind.merge)(earlier.as_deref(), later.as_deref()).as_ref().map(encode)
@@ -75,6 +76,7 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
     if earlier.target != later.target {
         return None;
     }
+
     let host_ip = match (earlier.host_ip, later.host_ip) {
         (Some(a), Some(b)) => Some(address(a, b)?),
         (a, b) => a.or(b),
@@ -84,22 +86,29 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
     if !allow_from.is_empty() && !allow_from.ranges().iter().any(is_usable) {
         return None;
     }
+
     let mode = if earlier.mode == PublishMode::Host { earlier.mode } else { later.mode };
-    // Both `Host` and `Local` limit the port to the hosts with a backend.
+    // Keep the limit to the hosts with a backend, which either `Host` or `Local` provides.
     let is_local = earlier.source == Source::Local && mode != PublishMode::Host;
     let source = match later.source {
         _ if is_local => Source::Local,
         Source::Local if mode == PublishMode::Host && later.proxy_protocol => Source::Preserve,
         source => source,
     };
+
     let count = earlier.count().min(later.count());
     Some(Publication { host_ip, allow_from, mode, source, ..*later }.with_count(count))
 }
 
+/// Returns the host address on which both `a` and `b` listen, if there is one.
 fn address(a: IpAddr, b: IpAddr) -> Option<IpAddr> {
-    let covers = |wide: IpAddr, ip| wide == ip || wide.is_unspecified();
-    let narrower = [(a, b), (b, a)].into_iter().find(|(wide, ip)| covers(*wide, *ip));
-    narrower.filter(|_| Family::of(a) == Family::of(b)).map(|(_, ip)| ip)
+    if Family::of(a) != Family::of(b) {
+        None
+    } else if a == b || a.is_unspecified() {
+        Some(b)
+    } else {
+        b.is_unspecified().then_some(a)
+    }
 }
 
 /// Returns the clients that both lists admit. An empty list admits all, so `None` stands for none.
@@ -107,6 +116,7 @@ fn clients(a: &AllowFrom, b: &AllowFrom) -> Option<AllowFrom> {
     if a.is_empty() || b.is_empty() {
         return Some(if a.is_empty() { *b } else { *a });
     }
+
     let is_within = |range: &&Cidr, list: &AllowFrom| {
         list.ranges().iter().any(|wide| wide.net().contains(&range.net()))
     };

@@ -12,6 +12,14 @@ use weft_model::{
 use super::Records;
 use crate::limits::{MAX_RECORD_BYTES, json_bytes};
 
+/// A record with a single entry.
+struct Entry {
+    id: EntryId,
+    record: Record,
+    /// The position of its key among the keys of the group.
+    slot: usize,
+}
+
 /// Identifies an entry within its group.
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum EntryId {
@@ -58,43 +66,57 @@ fn slot(key: Key, bucket: Bucket) -> Key {
 /// with room, starting at their own. If no key has room, they go to the smallest record, which
 /// gossip still accepts if it compresses well.
 pub(super) fn lay_out(slots: &[Key], wanted: &Records, published: &Records) -> Records {
-    let entries_of = |records: &Records| -> Vec<(usize, EntryId, Record)> {
-        let present =
-            slots.iter().enumerate().filter_map(|(at, key)| Some((at, records.get(key)?)));
-        let split = |(at, record)| entries(record).into_iter().map(move |(id, one)| (at, id, one));
-        present.flat_map(split).collect()
-    };
     let previous: BTreeMap<EntryId, usize> =
-        entries_of(published).into_iter().map(|(at, id, _)| (id, at)).collect_tree();
-    let entries = entries_of(wanted);
-    let sizes: Vec<usize> = entries.iter().map(|(_, _, entry)| json_bytes(entry)).collect();
-    let has_room = |used: usize, bytes: usize| used == 0 || used + bytes <= MAX_RECORD_BYTES;
+        entries_in(slots, published).map(|entry| (entry.id, entry.slot)).collect_tree();
+    let mut entries: Vec<_> = entries_in(slots, wanted).collect();
 
+    // Place the entries that can stay first, so that no other takes their room.
     let mut used = vec![0; slots.len()];
-    let mut kept = Vec::new();
-    for ((_, id, _), &bytes) in entries.iter().zip(&sizes) {
-        let at = previous.get(id).copied().filter(|at| has_room(used[*at], bytes));
-        if let Some(at) = at {
-            used[at] += bytes;
+    let mut unplaced = Vec::new();
+    for entry in &mut entries {
+        let bytes = json_bytes(&entry.record);
+        match previous.get(&entry.id) {
+            Some(&slot) if has_room(used[slot], bytes) => {
+                entry.slot = slot;
+                used[slot] += bytes;
+            }
+            _ => unplaced.push((entry, bytes)),
         }
-        kept.push(at);
     }
-    let is_empty = |key: &&Key| wanted.get(key).is_some_and(is_empty);
-    let mut records: Records =
-        slots.iter().filter(is_empty).map(|key| (*key, wanted[key].clone())).collect_tree();
-    for (((home, _, entry), bytes), kept) in entries.into_iter().zip(sizes).zip(kept) {
-        let at = kept.unwrap_or_else(|| {
-            let free = (home..slots.len()).chain(0..home).find(|at| has_room(used[*at], bytes));
-            let at = free.or_else(|| (0..slots.len()).min_by_key(|at| used[*at])).unwrap_or(home);
-            used[at] += bytes;
-            at
-        });
-        match records.get_mut(&slots[at]) {
-            Some(record) => append(record, entry),
-            None => drop(records.insert(slots[at], entry)),
+    for (entry, bytes) in unplaced {
+        entry.slot = find_room(&used, entry.slot, bytes);
+        used[entry.slot] += bytes;
+    }
+
+    let empty = slots.iter().filter(|key| wanted.get(key).is_some_and(is_empty));
+    let mut records: Records = empty.map(|key| (*key, wanted[key].clone())).collect_tree();
+    for entry in entries {
+        let key = slots[entry.slot];
+        if let Some(record) = records.get_mut(&key) {
+            append(record, entry.record);
+        } else {
+            records.insert(key, entry.record);
         }
     }
     records
+}
+
+/// Returns the entries that `records` has under `slots`.
+fn entries_in(slots: &[Key], records: &Records) -> impl Iterator<Item = Entry> {
+    slots.iter().enumerate().flat_map(|(slot, key)| {
+        let entries = records.get(key).map(entries).unwrap_or_default();
+        entries.into_iter().map(move |(id, record)| Entry { id, record, slot })
+    })
+}
+
+/// Returns the first slot from `home` on with room for `bytes`, or else the least `used` one.
+fn find_room(used: &[usize], home: usize, bytes: usize) -> usize {
+    let free = (home..used.len()).chain(0..home).find(|slot| has_room(used[*slot], bytes));
+    free.or_else(|| (0..used.len()).min_by_key(|slot| used[*slot])).unwrap_or(home)
+}
+
+fn has_room(used: usize, bytes: usize) -> bool {
+    used == 0 || used + bytes <= MAX_RECORD_BYTES
 }
 
 fn is_empty(record: &Record) -> bool {
@@ -108,16 +130,19 @@ fn entries(record: &Record) -> Vec<(EntryId, Record)> {
         Record::Node(_) | Record::Network(_) | Record::Want(_) => {
             vec![(EntryId::Whole, record.clone())]
         }
-        Record::Endpoints(all) => listed(all, |one| Endpoint(one.id), Record::Endpoints),
-        Record::Conditions(all) => listed(all, |one| Endpoint(one.endpoint), Record::Conditions),
-        Record::Listings(all) => {
-            listed(all, |one| EntryId::Listing(one.endpoint, one.index), Record::Listings)
+        Record::Endpoints(items) => listed(items, |item| Endpoint(item.id), Record::Endpoints),
+        Record::Conditions(items) => {
+            listed(items, |item| Endpoint(item.endpoint), Record::Conditions)
         }
-        Record::Services(all) => listed(all, |one| Name(one.name.clone()), Record::Services),
-        Record::Policies(all) => listed(all, |one| Name(one.name.clone()), Record::Policies),
-        Record::Drained(all) => {
-            all.iter().map(|id| (Endpoint(*id), Record::Drained([*id].into()))).collect()
+        Record::Listings(items) => {
+            listed(items, |item| EntryId::Listing(item.endpoint, item.index), Record::Listings)
         }
+        Record::Services(items) => listed(items, |item| Name(item.name.clone()), Record::Services),
+        Record::Policies(items) => listed(items, |item| Name(item.name.clone()), Record::Policies),
+        Record::Drained(items) => {
+            items.iter().map(|id| (Endpoint(*id), Record::Drained([*id].into()))).collect()
+        }
+
         Record::Loan(table) => {
             let entries = table.loans.iter().map(|(unit, loan)| {
                 let loans = [(*unit, loan.clone())].into();
@@ -125,6 +150,7 @@ fn entries(record: &Record) -> Vec<(EntryId, Record)> {
             });
             entries.collect()
         }
+
         // A unit's hold and its last release form one entry, so that readers see both or neither.
         Record::Hold(table) => {
             let mut units: BTreeMap<Unit, HoldRecord> = BTreeMap::new();
@@ -134,30 +160,30 @@ fn entries(record: &Record) -> Vec<(EntryId, Record)> {
             for (unit, seq) in &table.released {
                 units.entry(*unit).or_default().released.insert(*unit, *seq);
             }
-            let entry = |(unit, one)| (EntryId::Unit(unit), Record::Hold(Arc::new(one)));
+            let entry = |(unit, item)| (EntryId::Unit(unit), Record::Hold(Arc::new(item)));
             units.into_iter().map(entry).collect()
         }
     }
 }
 
 fn listed<T: Clone>(
-    all: &[T],
+    items: &[T],
     id: impl Fn(&T) -> EntryId,
     record: impl Fn(Vec<T>) -> Record,
 ) -> Vec<(EntryId, Record)> {
-    all.iter().map(|one| (id(one), record(vec![one.clone()]))).collect()
+    items.iter().map(|item| (id(item), record(vec![item.clone()]))).collect()
 }
 
 fn append(record: &mut Record, entry: Record) {
     match (record, entry) {
-        (Record::Endpoints(all), Record::Endpoints(one)) => all.extend(one),
-        (Record::Conditions(all), Record::Conditions(one)) => all.extend(one),
-        (Record::Listings(all), Record::Listings(one)) => all.extend(one),
-        (Record::Services(all), Record::Services(one)) => all.extend(one),
-        (Record::Policies(all), Record::Policies(one)) => all.extend(one),
-        (Record::Drained(all), Record::Drained(one)) => all.extend(one),
-        (Record::Loan(all), Record::Loan(one)) => Arc::make_mut(all).merge(&one),
-        (Record::Hold(all), Record::Hold(one)) => Arc::make_mut(all).merge(&one),
+        (Record::Endpoints(existing), Record::Endpoints(added)) => existing.extend(added),
+        (Record::Conditions(existing), Record::Conditions(added)) => existing.extend(added),
+        (Record::Listings(existing), Record::Listings(added)) => existing.extend(added),
+        (Record::Services(existing), Record::Services(added)) => existing.extend(added),
+        (Record::Policies(existing), Record::Policies(added)) => existing.extend(added),
+        (Record::Drained(existing), Record::Drained(added)) => existing.extend(added),
+        (Record::Loan(existing), Record::Loan(added)) => Arc::make_mut(existing).merge(&added),
+        (Record::Hold(existing), Record::Hold(added)) => Arc::make_mut(existing).merge(&added),
         _ => unreachable!("the entries of a group have one type, and a whole record has no others"),
     }
 }

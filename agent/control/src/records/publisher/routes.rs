@@ -10,8 +10,8 @@ use crate::addresses::plan::MIN_ROUTE_PREFIX_LEN;
 /// The maximum number of private IPv4 prefixes. They are summarised separately, so that a large
 /// public routing table does not widen the routes near which networks get their subnets.
 const MAX_PRIVATE_ROUTES: usize = 768;
-/// The maximum number of other prefixes in each IP family, and of the site's other ranges. There are
-/// 256 of the shortest length.
+/// The maximum number of other prefixes in each IP family, and of the site's other ranges. A summary
+/// always fits, because only 256 prefixes have the shortest length.
 const MAX_OTHER_ROUTES: usize = 256;
 const MAX_RESOLVERS: usize = 64;
 
@@ -22,15 +22,18 @@ pub(crate) fn bounded(mut node: Node) -> Node {
     if node.routes.len() <= MAX_OTHER_ROUTES {
         return node;
     }
+
     node.routes.retain(|route| route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
     let (v4, v6): (Vec<_>, Vec<_>) = node.routes.iter().partition(|route| route.addr().is_ipv4());
     let is_private = |route: &IpNet| matches!(route, IpNet::V4(net) if net.addr().is_private());
     let (private, public) = v4.into_iter().partition(is_private);
     let is_route = |route: &IpNet| matches!(SiteRange::decode(*route), SiteRange::Route(_));
     let (v6, site) = v6.into_iter().partition(is_route);
-    let others = [public, v6, site].map(|all| (all, MAX_OTHER_ROUTES));
-    let classes = [(private, MAX_PRIVATE_ROUTES)].into_iter().chain(others);
-    node.routes = classes.flat_map(|(all, limit)| summary(all, limit)).collect();
+
+    node.routes = summary(private, MAX_PRIVATE_ROUTES);
+    for routes in [public, v6, site] {
+        node.routes.extend(summary(routes, MAX_OTHER_ROUTES));
+    }
     node
 }
 
@@ -41,6 +44,7 @@ fn summary(mut routes: Vec<IpNet>, limit: usize) -> Vec<IpNet> {
         let mut merged: BTreeMap<IpNet, IpNet> = BTreeMap::new();
         for route in routes {
             let cover = IpNet::new_assert(route.addr(), length.min(route.prefix_len())).trunc();
+            // A route stays as it is unless a second one has the same cover.
             merged.entry(cover).and_modify(|first| *first = cover).or_insert(route);
         }
         routes = merged.into_values().collect();

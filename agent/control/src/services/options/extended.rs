@@ -58,7 +58,8 @@ impl<T: JsonSchema> JsonSchema for Extended<T> {
 
     fn json_schema(generator: &mut SchemaGenerator) -> Schema {
         let mut schema = T::json_schema(generator);
-        for (option, kind) in OPTIONS.iter().filter_map(|it| Some((it, it.extension?))) {
+        for (option, kind) in OPTIONS.iter().filter_map(|option| Some((option, option.extension?)))
+        {
             let mut field = (kind.schema)(generator);
             field.insert("description".into(), option.help.into());
             schema.ensure_object()["properties"][option.field] = field.into();
@@ -67,7 +68,8 @@ impl<T: JsonSchema> JsonSchema for Extended<T> {
     }
 }
 
-/// `#[serde(flatten)]` would accept unknown fields, and drop the path from each error.
+/// Implemented by hand, because `#[serde(flatten)]` would accept unknown fields, and drop the path
+/// from each error.
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Extended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(ExtendedVisitor(PhantomData))

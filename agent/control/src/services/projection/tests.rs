@@ -5,6 +5,7 @@ use weft_model::{Check, CheckResult, Condition, Label, Liveness, Probe, Service,
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, host_context, network, state_with},
+    projection::desired_services,
     services::{host_port::overlap, port_targets::internal_port},
 };
 

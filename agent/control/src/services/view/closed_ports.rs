@@ -15,18 +15,11 @@ impl Cluster {
     #[doc(hidden)]
     pub fn label_ports_closed_in(&self, after: &Self) -> Vec<(ServiceView<'_>, &Publication)> {
         let remaining: Vec<_> = after.all_published().collect();
-        let is_closed = |before: &Published<'_>| {
-            let (port, own) = (before.1, containers(before));
-            let heirs = remaining.iter().filter(|heir| {
-                clash(heir.1, port)
-                    && heir.1.host_ip.is_none_or(|ip| port.host_ip == Some(ip))
-                    && !containers(heir).is_disjoint(&own)
-            });
-            let kept: Vec<_> = heirs.map(|(_, port)| PortRange::of(port)).collect();
-            !PortRange::of(port).is_within(&kept)
-        };
-        let labelled = self.all_published().filter(|(service, _)| service.is_from_labels());
-        labelled.filter(is_closed).collect()
+        self.all_published()
+            .filter(|(service, port)| {
+                service.is_from_labels() && !stays_open(service, port, &remaining)
+            })
+            .collect()
     }
 
     fn all_published(&self) -> impl Iterator<Item = Published<'_>> {
@@ -35,8 +28,29 @@ impl Cluster {
     }
 }
 
+/// Returns whether the `remaining` ports lead every address and number of `port` to one of its
+/// present containers.
+fn stays_open(service: &ServiceView<'_>, port: &Publication, remaining: &[Published<'_>]) -> bool {
+    let present = containers(service, port);
+
+    let mut open_ranges = Vec::new();
+    for (new_service, new_port) in remaining {
+        let covers_address = new_port.host_ip.is_none_or(|ip| port.host_ip == Some(ip));
+        if clash(new_port, port)
+            && covers_address
+            && !containers(new_service, new_port).is_disjoint(&present)
+        {
+            open_ranges.push(PortRange::of(new_port));
+        }
+    }
+    PortRange::of(port).is_within(&open_ranges)
+}
+
 /// Identifies the containers behind a port independently of their network.
-fn containers<'a>((service, port): &Published<'a>) -> BTreeSet<(NodeId, &'a SandboxId)> {
+fn containers<'a>(
+    service: &ServiceView<'a>,
+    port: &Publication,
+) -> BTreeSet<(NodeId, &'a SandboxId)> {
     service
         .backends_of(port)
         .map(|backend| (backend.node, &backend.endpoint.sandbox))

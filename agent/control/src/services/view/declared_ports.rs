@@ -12,6 +12,30 @@ use crate::{request::ServiceKey, services::port_index::PortIndex};
 /// overlapping port instead.
 pub(super) type LostPorts = BTreeMap<usize, ServiceKey>;
 
+/// One published port of a declared service.
+struct Claim<'a> {
+    service: ServiceView<'a>,
+    publication: &'a Publication,
+    /// The position among the service's publications.
+    position: usize,
+    is_network_disabled: bool,
+    /// A host-local network yields, because other hosts do not know it and award its ports to others.
+    is_network_local: bool,
+}
+
+impl<'a> Claim<'a> {
+    /// Returns the claim's rank among overlapping ones. The least wins.
+    fn rank(&self) -> impl Ord + use<'a> {
+        (
+            self.is_network_disabled,
+            self.is_network_local,
+            clients(self.publication),
+            self.service.network,
+            self.service.name,
+        )
+    }
+}
+
 impl<'a> ServiceView<'a> {
     /// Returns the published ports of the definition, each with the service that has taken it in a
     /// conflict, if any.
@@ -32,7 +56,8 @@ impl Cluster {
         let mut lost = self.lost_ports();
         for (network, part) in &mut self.parts {
             let lost = lost.remove(network).unwrap_or_default();
-            let before = part.services.current.iter().map(|(name, one)| (name, &one.lost_ports));
+            let before =
+                part.services.current.iter().map(|(name, service)| (name, &service.lost_ports));
             if !before.filter(|(_, ports)| !ports.is_empty()).eq(&lost) {
                 for (name, service) in &mut Arc::make_mut(part).services.current {
                     service.lost_ports = lost.get(name).cloned().unwrap_or_default();
@@ -42,60 +67,76 @@ impl Cluster {
         self
     }
 
+    /// Returns the ports that overlap one of a better rank, by network and service.
     fn lost_ports(&self) -> BTreeMap<NetworkId, BTreeMap<Label, LostPorts>> {
-        let mut claims = Vec::new();
-        for network in self.networks() {
-            // Other hosts do not know a host-local network, so they let its ports go to others.
-            let yields = (self.conflict(network.id).is_some(), network.driver.is_local());
-            for service in self.services(network.id) {
-                let ports = service.declared_ports().enumerate();
-                claims.extend(ports.map(|(at, (port, _))| (port, yields, service, at)));
-            }
-        }
-        claims.sort_by_key(|(port, ..)| (port.protocol, port.port));
+        let mut claims = self.declared_claims();
+        claims.sort_by_key(|claim| (claim.publication.protocol, claim.publication.port));
+
         let mut lost: BTreeMap<NetworkId, BTreeMap<Label, LostPorts>> = BTreeMap::new();
         let mut rest = claims.as_mut_slice();
         while !rest.is_empty() {
-            let count = touching(rest.iter().map(|(port, ..)| *port));
+            let count = count_overlapping(rest);
             let competing = rest.split_off_mut(..count).expect("the count is within the slice");
             if count == 1 {
                 continue;
             }
-            competing
-                .sort_by_key(|(port, yields, it, _)| (*yields, clients(port), it.network, it.name));
+
+            competing.sort_by_key(Claim::rank);
             let mut owners: PortIndex<ServiceKey> = PortIndex::from_iter([]);
-            for (port, _, service, at) in &*competing {
+            for Claim { service, publication, position, .. } in &*competing {
                 let key = ServiceKey { network: service.network, name: service.name.clone() };
-                match owners.overlapping(port).cloned() {
+                match owners.overlapping(publication).cloned() {
                     Some(owner) => {
                         let services = lost.entry(key.network).or_default();
-                        services.entry(key.name).or_default().insert(*at, owner);
+                        services.entry(key.name).or_default().insert(*position, owner);
                     }
-                    None => owners.add(port, &key),
+                    None => owners.add(publication, &key),
                 }
             }
         }
         lost
     }
+
+    fn declared_claims(&self) -> Vec<Claim<'_>> {
+        let mut claims = Vec::new();
+        for network in self.networks() {
+            let is_network_disabled = self.conflict(network.id).is_some();
+            let is_network_local = network.driver.is_local();
+            for service in self.services(network.id) {
+                for (position, (publication, _)) in service.declared_ports().enumerate() {
+                    claims.push(Claim {
+                        service,
+                        publication,
+                        position,
+                        is_network_disabled,
+                        is_network_local,
+                    });
+                }
+            }
+        }
+        claims
+    }
 }
 
-/// Counts the leading publications that each share a port number with an earlier one, and the first.
-/// `sorted` is in the order of protocol and first port.
-fn touching<'a>(sorted: impl Iterator<Item = &'a Publication>) -> usize {
-    let mut end = None;
-    let touches = |it: &&Publication| {
-        let touches = end.is_none_or(|end| (it.protocol, it.port) <= end);
-        end = end.max(Some((it.protocol, it.ports().last)));
-        touches
-    };
-    sorted.take_while(touches).count()
+/// Returns the length of the first run of claims in which each shares a port number with an earlier
+/// one. `sorted` is in the order of protocol and first port.
+fn count_overlapping(sorted: &[Claim<'_>]) -> usize {
+    let mut run_end = None;
+    for (count, Claim { publication, .. }) in sorted.iter().enumerate() {
+        if run_end.is_some_and(|end| (publication.protocol, publication.port) > end) {
+            return count;
+        }
+        run_end = run_end.max(Some((publication.protocol, publication.ports().last)));
+    }
+    sorted.len()
 }
 
 /// Orders publications by the number of IPv4 and then IPv6 clients that they admit.
 fn clients(publication: &Publication) -> (bool, [u128; 2]) {
     let count = |family| {
-        let ranges = publication.allow_from.ranges().iter().filter(|one| one.family() == family);
-        let bits = ranges.map(|one| one.net().max_prefix_len() - one.net().prefix_len());
+        let ranges =
+            publication.allow_from.ranges().iter().filter(|range| range.family() == family);
+        let bits = ranges.map(|range| range.net().max_prefix_len() - range.net().prefix_len());
         bits.map(|bits| 2_u128.saturating_pow(bits.into())).fold(0, u128::saturating_add)
     };
     (!publication.is_restricted(), [Family::V4, Family::V6].map(count))

@@ -69,7 +69,8 @@ fn is_supported(view: &ClusterView, capability: Capability) -> bool {
 /// is one group. Otherwise each project is one. `name` is the service's short name.
 pub(super) fn restore(
     view: &ClusterView,
-    (network, name): (NetworkId, &Label),
+    network: NetworkId,
+    name: &Label,
     backends: &mut [DerivedBackend],
     is_declared: bool,
 ) {

@@ -1,6 +1,6 @@
 //! Converts a service from labels into a definition that behaves in the same way.
 
-use weft_model::{Publication, QualifiedName, Service};
+use weft_model::{Label, Publication, QualifiedName, Service};
 
 use super::{Backend, Cluster};
 use crate::{refusal::Refusal, request::ServiceKey, services::options::Options};
@@ -20,41 +20,66 @@ impl Cluster {
         else {
             return Ok(None);
         };
-        let is_own =
-            |it: &Backend<'_>| scope.as_ref().is_none_or(|scope| scope.has_project_of(it.endpoint));
-        let backends: Vec<_> = view.backends().filter(is_own).collect();
+
+        let is_in_scope = |backend: &Backend<'_>| {
+            scope.as_ref().is_none_or(|scope| scope.has_project_of(backend.endpoint))
+        };
+        let backends: Vec<_> = view.backends().filter(is_in_scope).collect();
         let Some(first) = backends.first() else { return Ok(None) };
-        let count = |port: &Publication| view.backends_of(port).filter(is_own).count();
-        let mut published: Vec<_> = view.published().copied().filter(|it| count(it) > 0).collect();
-        published.sort();
-        let is_like_first = |it: &Backend<'_>| {
-            (&it.derived.check, it.prefer()) == (&first.derived.check, first.prefer())
-        };
-        if backends.iter().all(is_like_first)
-            && published.iter().all(|it| count(it) == backends.len())
-        {
-            let (check, prefer) = (view.check(first).cloned(), first.prefer());
-            let bare = Service::bare(key.name.clone(), key.network);
-            let mut service = Service { published, check, prefer, ..bare };
-            service
-                .set_labels(service.user_labels(), Options::extensions_in(&first.endpoint.labels));
-            return Ok(Some(service));
+
+        let mut published = Vec::new();
+        let mut have_same_ports = true;
+        for port in view.published() {
+            let count = view.backends_of(port).filter(is_in_scope).count();
+            if count > 0 {
+                published.push(*port);
+                have_same_ports &= count == backends.len();
+            }
         }
-        let Some(port) = published.first() else { return Ok(None) };
-        let remedy = if backends.iter().all(|it| it.endpoint.project() == first.endpoint.project())
-        {
-            "finish the deployment first".to_owned()
-        } else {
-            format!("name one project, as in {name}.PROJECT")
+        published.sort();
+
+        let have_same_options = backends.iter().all(|backend| {
+            backend.derived.check == first.derived.check && backend.prefer() == first.prefer()
+        });
+        if !have_same_ports || !have_same_options {
+            return match published.first() {
+                Some(port) => Err(containers_differ(key, name, port, &backends)),
+                None => Ok(None),
+            };
+        }
+
+        let mut service = Service {
+            published,
+            check: view.check(first).cloned(),
+            prefer: first.prefer(),
+            ..Service::bare(key.name.clone(), key.network)
         };
-        let message = format!(
-            "cannot declare service {}: its containers differ in their labels or projects, and \
-             port {}/{} would lead to all of them; add the port to the label weft.publish, or \
-             {remedy}",
-            key.name.as_service(),
-            port.ports(),
-            port.protocol
-        );
-        Err(Refusal::conflict("service", message))
+        service.set_labels(service.user_labels(), Options::extensions_in(&first.endpoint.labels));
+        Ok(Some(service))
     }
+}
+
+/// Builds the error for a `port` that would lead to `backends` with different labels.
+fn containers_differ(
+    key: &ServiceKey,
+    short_name: &Label,
+    port: &Publication,
+    backends: &[Backend<'_>],
+) -> Refusal {
+    let project = backends[0].endpoint.project();
+    let remedy = if backends.iter().all(|backend| backend.endpoint.project() == project) {
+        "finish the deployment first".to_owned()
+    } else {
+        format!("name one project, as in {short_name}.PROJECT")
+    };
+
+    let message = format!(
+        "cannot declare service {}: its containers differ in their labels or projects, and \
+         port {}/{} would lead to all of them; add the port to the label weft.publish, or \
+         {remedy}",
+        key.name.as_service(),
+        port.ports(),
+        port.protocol
+    );
+    Refusal::conflict("service", message)
 }

@@ -6,7 +6,7 @@ use weft_model::{Endpoint, Network, NodeId, Publication, SandboxId, Service};
 
 use super::{
     Cluster, ServiceView,
-    label_ports::{PortRefusal, refusal},
+    label_ports::{Claim, PortRefusal, refusal},
     labelled_service, may_serve,
 };
 use crate::{
@@ -51,92 +51,121 @@ impl Cluster {
     /// A container has the same labels on each of its networks. It is enough that one of them
     /// applies a label.
     pub fn label_faults(&self) -> BTreeSet<LabelFault> {
-        let mut containers: BTreeMap<(NodeId, &SandboxId), Vec<Labelled<'_>>> = BTreeMap::new();
-        for network in self.networks() {
-            for placed in self.endpoints(network.id).filter(|placed| may_serve(placed.endpoint)) {
-                let endpoint = placed.endpoint;
-                if let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels) {
-                    let all = containers.entry((placed.node, &endpoint.sandbox)).or_default();
-                    all.push(Labelled { network, endpoint, labels });
-                }
-            }
-        }
         let mut faults = BTreeSet::new();
-        for mut endpoints in containers.into_values() {
-            let is_enabled =
-                |one: &Labelled<'_>| !self.settings(one.network.id).label_ports.is_empty();
+        for mut endpoints in self.labelled_containers() {
+            // Ignore the networks that do not apply labels, if the container has one that does.
+            let is_enabled = |labelled: &Labelled<'_>| {
+                !self.settings(labelled.network.id).label_ports.is_empty()
+            };
             if endpoints.iter().any(is_enabled) {
                 endpoints.retain(is_enabled);
             }
+
             let is_open = |port: &Publication| {
-                let mut claims = endpoints.iter().filter_map(|one| self.outcome(one, port));
-                claims.any(Option::is_none)
+                endpoints
+                    .iter()
+                    .filter_map(|labelled| self.claim_of(labelled, port))
+                    .any(|claim| claim.lost_to.is_none())
             };
-            for one in &endpoints {
+            for labelled in &endpoints {
                 let name = self
-                    .service_of(one)
-                    .map_or_else(|| labelled_service(one.endpoint), |it| it.name)
+                    .service_of(labelled)
+                    .map_or_else(|| labelled_service(labelled.endpoint), |service| service.name)
                     .clone();
-                let service = ServiceKey { network: one.network.id, name };
-                let kinds = self.faults_of(one, is_open).into_iter();
+                let service = ServiceKey { network: labelled.network.id, name };
+                let kinds = self.faults_of(labelled, is_open).into_iter();
                 faults.extend(kinds.map(|kind| LabelFault { service: service.clone(), kind }));
             }
         }
         faults
     }
 
+    /// Returns the endpoints of each container that has valid service labels.
+    fn labelled_containers(&self) -> impl Iterator<Item = Vec<Labelled<'_>>> {
+        let mut containers: BTreeMap<(NodeId, &SandboxId), Vec<Labelled<'_>>> = BTreeMap::new();
+        for network in self.networks() {
+            for placed in self.endpoints(network.id).filter(|placed| may_serve(placed.endpoint)) {
+                let endpoint = placed.endpoint;
+                if let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels) {
+                    let endpoints = containers.entry((placed.node, &endpoint.sandbox)).or_default();
+                    endpoints.push(Labelled { network, endpoint, labels });
+                }
+            }
+        }
+        containers.into_values()
+    }
+
+    /// Returns the faults of one endpoint. `is_open` selects the ports that its container has obtained
+    /// on any network.
     fn faults_of(
         &self,
-        one: &Labelled<'_>,
+        labelled: &Labelled<'_>,
         is_open: impl Fn(&Publication) -> bool,
     ) -> Vec<LabelFaultKind> {
-        let (service, settings) = (self.service_of(one), self.settings(one.network.id));
+        let service = self.service_of(labelled);
+        let settings = self.settings(labelled.network.id);
         if let Some(definition) = service.and_then(|service| service.definition()) {
-            let differs = !covers(definition, one);
-            return differs.then_some(LabelFaultKind::Declared).into_iter().collect();
+            return if covers(definition, labelled) {
+                Vec::new()
+            } else {
+                vec![LabelFaultKind::Declared]
+            };
         }
         if settings.label_ports.is_empty() {
             return vec![LabelFaultKind::NotEnabled];
         }
-        let closed = one.labels.published.iter().filter(|port| !is_open(port));
-        let of_ports = closed.filter_map(|port| {
-            Some(match refusal(port, one.network, settings) {
-                Some(PortRefusal::NotAllowed) => LabelFaultKind::PortNotAllowed(Box::new(*port)),
-                Some(PortRefusal::Unusable(why)) => LabelFaultKind::PortUnusable(why),
-                None => {
-                    LabelFaultKind::PortHeld(Box::new(*port), self.outcome(one, port)?.clone()?)
+
+        let mut faults = Vec::new();
+        for port in labelled.labels.published.iter().filter(|port| !is_open(port)) {
+            match refusal(port, labelled.network, settings) {
+                Some(PortRefusal::NotAllowed) => {
+                    faults.push(LabelFaultKind::PortNotAllowed(Box::new(*port)))
                 }
-            })
-        });
-        let applied = self.position(one).map(|(service, at)| service.derived.backends[at].prefer);
-        let differs = one.labels.prefer.zip(applied).is_some_and(|(own, applied)| own != applied);
-        of_ports.chain(differs.then_some(LabelFaultKind::PreferenceDiffers)).collect()
+                Some(PortRefusal::Unusable(why)) => faults.push(LabelFaultKind::PortUnusable(why)),
+                None => {
+                    if let Some(Claim { lost_to: Some(owner), .. }) = self.claim_of(labelled, port)
+                    {
+                        faults.push(LabelFaultKind::PortHeld(Box::new(*port), owner.clone()));
+                    }
+                }
+            }
+        }
+
+        if let Some(wanted) = labelled.labels.prefer
+            && let Some((service, position)) = self.position(labelled)
+            && service.derived.backends[position].prefer != wanted
+        {
+            faults.push(LabelFaultKind::PreferenceDiffers);
+        }
+        faults
     }
 
-    fn service_of(&self, one: &Labelled<'_>) -> Option<ServiceView<'_>> {
-        self.service_for(one.endpoint, labelled_service(one.endpoint))
+    fn service_of(&self, labelled: &Labelled<'_>) -> Option<ServiceView<'_>> {
+        self.service_for(labelled.endpoint, labelled_service(labelled.endpoint))
     }
 
     /// Returns the endpoint's service and its position among the backends, which are sorted by id.
-    fn position(&self, one: &Labelled<'_>) -> Option<(ServiceView<'_>, usize)> {
-        let service = self.service_of(one)?;
+    fn position(&self, labelled: &Labelled<'_>) -> Option<(ServiceView<'_>, usize)> {
+        let service = self.service_of(labelled)?;
         let backends = &service.derived.backends;
-        let at = backends.binary_search_by_key(&one.endpoint.id, |it| it.key.endpoint).ok()?;
+        let at = backends
+            .binary_search_by_key(&labelled.endpoint.id, |backend| backend.key.endpoint)
+            .ok()?;
         Some((service, at))
     }
 
-    /// Returns `lost_to` of the endpoint's claim to `port`, if it has one.
-    fn outcome(&self, one: &Labelled<'_>, port: &Publication) -> Option<&Option<ServiceKey>> {
-        let (service, at) = self.position(one)?;
+    /// Returns the endpoint's claim to `port`, if it has one.
+    fn claim_of(&self, labelled: &Labelled<'_>, port: &Publication) -> Option<&Claim> {
+        let (service, position) = self.position(labelled)?;
         let mut claims = service.derived.claims.iter();
-        let claim = claims.find(|it| it.publication == *port && it.members.contains(&at))?;
-        Some(&claim.lost_to)
+        claims.find(|claim| claim.publication == *port && claim.members.contains(&position))
     }
 }
 
 /// Returns whether `definition` already has every setting in the endpoint's labels.
 fn covers(definition: &Service, Labelled { labels, endpoint, .. }: &Labelled<'_>) -> bool {
-    let (wanted, declared) = (Options::extensions_in(&endpoint.labels), definition.extensions());
+    let wanted = Options::extensions_in(&endpoint.labels);
+    let declared = definition.extensions();
     labels.published.iter().all(|port| definition.published.contains(port))
         && (labels.check.is_none() || labels.check == definition.check)
         && labels.prefer.is_none_or(|prefer| prefer == definition.prefer)

@@ -48,10 +48,18 @@ struct Award {
     is_spare: bool,
 }
 
-impl Claim {
-    /// Returns the part of a claim of `service` that is the same on every network.
-    fn application<'a>(&'a self, service: &'a Label) -> impl Ord + use<'a> {
-        (service, &self.project, &self.publication)
+/// The claim at position `at` of a service.
+struct PlacedClaim<'a> {
+    network: NetworkId,
+    service: &'a Label,
+    at: usize,
+    claim: &'a Claim,
+}
+
+impl<'a> PlacedClaim<'a> {
+    /// Returns the part of the claim that is the same on every network.
+    fn application(&self) -> impl Ord + use<'a> {
+        (self.service, &self.claim.project, &self.claim.publication)
     }
 }
 
@@ -63,9 +71,12 @@ impl DerivedService {
         endpoint: &Endpoint,
         is_drained: bool,
     ) {
-        let (project, age) = (endpoint.project(), (endpoint.seq, endpoint.id));
+        let project = endpoint.project();
+        let age = (endpoint.seq, endpoint.id);
         let member = self.backends.len();
-        let is_same = |it: &&mut Claim| it.publication == publication && it.project == project;
+
+        let is_same =
+            |claim: &&mut Claim| claim.publication == publication && claim.project == project;
         if let Some(claim) = self.claims.iter_mut().find(is_same) {
             claim.age = claim.age.min(age);
             claim.members.push(member);
@@ -99,9 +110,10 @@ pub(super) fn refusal(
     if !PortRange::of(publication).is_within(&settings.label_ports) {
         return Some(PortRefusal::NotAllowed);
     }
+
     let bare = Service::bare(network.name.clone(), network.id);
     let service = Service { published: vec![*publication], ..bare };
-    check(&service, &Vip::None, network).err().map(|it| PortRefusal::Unusable(it.message))
+    check(&service, &Vip::None, network).err().map(|error| PortRefusal::Unusable(error.message))
 }
 
 impl Cluster {
@@ -123,7 +135,8 @@ impl Cluster {
             let part = self.parts.get_mut(&key.network).map(Arc::make_mut);
             if let Some(service) = part.and_then(|part| part.services.current.get_mut(&key.name)) {
                 let claim = &mut service.claims[at];
-                (claim.lost_to, claim.is_spare) = (lost_to, is_spare);
+                claim.lost_to = lost_to;
+                claim.is_spare = is_spare;
             }
         }
         self
@@ -131,47 +144,68 @@ impl Cluster {
 
     /// Returns the new outcome of each claim whose outcome differs.
     fn changed_awards(&self) -> Vec<Award> {
-        let mut claims: Vec<(NetworkId, &Label, usize, &Claim)> = Vec::new();
-        let parts = self.parts.iter();
-        for (id, part) in
-            parts.filter(|(_, part)| !part.services.settings.lists.label_ports.is_empty())
-        {
-            for (name, service) in &part.services.current {
-                let own = service.claims.iter().enumerate();
-                claims.extend(own.map(|(at, claim)| (*id, name, at, claim)));
-            }
-        }
+        let mut claims = self.label_claims();
         if claims.is_empty() {
             return Vec::new();
         }
-        claims.sort_by_key(|(.., claim)| claim.age);
-        // An older host would award the port differently, and route no replies to the new network.
-        let hands_over = self.members().filter(|it| it.liveness != Liveness::Left).all(|member| {
-            member.node.as_ref().is_none_or(|node| node.supports(Capability::PortHandover))
-        });
+
+        claims.sort_by_key(|placed| placed.claim.age);
+        let hands_over = self.can_hand_over_ports();
         if hands_over {
-            let mut oldest = BTreeMap::new();
-            for &(_, name, _, claim) in &claims {
-                oldest.entry(claim.application(name)).or_insert(claim.age);
-            }
-            claims.sort_by_cached_key(|&(_, name, _, claim)| {
-                (oldest[&claim.application(name)], claim.is_drained)
-            });
+            rank_by_application(&mut claims);
         }
-        let (mut owners, mut served) = (self.declared_ports(), BTreeSet::new());
+
+        let mut owners = self.declared_ports();
+        let mut served = BTreeSet::new();
         let mut changed = Vec::new();
-        for (network, name, at, claim) in claims {
-            let key = ServiceKey { network, name: name.clone() };
+        for placed in claims {
+            let claim = placed.claim;
+            let service = ServiceKey { network: placed.network, name: placed.service.clone() };
             let lost_to = owners.overlapping(&claim.publication).cloned();
-            let is_spare = hands_over && served.contains(&claim.application(name));
+            let is_spare = hands_over && served.contains(&placed.application());
+
             if lost_to.is_none() {
-                owners.add(&claim.publication, &key);
-                served.insert(claim.application(name));
+                owners.add(&claim.publication, &service);
+                served.insert(placed.application());
             }
             if lost_to != claim.lost_to || is_spare != claim.is_spare {
-                changed.push(Award { service: key, at, lost_to, is_spare });
+                changed.push(Award { service, at: placed.at, lost_to, is_spare });
             }
         }
         changed
     }
+
+    fn label_claims(&self) -> Vec<PlacedClaim<'_>> {
+        let mut claims = Vec::new();
+        for (&network, part) in &self.parts {
+            if part.services.settings.lists.label_ports.is_empty() {
+                continue;
+            }
+            for (service, derived) in &part.services.current {
+                for (at, claim) in derived.claims.iter().enumerate() {
+                    claims.push(PlacedClaim { network, service, at, claim });
+                }
+            }
+        }
+        claims
+    }
+
+    /// Returns whether a drain may move a port to another network. An older host would award the port
+    /// differently, and route no replies to the new network.
+    fn can_hand_over_ports(&self) -> bool {
+        self.members()
+            .filter(|member| member.liveness != Liveness::Left)
+            .filter_map(|member| member.node.as_ref())
+            .all(|node| node.supports(Capability::PortHandover))
+    }
+}
+
+/// Moves each application's claims up to its oldest one, with the drained ones last. `claims` must be
+/// sorted by age.
+fn rank_by_application(claims: &mut [PlacedClaim<'_>]) {
+    let mut oldest = BTreeMap::new();
+    for placed in &*claims {
+        oldest.entry(placed.application()).or_insert(placed.claim.age);
+    }
+    claims.sort_by_cached_key(|placed| (oldest[&placed.application()], placed.claim.is_drained));
 }

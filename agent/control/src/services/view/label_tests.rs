@@ -5,14 +5,14 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
 use weft_desired::DesiredServices;
-use weft_model::CheckResult;
+use weft_model::{Capability, CheckResult};
 
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, host_context, network, node_id, state_with},
     projection::{Aliases, HostContext, desired_services},
     request::{PublishedPort, ServiceKey},
-    services::projection::ServicesProjection,
+    services::{labels::ServiceLabels, projection::ServicesProjection},
     state::LocalState,
 };
 

@@ -31,8 +31,10 @@ impl<'a> ServiceView<'a> {
         is_usable: impl Fn(&Backend<'a>) -> bool,
     ) -> bool {
         self.is_paused(backend)
-            && self.backends().any(|it| {
-                self.replaces_paused(&it) && self.are_replicas(backend, &it) && is_usable(&it)
+            && self.backends().any(|other| {
+                self.replaces_paused(&other)
+                    && self.are_replicas(backend, &other)
+                    && is_usable(&other)
             })
     }
 

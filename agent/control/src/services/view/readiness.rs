@@ -65,6 +65,7 @@ impl<'a> ServiceView<'a> {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
         let is_host_drained = || self.cluster.node(backend.node).is_some_and(|node| node.draining);
+
         match (backend.state, condition.and_then(engine_result)) {
             (BackendState::Unreachable, _) => Readiness::HostUnreachable,
             _ if self.marks(backend).is_stopping() => Readiness::Stopping,

@@ -42,19 +42,23 @@ pub(super) fn elect<'a>(
     if backends.iter().all(|backend| backend.prefer.is_none()) {
         return;
     }
+
     let mut groups: BTreeMap<Option<String>, Vec<&mut DerivedBackend>> = BTreeMap::new();
     for backend in backends {
         let project = endpoint(backend.key).project().filter(|_| !is_declared);
         groups.entry(project).or_default().push(backend);
     }
+
     for (group, mut members) in groups.into_values().enumerate() {
         let prefer = members.iter().map(|backend| backend.prefer).max().unwrap_or_default();
         for backend in &mut members {
-            let own = endpoint(backend.key);
-            let order = (weight(own), Reverse((own.seq, own.id, backend.key.node)));
+            let record = endpoint(backend.key);
+            let order = (weight(record), Reverse((record.seq, record.id, backend.key.node)));
             backend.prefer = prefer;
             backend.rank = (prefer == Prefer::Standby).then_some(Rank { group, order });
         }
+
+        // The ready backend of the greatest rank stays active.
         members.retain(|backend| backend.rank.is_some() && backend.state.is_ready());
         members.sort_by_key(|backend| backend.rank.map(|rank| rank.order));
         for backend in members.into_iter().rev().skip(1) {
@@ -69,10 +73,11 @@ impl Cluster {
         if self.members().all(|member| member.liveness != Liveness::Suspect) {
             return BTreeSet::new();
         }
+
         let services = self.parts.values().flat_map(|part| part.services.current.values());
         let backends = services.flat_map(|service| &service.backends);
-        let lost =
-            backends.filter(|one| one.rank.is_some() && one.state == BackendState::Unreachable);
+        let lost = backends
+            .filter(|backend| backend.rank.is_some() && backend.state == BackendState::Unreachable);
         lost.map(|backend| backend.key.node).filter(|node| !self.is_alive(*node)).collect_tree()
     }
 }

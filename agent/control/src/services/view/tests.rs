@@ -1,4 +1,4 @@
-use weft_model::{Check, CheckResult, Hold, HoldRecord, Probe, ServiceState, Unit};
+use weft_model::{AddressGrant, Check, CheckResult, Hold, HoldRecord, Probe, ServiceState, Unit};
 
 use super::*;
 use crate::fixture::{Builder, endpoint, network, node_id};

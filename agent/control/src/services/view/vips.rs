@@ -20,6 +20,7 @@ pub(super) fn confirmed(
     if weft_ipam::accepts(network, holder, grant, ipam_records) {
         return true;
     }
+
     let layout = Layout::after(network, &ipam_records.successors);
     let is_known = |node: NodeId| view.members.contains_key(&node);
     let is_lender_known = || layout.lender(grant.unit).is_some_and(is_known);

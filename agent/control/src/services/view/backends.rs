@@ -1,0 +1,196 @@
+//! Finds the services that each endpoint backs.
+//!
+//! An endpoint backs the service that it names. One that names no service backs every declared
+//! service that matches its name or an alias. A service that is declared for the endpoint's project
+//! replaces the implied one. If the network permits it, the endpoint's labels configure its service,
+//! unless that is declared.
+
+use std::collections::BTreeMap;
+
+use weft_model::{
+    Capability, Check, ClusterView, CollectTree as _, Endpoint, Label, Network, NetworkSettings,
+    PortRange, Prefer, QualifiedName, reserved::OverriddenPorts,
+};
+
+use super::{
+    DerivedBackend, DerivedService, Services,
+    backend_state::{condition, health, state},
+    definition, endpoint_at,
+    fallback::Tier,
+    label_ports, labelled_service, may_serve,
+};
+use crate::{cluster::EndpointKey, reachability::Reach, services::labels::ServiceLabels};
+
+/// Adds the endpoints at `places` to `services`, which holds the declared services so far.
+pub(super) fn add(
+    view: &ClusterView,
+    network: &Network,
+    places: &[EndpointKey],
+    services: &mut Services,
+) {
+    let Services { current, settings, .. } = services;
+
+    let mut scoped: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (name, service) in &*current {
+        if let Some(scope) = &service.scope {
+            scoped
+                .entry(scope.service.to_string())
+                .or_default()
+                .push((scope.clone(), name.clone()));
+        }
+    }
+    let matcher = Matcher {
+        view,
+        network,
+        settings: &settings.lists,
+        overridden: OverriddenPorts::read(&settings.extensions),
+        declared: current.keys().map(|name| (name.to_string(), name.clone())).collect_tree(),
+        scoped,
+    };
+
+    for &key in places {
+        let endpoint = endpoint_at(view, network.id, key);
+        if may_serve(endpoint) {
+            matcher.add_endpoint(key, endpoint, current);
+        }
+    }
+}
+
+/// The declarations and settings of one network, against which its endpoints are matched.
+struct Matcher<'a> {
+    view: &'a ClusterView,
+    network: &'a Network,
+    settings: &'a NetworkSettings,
+    overridden: OverriddenPorts,
+    /// The record names of all declared services, by their text.
+    declared: BTreeMap<String, Label>,
+    /// The scope and record name of each service that is declared for one project, by its short name.
+    scoped: BTreeMap<String, Vec<(QualifiedName, Label)>>,
+}
+
+impl Matcher<'_> {
+    /// Adds `endpoint` to each service that it backs, and claims the ports in its labels.
+    fn add_endpoint(
+        &self,
+        key: EndpointKey,
+        endpoint: &Endpoint,
+        services: &mut BTreeMap<Label, DerivedService>,
+    ) {
+        let served = self.services_of(endpoint);
+        if served.is_empty() {
+            return;
+        }
+
+        // Release 0.3.0 restarts a Compose container under Podman without its service, so that it backs
+        // the service only by an alias. The ports that this service has overridden must stay closed.
+        let by_alias: Vec<_> = served
+            .keys()
+            .copied()
+            .filter(|name| endpoint.service.is_none() && **name != endpoint.name)
+            .collect();
+        let is_overridden =
+            |port| by_alias.iter().any(|name| self.overridden.contains(name, endpoint, port));
+
+        for (name, labels) in served {
+            let service = services.entry(name.clone()).or_default();
+            service.from_labels |= labels.is_some();
+            let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
+
+            for publication in published {
+                let is_permitted =
+                    label_ports::refusal(&publication, self.network, self.settings).is_none();
+                if is_permitted && !is_overridden(PortRange::of(&publication)) {
+                    let condition = condition(&self.view.members[&key.node], endpoint);
+                    let is_drained = condition.is_some_and(|condition| condition.draining);
+                    service.claim(publication, endpoint, is_drained);
+                }
+            }
+
+            let backend = self.backend(key, endpoint, name, service, check, prefer);
+            service.backends.push(backend);
+        }
+    }
+
+    /// Returns the services that `endpoint` backs, each with the labels that configure it, if any.
+    fn services_of<'s>(
+        &'s self,
+        endpoint: &'s Endpoint,
+    ) -> BTreeMap<&'s Label, Option<ServiceLabels>> {
+        let mut served: BTreeMap<_, _> = match &endpoint.service {
+            Some(service) => [(service, None)].into(),
+            None => endpoint
+                .service_names()
+                .filter_map(|name| self.declared.get(name))
+                .map(|name| (name, None))
+                .collect_tree(),
+        };
+
+        let labelled = labelled_service(endpoint);
+        if !self.settings.label_ports.is_empty()
+            && !self.is_declared(labelled)
+            && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
+        {
+            served.insert(labelled, Some(labels));
+        }
+
+        let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());
+        for (scope, record_name) in names.filter_map(|name| self.scoped.get(name)).flatten() {
+            if scope.has_project_of(endpoint) {
+                served.retain(|name, _| **name != scope.service || self.is_declared(name));
+                served.insert(record_name, None);
+            }
+        }
+        served
+    }
+
+    /// Derives the state of `endpoint` in the service `name`. `check` and `prefer` come from its labels.
+    fn backend(
+        &self,
+        key: EndpointKey,
+        endpoint: &Endpoint,
+        name: &Label,
+        service: &DerivedService,
+        check: Option<Check>,
+        prefer: Option<Prefer>,
+    ) -> DerivedBackend {
+        let member = &self.view.members[&key.node];
+        let condition = condition(member, endpoint);
+        let definition = definition(self.view, self.network.id, name, service);
+
+        // Expect no result from a host that was rolled back to a release without projects' services.
+        let has_check =
+            check.is_some() || definition.is_some_and(|definition| definition.check.is_some());
+        let is_checked = has_check
+            && (service.scope.is_none()
+                || member.node.as_ref().is_none_or(|node| node.supports(Capability::Projects)));
+
+        // A project's new service uses the result of the labels' check until it has its own.
+        let mut result_name = name;
+        if let Some(scope) = &service.scope
+            && !self.is_declared(&scope.service)
+            && condition.is_some_and(|condition| !condition.verdicts.contains_key(name))
+        {
+            result_name = &scope.service;
+        }
+
+        let fallback_tier = condition
+            .and_then(|condition| Tier::of_draining(self.view, condition))
+            .filter(|_| health(condition, result_name, is_checked).is_ready());
+        DerivedBackend {
+            key,
+            reach: Reach::Works,
+            is_kept: false,
+            state: state(member, endpoint, result_name, is_checked),
+            check: check.map(Box::new),
+            prefer: definition.map(|definition| definition.prefer).or(prefer).unwrap_or_default(),
+            rank: None,
+            is_fallback: fallback_tier.is_some(),
+            is_withdrawn: false,
+            tier: fallback_tier.unwrap_or_default(),
+        }
+    }
+
+    fn is_declared(&self, name: &Label) -> bool {
+        self.declared.contains_key(name.as_str())
+    }
+}

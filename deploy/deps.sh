@@ -13,7 +13,7 @@
 #   packages      what makes and tries packages
 #   peers         what benchmarks compare with
 #   profiles      the tools that build the server profiles
-#   recipes       the ACME test server, PostgreSQL, keepalived and WireGuard
+#   recipes       the ACME test server, PostgreSQL, keepalived, WireGuard, fail2ban and gRPC
 #   ssh           the SSH server, sudo and rsync
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # No server that it installs is started or enabled.
@@ -122,6 +122,8 @@ for word in "$@"; do
       need keepalived keepalived
       need wg-quick wireguard-tools
       need wireguard-go wireguard-go
+      need fail2ban-server fail2ban
+      [ -e /usr/lib/python3/dist-packages/grpc ] || missing="$missing python3-grpcio"
       ;;
     ssh)
       need sshd openssh-server

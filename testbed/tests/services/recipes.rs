@@ -1,5 +1,13 @@
 //! Runs the ingress recipes with real proxies, keepalived and WireGuard.
 
+mod scene;
+
+mod cloudflare;
+mod fail2ban;
+mod grpc;
+mod http3;
+mod sticky;
+
 use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, ensure};

@@ -58,9 +58,9 @@ impl Collisions {
 fn expire(queries: &mut Queries, now: Instant) -> bool {
     queries.retain(|(collision, _), (_, last)| {
         let window = match collision {
-            // A client with a connection pool resolves rarely.
+            // Keep this for long, because a client with a connection pool resolves rarely.
             Collision::Ambiguous => Duration::from_secs(24 * 60 * 60),
-            // A client that got no address retries.
+            // A client that got no address retries, so a short pause ends the series.
             Collision::Withheld => Duration::from_secs(20),
         };
         now.saturating_duration_since(*last) < window
@@ -68,7 +68,8 @@ fn expire(queries: &mut Queries, now: Instant) -> bool {
     !queries.is_empty()
 }
 
-/// Returns the time for which a series must last. A deployment withholds a name briefly.
+/// Returns the time for which a series must last to be reported. The delay hides the brief
+/// withholding of a name during a normal deployment.
 fn delay(collision: Collision) -> Duration {
     match collision {
         Collision::Ambiguous => Duration::ZERO,

@@ -14,11 +14,11 @@ use std::{
 
 use tokio::{sync::watch, time};
 use weft_model::NetworkId;
-use weft_zone::{Asker, Directory};
+use weft_zone::{Asker, Client, Directory};
 
 use crate::message::name_of;
 
-/// The longest delay of one query. Docker's DNS server gives up after 4 s.
+/// The longest delay of one query, well below the 4 s after which Docker's DNS server gives up.
 const MAX_DELAY: Duration = Duration::from_secs(2);
 
 /// The names, aliases and services of the expected containers, in lower case.
@@ -55,7 +55,7 @@ impl Expected {
 /// Returns whether `name` is a form of a name that is expected on one of the client's networks.
 fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Directory) -> bool {
     let name = without_suffix(name, directory.domain().as_str());
-    let client = directory.client(asker.network, asker.address);
+    let client = directory.client(asker.network, asker.address).map(|client| &**client);
     let attachments = client.into_iter().flat_map(|client| &client.attachments);
     let attached = attachments.map(|attachment| attachment.network);
 
@@ -63,14 +63,17 @@ fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Dir
         let Some(names) = expected.get(&id) else { return false };
         let Some(network) = directory.networks.get(&id) else { return false };
 
-        [name, without_suffix(name, network.name().as_str())].into_iter().any(|name| {
-            let link = client
-                .and_then(|client| client.links.get(&name.parse::<weft_model::Label>().ok()?));
-            let forms =
-                [Some(name), name.strip_prefix("tasks."), link.map(|target| target.as_str())];
-            forms.into_iter().flatten().any(|form| names.contains(form))
-        })
+        let unqualified = without_suffix(name, network.name().as_str());
+        refers_to_any(name, names, client) || refers_to_any(unqualified, names, client)
     })
+}
+
+/// Returns whether `name` is one of `names`, its `tasks.` form, or the client's link to it.
+fn refers_to_any(name: &str, names: &BTreeSet<String>, client: Option<&Client>) -> bool {
+    let link = client.and_then(|client| client.links.get(&name.parse::<weft_model::Label>().ok()?));
+    names.contains(name)
+        || name.strip_prefix("tasks.").is_some_and(|service| names.contains(service))
+        || link.is_some_and(|target| names.contains(target.as_str()))
 }
 
 fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {

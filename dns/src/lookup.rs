@@ -40,7 +40,7 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
             let left = patience.checked_sub(started.elapsed()).filter(|left| !left.is_zero());
             socket.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
             let length = socket.recv(&mut buffer)?;
-            // The first two bytes are the message id.
+            // Skip replies to other queries, whose id in the first two bytes differs.
             if buffer[..length].starts_with(&query[..2]) {
                 return Ok(Ok(buffer[..length].to_vec()));
             }

@@ -69,10 +69,12 @@ impl Race {
         if now < self.next_start || self.is_over(now) {
             return None;
         }
+
         let rank = self.upcoming.pop()?;
         let is_first_time = !self.open.contains_key(&rank);
         *self.open.entry(rank).or_default() += 1;
         self.expected.push_back((now + interval, rank));
+
         let at_once = is_first_time && self.unresponsive[rank] && self.has_untried_server();
         self.next_start = if at_once { now } else { now + interval };
         Some(rank)
@@ -89,6 +91,8 @@ impl Race {
         self.open.remove(&rank);
         self.expected.retain(|(_, other)| *other != rank);
         self.settled[rank] = true;
+
+        // After a failure, move `next_start` into the past, so that the next server is due at once.
         match reply {
             None => self.next_start = self.started,
             Some(reply) if is_failure(&reply) => {
@@ -110,6 +114,7 @@ impl Race {
         if self.open.is_empty() && !more {
             return None;
         }
+
         let start = more.then_some(self.next_start);
         let grace =
             (self.denial.is_some() && self.only_unresponsive_remain()).then_some(self.grace);
@@ -119,12 +124,14 @@ impl Race {
 
     /// Returns whether the result is final, so that no outstanding reply can change it.
     pub(crate) fn is_over(&self, now: Instant) -> bool {
-        now >= self.deadline
-            || self.answer.is_some()
-            || self.denial.as_ref().is_some_and(|(rank, _)| {
-                let mut before = self.open.range(..rank);
-                before.all(|(rank, _)| self.unresponsive[*rank] && now >= self.grace)
-            })
+        if now >= self.deadline || self.answer.is_some() {
+            return true;
+        }
+
+        // A negative answer is final once no preferred server is worth waiting for.
+        let Some((denial_rank, _)) = &self.denial else { return false };
+        let mut preferred = self.open.range(..denial_rank);
+        preferred.all(|(rank, _)| self.unresponsive[*rank] && now >= self.grace)
     }
 
     pub(crate) fn into_reply(self) -> Option<Vec<u8>> {

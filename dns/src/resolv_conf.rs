@@ -69,8 +69,11 @@ pub fn parse(text: &str, index_of: impl Fn(&str) -> Option<u32>) -> ResolvConf {
         };
         match words.as_slice() {
             ["nameserver", address, ..] => {
-                let server = server(address, &index_of);
-                conf.servers.extend(server.filter(|server| !conf.servers.contains(server)));
+                if let Some(server) = server(address, &index_of)
+                    && !conf.servers.contains(&server)
+                {
+                    conf.servers.push(server);
+                }
             }
             ["domain", domain, ..] => conf.search = owned(&[domain]),
             ["search", domains @ ..] if !domains.is_empty() => conf.search = owned(domains),
@@ -90,7 +93,7 @@ fn server(text: &str, index_of: &impl Fn(&str) -> Option<u32>) -> Option<SocketA
             let index = zone.parse().ok().or_else(|| index_of(zone))?;
             SocketAddrV6::new(ip, DNS_PORT, 0, index).into()
         }
-        // Linux delivers packets for the unspecified address to the local host.
+        // Replace the unspecified address with loopback, where Linux would deliver the packets.
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => (Ipv4Addr::LOCALHOST, DNS_PORT).into(),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => (Ipv6Addr::LOCALHOST, DNS_PORT).into(),
         ip => (ip, DNS_PORT).into(),
@@ -110,9 +113,14 @@ fn inet_aton(text: &str) -> Option<Ipv4Addr> {
     };
     let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
     let (last, leading) = numbers.split_last().filter(|(_, leading)| leading.len() < 4)?;
+
+    // Each leading number takes one byte, which the last number must have left empty.
     let mut octets = last.to_be_bytes();
     for (octet, number) in octets.iter_mut().zip(leading) {
-        *octet = u8::try_from(*number).ok().filter(|_| *octet == 0)?;
+        if *octet != 0 {
+            return None;
+        }
+        *octet = u8::try_from(*number).ok()?;
     }
     Some(octets.into())
 }

@@ -96,6 +96,59 @@ pub(crate) struct Pending {
     slot: Slot,
 }
 
+/// A query for an external name, while it is being forwarded.
+#[derive(Clone, Copy)]
+struct ExternalQuery<'a> {
+    forward: &'a Forward,
+    asker: &'a Asker,
+    name: &'a str,
+    /// `None` if no egress policy applies to the name.
+    gate: Option<&'a Arc<dyn Gate>>,
+}
+
+impl ExternalQuery<'_> {
+    fn client(&self) -> (NetworkId, IpAddr) {
+        (self.asker.network, self.asker.address)
+    }
+
+    /// Returns the route that the policies choose. If they refuse the name, records that instead.
+    async fn route(&self) -> Option<Route> {
+        let Some(gate) = self.gate else { return Some(Route::default()) };
+        let route = gate.route(self.client(), self.name).await;
+        if route.is_none() {
+            let record_type = &type_of(&self.forward.query);
+            gate.observe(
+                self.client(),
+                Observed { name: self.name, record_type, is_refused: true },
+            );
+        }
+        route
+    }
+
+    /// Shows `reply` to the gate, which opens egress to its addresses. Returns whether the client
+    /// may receive it.
+    async fn admit(&self, reply: &[u8], route: &Route, servers: Servers<'_>) -> bool {
+        let Some(gate) = self.gate else { return true };
+        if is_success(reply) {
+            let record_type = &type_of(&self.forward.query);
+            gate.observe(
+                self.client(),
+                Observed { name: self.name, record_type, is_refused: false },
+            );
+        }
+
+        // Open nothing for a reply from a restricted container's own sandbox, where the container
+        // could have forged it.
+        if route.servers.is_some() && matches!(servers, Servers::Sandbox(_)) {
+            return true;
+        }
+
+        let Some(endpoint) = route.endpoint else { return true };
+        let answer = answer_of(reply);
+        answer == Answer::default() || gate.admit(self.client(), endpoint, self.name, &answer).await
+    }
+}
+
 impl Responder {
     pub(crate) fn tcp_limits(&self) -> &TcpLimits {
         &self.shared.config.tcp
@@ -183,10 +236,7 @@ impl Responder {
                     return message;
                 }
                 Ok(Reply::Forward(forward)) => forward,
-                Ok(Reply::Wait | Reply::Drop) | Err(_) => {
-                    self.counters.failed.increment();
-                    return servfail(&pending.query);
-                }
+                Ok(Reply::Wait | Reply::Drop) | Err(_) => return self.fail(&pending.query),
             },
         };
 
@@ -213,7 +263,8 @@ impl Responder {
                 () = time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Ok(()) = directory.changed() => {}
                 Some(()) = async { networks.as_mut()?.changed().await.ok() } => {}
-                // The agent is exiting. Without an answer, the client asks the next one.
+                // The agent is exiting. Send nothing, so that the client retries with the next
+                // agent.
                 else => std::future::pending().await,
             }
         }
@@ -228,7 +279,7 @@ impl Responder {
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
         let engine = self.engine.as_ref();
         let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
-        // A container may also be on a network of the engine that ranks first.
+        // Wait for the engine's report, because one of its own networks may rank first.
         let is_unreported = networks.as_deref().is_some_and(<[_]>::is_empty);
         if directory.incomplete && is_unreported && self.networks_deadline().is_some() {
             return Reply::Wait;
@@ -249,11 +300,6 @@ impl Responder {
     }
 
     /// Forwards a query for an external name and returns the reply for the client.
-    ///
-    /// Negative answers for names that a container could take get a short TTL, because that
-    /// container may start at any moment. If upstream fails on a single-label name, the result is
-    /// NXDOMAIN. SERVFAIL would abort musl's search list, and glibc would report a temporary
-    /// failure.
     async fn forward(&self, forward: &Forward, asker: &Asker) -> Vec<u8> {
         let directory = self.shared.directory.borrow().clone();
         let client = directory.client(asker.network, asker.address);
@@ -274,78 +320,71 @@ impl Responder {
             self.await_engine_networks().await;
         }
         let gate = self.shared.gate.get().filter(|_| !self.is_engine_name(&name));
-        let route = match gate {
-            Some(gate) => gate.route((asker.network, asker.address), &name).await,
-            None => Some(Route::default()),
-        };
+        let query = ExternalQuery { forward, asker, name: &name, gate };
 
-        let observe = |is_refused| {
-            if let Some(gate) = gate {
-                let query =
-                    Observed { name: &name, record_type: &type_of(&forward.query), is_refused };
-                gate.observe((asker.network, asker.address), query);
-            }
-        };
-        let Some(route) = route else {
-            observe(true);
-            return self.refuse(&forward.query, asker, &name);
-        };
+        match query.route().await {
+            Some(route) => self.resolve_upstream(query, &route, key, &directory).await,
+            None => self.refuse(&forward.query, asker, &name),
+        }
+    }
 
-        let servers = self.servers(&route, forward.scope, &name);
-        // A restricted container could forge an answer from inside its sandbox.
-        let gate =
-            gate.filter(|_| route.servers.is_none() || !matches!(servers, Servers::Sandbox(_)));
+    /// Sends a permitted query upstream, and turns the outcome into the client's reply.
+    ///
+    /// Negative answers for names that a container could take get a short TTL, because that
+    /// container may start at any moment.
+    async fn resolve_upstream(
+        &self,
+        query: ExternalQuery<'_>,
+        route: &Route,
+        client: ClientKey,
+        directory: &Directory,
+    ) -> Vec<u8> {
+        let ExternalQuery { forward, asker, name, .. } = query;
+        let is_single_label = forward.scope == Scope::Single;
+        let negative_ttl = self.shared.config.ttl.min(MAX_NEGATIVE_TTL);
 
-        let ttl = self.shared.config.ttl.min(MAX_NEGATIVE_TTL);
-        let is_single = forward.scope == Scope::Single;
-        let denied = || {
-            self.counters.nxdomain.increment();
-            denial(&forward.query, directory.domain(), ttl)
-        };
-
+        let servers = self.servers(route, forward.scope, name);
         let started = Instant::now();
-        let resolved = upstream.resolve(forward, asker.transport, servers).await;
-        // Working servers also fail for single labels, and for the reverse names of private ranges.
-        if !is_single && !name.ends_with(".arpa") {
-            self.track_outage(forward, servers, key, &name, &resolved, started.elapsed());
+        let resolved = self.shared.upstream.resolve(forward, asker.transport, servers).await;
+
+        // Single labels and reverse names show no outage, because working servers fail on them too.
+        if !is_single_label && !name.ends_with(".arpa") {
+            self.track_outage(forward, servers, client, name, &resolved, started.elapsed());
         }
 
-        match resolved {
-            Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
-            Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
-            Resolved::Reply(mut reply) => {
-                if is_success(&reply) {
-                    observe(false);
-                }
-                if let Some((gate, endpoint)) = gate.zip(route.endpoint) {
-                    let client = (asker.network, asker.address);
-                    let answer = answer_of(&reply);
-                    if answer != Answer::default()
-                        && !gate.admit(client, endpoint, &name, &answer).await
-                    {
-                        self.counters.failed.increment();
-                        return servfail(&forward.query);
-                    }
-                }
+        // Answer a failed single label with NXDOMAIN. SERVFAIL would abort musl's search list, and
+        // glibc would report a temporary failure.
+        if is_single_label && !resolved.is_answered() {
+            self.counters.nxdomain.increment();
+            return denial(&forward.query, directory.domain(), negative_ttl);
+        }
 
-                if forward.scope != Scope::Public && is_denial(&reply) {
-                    shorten_denial(&mut reply, ttl);
-                }
-                self.counters.forwarded.increment();
-                if asker.transport == Transport::Udp && is_truncated(&reply) {
-                    self.counters.truncated.increment();
-                }
-                reply
-            }
+        let mut reply = match resolved {
+            Resolved::Reply(reply) => reply,
             Resolved::NoServer => {
                 self.counters.nxdomain.increment();
-                nxdomain(&forward.query)
+                return nxdomain(&forward.query);
             }
-            Resolved::TimedOut => {
-                self.counters.failed.increment();
-                servfail(&forward.query)
-            }
+            Resolved::TimedOut => return self.fail(&forward.query),
+        };
+        if !query.admit(&reply, route, servers).await {
+            return self.fail(&forward.query);
         }
+
+        if forward.scope != Scope::Public && is_denial(&reply) {
+            shorten_denial(&mut reply, negative_ttl);
+        }
+        self.counters.forwarded.increment();
+        if asker.transport == Transport::Udp && is_truncated(&reply) {
+            self.counters.truncated.increment();
+        }
+        reply
+    }
+
+    /// Counts a failed query, and returns its SERVFAIL.
+    fn fail(&self, query: &[u8]) -> Vec<u8> {
+        self.counters.failed.increment();
+        servfail(query)
     }
 
     /// Returns the reply to a query that a policy refuses.
@@ -354,7 +393,7 @@ impl Responder {
     /// it tries again, but musl abandons its search list, so other queries get NXDOMAIN.
     ///
     /// A client that finds its servers through SRV may query an optional TXT record of the same
-    /// domain, and gives up after SERVFAIL.
+    /// domain, and gives up after SERVFAIL. That query therefore gets an empty answer.
     fn refuse(&self, query: &[u8], asker: &Asker, name: &str) -> Vec<u8> {
         let gate = self.shared.gate.get();
         let client = (asker.network, asker.address);
@@ -383,7 +422,7 @@ impl Responder {
     /// The gate would otherwise treat the names on those networks as external.
     async fn await_engine_networks(&self) {
         if let Some(Engine { mut networks, since }) = self.engine.clone() {
-            let reported = networks.wait_for(|all| !all.is_empty());
+            let reported = networks.wait_for(|networks| !networks.is_empty());
             let _ = time::timeout_at(since + NETWORKS_TIMEOUT, reported).await;
         }
     }
@@ -398,7 +437,8 @@ impl Responder {
     }
 
     fn servers<'a>(&'a self, route: &'a Route, scope: Scope, name: &str) -> Servers<'a> {
-        // The engine also knows reverse names and Swarm's services on its own networks.
+        // Leave single labels and reverse names to the engine if it may have networks of its own,
+        // because only it knows their addresses and Swarm services.
         let may_have_own = self
             .has_engine_network(|network| matches!(network, EngineNetwork::Own(_)))
             || self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().is_empty());
@@ -413,6 +453,7 @@ impl Responder {
         }
     }
 
+    /// Records whether the servers answered, and probes them if they keep failing.
     fn track_outage(
         &self,
         forward: &Forward,
@@ -479,10 +520,11 @@ impl Responder {
     /// key.
     fn client_key(&self, directory: &Directory, address: IpAddr) -> ClientKey {
         let client = directory.client(self.network, address);
-        let own = client.and_then(|client| {
-            client.attachments.iter().find(|own| own.network == self.network)?.addresses.first()
+        let attachment = client.and_then(|client| {
+            client.attachments.iter().find(|attachment| attachment.network == self.network)
         });
-        (self.network, own.copied().or(self.sandbox))
+        let first_address = attachment.and_then(|attachment| attachment.addresses.first());
+        (self.network, first_address.copied().or(self.sandbox))
     }
 
     fn count(&self, outcome: Outcome, truncated: bool) {

@@ -42,10 +42,13 @@ impl Scheduling {
         if elapsed < INTERVAL {
             return;
         }
+
         let is_busy = elapsed.as_micros() <= self.queries as u128 * BUSY_GAP.as_micros();
         let wanted = if is_busy { libc::SCHED_BATCH } else { libc::SCHED_OTHER };
-        (self.since, self.queries) = (now, 0);
-        // Any other policy is the operator's choice.
+        self.since = now;
+        self.queries = 0;
+
+        // Leave the policy alone if it is not the one that we set, because the operator chose it.
         if wanted != self.policy && policy() == self.policy && set_policy(wanted) {
             self.policy = wanted;
         }

@@ -161,6 +161,7 @@ impl Server {
         if listeners.contains_key(&key) {
             return Err(ListenError::Served { network, address });
         }
+
         let listener = Listener { cancel: self.cancel.child_token(), tasks: TaskTracker::new() };
         let responder = Responder {
             network,
@@ -172,6 +173,7 @@ impl Server {
             tasks: listener.tasks.clone(),
             cancel: listener.cancel.clone(),
         };
+
         listener.tasks.spawn(udp::serve(udp, responder.clone(), self.udp.sockets()));
         listener.tasks.spawn(tcp::serve(tcp, responder));
         self.tracker.spawn(listener.clone().ended());

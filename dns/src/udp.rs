@@ -74,9 +74,10 @@ impl UdpThread {
     /// Sends an empty datagram to `to` from each socket in a container engine's sandbox.
     pub(crate) fn send_heartbeats(&self, to: SocketAddr) {
         let is_engine = |served: &&Arc<Served>| served.responder.engine.is_some();
-        let all: Vec<_> = self.0.served().values().filter(is_engine).cloned().collect();
-        for served in all {
-            // The rule that receives a heartbeat also drops it, which the kernel reports as an error.
+        let listeners: Vec<_> = self.0.served().values().filter(is_engine).cloned().collect();
+        for served in listeners {
+            // Ignore the error, which only reports that the receiving rule has dropped the
+            // heartbeat.
             let _ = served.socket.send_to(&[], to);
         }
     }
@@ -158,6 +159,7 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<usize> {
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(0),
         received => received?,
     };
+
     for slot in 0..received {
         let Some((query, from)) = batch.query(slot) else { continue };
         match responder.respond(query, from.ip(), Transport::Udp) {
@@ -166,6 +168,7 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<usize> {
             Step::Wait(pending) => answer_later(served, pending, from),
         }
     }
+
     let lost = batch.send(socket);
     if lost > 0 {
         tracing::trace!(lost, "failed to send DNS answers");

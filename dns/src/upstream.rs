@@ -58,6 +58,13 @@ pub(crate) enum Resolved {
     NoServer,
 }
 
+impl Resolved {
+    /// Returns whether a server gave a positive or a negative answer.
+    pub(crate) fn is_answered(&self) -> bool {
+        matches!(self, Self::Reply(reply) if !is_failure(reply))
+    }
+}
+
 /// The servers that a query is forwarded to.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Servers<'a> {
@@ -74,8 +81,8 @@ impl Servers<'_> {
     fn own(self) -> Vec<Target> {
         match self {
             Self::Host => Vec::new(),
-            Self::Chosen(all) => all.iter().copied().map(Target::Host).collect(),
-            Self::Sandbox(all) => all.iter().cloned().map(Target::Sandbox).collect(),
+            Self::Chosen(addresses) => addresses.iter().copied().map(Target::Host).collect(),
+            Self::Sandbox(resolvers) => resolvers.iter().cloned().map(Target::Sandbox).collect(),
         }
     }
 }
@@ -132,6 +139,7 @@ impl Upstream {
                 return Resolved::NoServer;
             }
 
+            // All clients use the same host servers, so identical queries can share one reply.
             let targets = servers.into_iter().map(Target::Host).collect();
             let key =
                 [vec![u8::from(transport == Transport::Tcp)], normalised(&forward.query)].concat();
@@ -172,8 +180,7 @@ impl Upstream {
         let query = probe_query();
         let scope = Scope::Public;
         let forward = Forward { query, limit: usize::MAX, scope, is_parent: false };
-        let resolved = self.ask(&forward, Transport::Udp, targets).await;
-        matches!(resolved, Resolved::Reply(reply) if !is_failure(&reply))
+        self.ask(&forward, Transport::Udp, targets).await.is_answered()
     }
 
     /// Queries the servers in order, starting the next one when a server fails or is slow.

@@ -98,7 +98,9 @@ impl Peer {
 
     /// Records evidence that the agent runs. Returns whether that is a change.
     fn hear(&mut self, now: Instant) -> bool {
-        (self.last_seen, self.last_heard, self.baseline) = (now, now, None);
+        self.last_seen = now;
+        self.last_heard = now;
+        self.baseline = None;
         mem::replace(&mut self.state, State::Running) != State::Running
     }
 
@@ -145,6 +147,7 @@ impl Detector {
             self.add_relayed(node, now);
         }
         let Some(peer) = self.peers.get_mut(&node) else { return false };
+
         let was_alive = peer.is_alive();
         match peer.state {
             State::Running | State::Stopped => {}
@@ -341,7 +344,8 @@ impl Reports {
             self.highest = self.highest.max(beat);
         } else if beat > self.highest {
             self.confirmed = self.confirmed.max(self.highest);
-            (self.highest, self.by) = (beat, Some(by));
+            self.highest = beat;
+            self.by = Some(by);
         } else {
             self.confirmed = self.confirmed.max(beat);
         }

@@ -85,6 +85,7 @@ fn store(body: &[u8]) -> Vec<u8> {
     let mut frame = Vec::with_capacity(STORED_HEAD_BYTES + body.len());
     frame.extend(STORED);
     frame.extend(length.to_le_bytes());
+    // The block header has the length, two zero bits for a raw block, and the last-block flag.
     frame.extend(&(length << 3 | 1).to_le_bytes()[..3]);
     frame.extend_from_slice(body);
     frame

@@ -72,6 +72,7 @@ impl Rules {
         if !self.strict_expiry && known.is_listed(peer.node) {
             return Ok(Grounds::Listed);
         }
+
         let signers = peer.signers.filter(|signers| !known.is_retired(signers.authority));
         let signers = signers.ok_or(Denial::UntrustedAuthority)?;
         if let Some(issuer) = signers.issuer
@@ -110,6 +111,7 @@ impl Rules {
             .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
         let mut replaces: Vec<_> = replaces.collect();
 
+        // Sign a listed entry again if its node was renamed, or if all of its signers are outgoing.
         let mut due = Vec::new();
         for (entry, mut signers) in known.list().current() {
             match entry {
@@ -127,6 +129,7 @@ impl Rules {
             }
         }
 
+        // The remaining members and CA replacements are not listed yet.
         due.extend(names.into_iter().map(|(node, name)| Entry::Member { node, name, revision: 0 }));
         due.extend(
             replaces.into_iter().map(|replace| Entry::Succession { replace: replace.clone() }),

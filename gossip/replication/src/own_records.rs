@@ -210,12 +210,14 @@ impl OwnRecords {
             None => tombstone(ver),
         };
         self.clock.tick();
+
         if let Some(old) = self.records.remove(&key) {
             self.total.remove(old.ver);
         }
         if record.is_some() {
             self.total.add(ver);
         }
+
         let text: Arc<str> = key.to_string().into();
         let value: Arc<str> = sign(&text, &value, self.total, &*self.signer).into();
         if let Some(record) = record {

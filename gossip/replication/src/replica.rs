@@ -105,9 +105,10 @@ impl Replica {
         from: NodeId,
         limit: usize,
     ) -> Vec<NodeDelta> {
-        // Older agents list several incarnations of a node, with the newest last.
+        // Older agents list several incarnations of a node, so keep the last, which is the newest.
         let theirs: BTreeMap<_, _> =
             digest.iter().map(|summary| (summary.incarnation.node, summary)).collect();
+
         let mut left = limit;
         let mut delta = Vec::new();
         let nodes = self.nodes.range(from..).chain(self.nodes.range(..from));

@@ -252,6 +252,7 @@ impl Replicator {
             tracing::warn!("cannot announce shutdown to peers: no node record has been published");
             return;
         };
+
         let written = self.own.write(vec![(Key::Node, Some(Record::Node(node)))]).written;
         self.apply_local(&written, now);
         let receivers = self.receivers(&written);
@@ -443,6 +444,7 @@ impl Replicator {
         if self.view.dirty.is_empty() && has_same_lists {
             return;
         }
+
         let mut changed = !has_same_lists;
         for node in std::mem::take(&mut self.view.dirty) {
             changed |= self.refresh_member(node);
@@ -474,7 +476,8 @@ impl Replicator {
             replace_member(Arc::make_mut(current), &mut self.counters, node, shown);
         }
 
-        // A peer is dirty whenever it enters or leaves this set.
+        // Updating `stopped` here is enough, because a peer is dirty whenever it enters or leaves
+        // it.
         let is_stopped = is_alive && !self.detector.is_running(node);
         if is_stopped == current.stopped.contains(&node) {
             return differs;

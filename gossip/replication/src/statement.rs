@@ -127,9 +127,8 @@ impl Statements {
         if self.by_id.contains_key(&id) {
             return Some(false);
         }
-        let by = statement.by;
-        if self.is_void(by) {
-            // The current CA has re-signed the statements that it knew of.
+        if self.is_void(statement.by) {
+            // Do not apply it. The current CA has re-signed the statements that should survive.
             return self.add_void(statement, signer);
         }
         let signed = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
@@ -137,62 +136,81 @@ impl Statements {
             return Some(false);
         }
 
-        let issuer = by.and_then(|node| self.issuers.get(&node));
-        let successor = by.and_then(|node| self.authorities.get(&node));
-        let certificate = issuer.map(|issuer| issuer.certificate.as_str());
-        let certificate =
-            certificate.or_else(|| successor.map(|successor| successor.certificate.as_str()));
-        let is_known = by.is_none_or(|node| certificate.is_some() || signer.trusts(node));
-        if !is_known || !signer.is_decided(&statement, certificate) {
+        if !self.has_valid_signature(&statement, signer) {
             return None;
         }
 
-        let by_issuer = issuer.is_some();
         if let Some(signed) = signed {
             self.list.insert(signed);
             self.forget_confirmed();
             return Some(true);
         }
 
-        match statement.decision() {
-            Some(Decision::Remove { node, .. })
-                if by_issuer && self.issuers.contains_key(&node) =>
-            {
-                return None;
-            }
-            Some(Decision::Remove { node, name, successor }) => {
-                self.apply_removal(node, name, successor);
-            }
-            _ if by_issuer => return None,
-            Some(Decision::Appoint { node, name, certificate }) => {
+        let decision = statement.decision();
+        if !self.may_decide(statement.by, decision.as_ref()) {
+            return None;
+        }
+
+        // Store an unrecognised decision too, so that it reaches the peers that understand it.
+        if let Some(decision) = decision {
+            self.apply_decision(decision, statement.by);
+        }
+        self.by_id.insert(id, statement);
+        Some(true)
+    }
+
+    /// Returns whether a known CA or issuer has signed `statement`.
+    fn has_valid_signature(&self, statement: &Statement, signer: &dyn Signer) -> bool {
+        let Some(by) = statement.by else { return signer.is_decided(statement, None) };
+
+        if let Some(issuer) = self.issuers.get(&by) {
+            signer.is_decided(statement, Some(issuer.certificate.as_str()))
+        } else if let Some(authority) = self.authorities.get(&by) {
+            signer.is_decided(statement, Some(authority.certificate.as_str()))
+        } else {
+            signer.trusts(by) && signer.is_decided(statement, None)
+        }
+    }
+
+    /// Returns whether the signer `by` has the right to make `decision`. An issuer may only remove
+    /// nodes that are not issuers. A CA may decide anything but its own retirement.
+    fn may_decide(&self, by: Option<NodeId>, decision: Option<&Decision>) -> bool {
+        let is_issuer = by.is_some_and(|node| self.issuers.contains_key(&node));
+        match decision {
+            Some(Decision::Remove { node, .. }) if is_issuer => !self.issuers.contains_key(node),
+            _ if is_issuer => false,
+            Some(Decision::Retire { authority }) => *authority != by,
+            _ => true,
+        }
+    }
+
+    fn apply_decision(&mut self, decision: Decision, by: Option<NodeId>) {
+        match decision {
+            Decision::Remove { node, name, successor } => self.apply_removal(node, name, successor),
+            Decision::Appoint { node, name, certificate } => {
                 self.appointed.insert(node, certificate.clone());
                 // A new CA re-signs existing appointments, so prefer the certificate from the later
                 // CA.
-                let is_older = |known: &Appointment| self.rank(known.by) > self.rank(by);
+                let is_from_later_ca = |known: &Appointment| self.rank(known.by) > self.rank(by);
                 if !self.dismissed.contains_key(&node)
-                    && !self.issuers.get(&node).is_some_and(is_older)
+                    && !self.issuers.get(&node).is_some_and(is_from_later_ca)
                 {
                     self.issuers.insert(node, Appointment { name, certificate, by });
                 }
             }
-            Some(Decision::Dismiss { node, certified }) => {
+            Decision::Dismiss { node, certified } => {
                 self.issuers.remove(&node);
                 self.dismissed.insert(node, certified);
                 self.drop_signer(Some(node));
             }
-            Some(Decision::Replace { authority, certificate }) => {
+            Decision::Replace { authority, certificate } => {
                 self.authorities.insert(authority, Successor { before: by, certificate });
             }
-            Some(Decision::Retire { authority }) if authority == by => return None,
-            Some(Decision::Retire { authority }) => {
+            Decision::Retire { authority } => {
                 self.retired.insert(authority);
                 self.drop_signer(authority);
             }
-            None => {}
         }
-
-        self.by_id.insert(id, statement);
-        Some(true)
     }
 
     fn is_obsolete(&self, signed: &Signed) -> bool {
@@ -209,7 +227,8 @@ impl Statements {
                 Some(true) => learnt.new.push(statement.clone()),
                 Some(false) => {}
                 None => {
-                    // An entry can arrive before its signer's appointment. It is then fetched again.
+                    // Do not count an entry as forged. It may have arrived before its signer's
+                    // appointment, and is then fetched again.
                     learnt.forged += u64::from(statement.entry().is_none());
                     failed += 1;
                     if failed == MAX_FAILURES {
@@ -242,15 +261,16 @@ impl Statements {
         waiting.extend(self.list.current().filter_map(|(entry, _)| unwrap(entry.clone())));
         waiting.retain(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
 
+        // One replacement can introduce the signer of another, so repeat until a pass adds none.
         loop {
             let before = new.len();
-            waiting.retain(|replace| {
-                let added = self.add(replace.clone(), signer);
-                if added == Some(true) {
-                    new.push(replace.clone());
+            for replace in std::mem::take(&mut waiting) {
+                match self.add(replace.clone(), signer) {
+                    Some(true) => new.push(replace),
+                    Some(false) => {}
+                    None => waiting.push(replace),
                 }
-                added.is_none()
-            });
+            }
             if new.len() == before {
                 return new;
             }
@@ -266,8 +286,8 @@ impl Statements {
 
     /// Returns the key ID and certificate of the CA that replaced `authority`, if any.
     pub fn successor_of(&self, authority: Option<NodeId>) -> Option<(NodeId, &str)> {
-        let mut all = self.authorities.iter();
-        let (key, successor) = all.find(|(_, successor)| successor.before == authority)?;
+        let (key, successor) =
+            self.authorities.iter().find(|(_, successor)| successor.before == authority)?;
         Some((*key, &successor.certificate))
     }
 
@@ -279,6 +299,8 @@ impl Statements {
     /// Returns all decisions in dependency order, so that a receiver learns each signer before it
     /// verifies that signer's statements.
     pub fn iter(&self) -> impl Iterator<Item = &Statement> {
+        // CA replacements come first, oldest first, then the CAs' other decisions, then the
+        // issuers'.
         let place = |statement: &&Statement| {
             let by_issuer = statement.by.is_some_and(|node| self.issuers.contains_key(&node));
             let replaces = matches!(statement.decision(), Some(Decision::Replace { .. }));
@@ -363,10 +385,15 @@ impl Statements {
     pub(crate) fn answer(&self, theirs: &Exchange) -> Vec<Exchange> {
         match theirs {
             Exchange::Digest { count, sum, list } => {
-                let decisions = (*count, *sum) != (self.by_id.len(), self.sum());
-                let entries = list.is_some() && *list != self.list.digest();
-                let listed = || Exchange::Listed(self.list.iter().map(|one| one.id).collect());
-                decisions.then(|| self.known()).into_iter().chain(entries.then(listed)).collect()
+                let mut responses = Vec::new();
+                if *count != self.by_id.len() || *sum != self.sum() {
+                    responses.push(self.known());
+                }
+                if list.is_some() && *list != self.list.digest() {
+                    responses
+                        .push(Exchange::Listed(self.list.iter().map(|signed| signed.id).collect()));
+                }
+                responses
             }
             Exchange::Known(ids) => {
                 let mut answer = messages(self.iter(), ids);

@@ -1,3 +1,4 @@
+//! Merges the values of one node, and selects those that a peer lacks.
 use std::{
     collections::{BTreeMap, btree_map},
     net::{Ipv4Addr, SocketAddr},
@@ -123,11 +124,14 @@ impl NodeRecords {
             let header = peek(&value.text);
             return ApplyResult { changed: self.set(value, header, now), forged: 0 };
         }
+
         let (ver, changed) = match self.apply_signed(value, signer, now) {
             Ok(applied) => applied,
             Err(Unverified::Early) => return ApplyResult::default(),
             Err(Unverified::Forged) => return ApplyResult { changed: false, forged: 1 },
         };
+
+        // Advance the version only without a gap, so that anti-entropy still fetches a lost push.
         if incarnation_of(ver) == self.number && version_of(ver) == self.version + 1 {
             self.version += 1;
         }
@@ -152,11 +156,14 @@ impl NodeRecords {
         }
 
         if self.key.is_none() {
-            // Older agents send a renewed certificate after the records that were written before it.
+            // Look ahead for the key, because older agents send a renewed certificate after the
+            // records that were written before it.
             let certificate = delta.values.iter().find(|value| &*value.key == CERTIFICATE_KEY);
             self.key = certificate.and_then(|value| self.verify(value, signer).ok());
         }
 
+        // Stop advancing the version at the first value that cannot be verified yet, so that peers
+        // send it again.
         let mut last = 0;
         let mut has_gap = false;
         for value in delta.values {
@@ -229,7 +236,8 @@ impl NodeRecords {
         let certificate = decode_certificate(&value.text).ok_or(Unverified::Forged)?;
         match signer.key_of(self.node, &certificate) {
             Some(key) => check(key),
-            // A known writer can renew with a new CA before this node has learnt of that CA.
+            // A known writer can renew with a new CA before this node has learnt of that CA. If the
+            // known key has signed the value, it is therefore early rather than forged.
             None => check(self.key.ok_or(Unverified::Forged)?).and(Err(Unverified::Early)),
         }
     }
@@ -289,6 +297,8 @@ impl NodeRecords {
         changed | self.retain(|_, entry| entry.version > 0 || entry.ver >= complete_to)
     }
 
+    /// Stores `value` unless it is outdated or exceeds the quota. Returns whether the visible
+    /// records changed.
     fn set(&mut self, value: Value, header: Header, now: Instant) -> bool {
         let Value { key, text, version, tombstone } = value;
         let ver = header.ver;
@@ -349,7 +359,7 @@ impl NodeRecords {
     /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
         // Release 0.1.0 signs running totals at startup, so any prefix of its first writes looks
-        // complete. It writes the node record last.
+        // complete. Wait for the node record too, which it writes last.
         if !self.is_complete() || self.entries.get(NODE_KEY).is_some_and(|node| node.version == 0) {
             return false;
         }
@@ -428,20 +438,18 @@ impl NodeRecords {
         }
 
         let dropped_to = self.unsigned.dropped_to;
-        let missed =
+        // A peer that has missed collected tombstones must start again from version zero.
+        let missed_tombstones =
             known < dropped_to && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
-        let from = if missed { 0 } else { known };
-        let lacking = from + 1..=self.version;
-        let mut missing: Vec<_> =
-            self.entries.iter().filter(|(_, entry)| lacking.contains(&entry.version)).collect();
-        missing.sort_unstable_by_key(|(_, entry)| entry.version);
-        // A faulty writer can reuse a write number, but peers reject a delta that repeats a version.
-        missing.dedup_by_key(|(_, entry)| entry.version);
+        let from = if missed_tombstones { 0 } else { known };
+        let missing = self.entries_after(from);
 
-        let needs_certificate =
-            from == 0 && missing.first().is_some_and(|(key, _)| &***key != CERTIFICATE_KEY);
-        let first = missing.first().map_or(0, |(_, entry)| entry.version);
-        let certificate = self.leading_certificate().filter(|_| needs_certificate && first > 1);
+        // A peer that starts from zero needs the certificate before it can verify other values.
+        let needs_certificate = from == 0
+            && missing
+                .first()
+                .is_some_and(|&(key, entry)| &**key != CERTIFICATE_KEY && entry.version > 1);
+        let certificate = if needs_certificate { self.leading_certificate() } else { None };
         *left = left.saturating_sub(
             NODE_DELTA_BYTES + certificate.as_ref().map_or(0, Value::encoded_bytes),
         );
@@ -462,6 +470,18 @@ impl NodeRecords {
 
         values.splice(..0, certificate);
         Some(NodeDelta { incarnation: ours.incarnation, dropped_to, from, to, values })
+    }
+
+    /// Returns the entries after version `from` that have no gap before them, in version order.
+    fn entries_after(&self, from: u64) -> Vec<(&Arc<str>, &Entry)> {
+        let versions = from + 1..=self.version;
+        let mut entries: Vec<_> =
+            self.entries.iter().filter(|(_, entry)| versions.contains(&entry.version)).collect();
+        entries.sort_unstable_by_key(|(_, entry)| entry.version);
+
+        // Drop the versions that a faulty writer has reused, or peers would reject the whole delta.
+        entries.dedup_by_key(|(_, entry)| entry.version);
+        entries
     }
 
     /// Returns a copy of the certificate to send ahead of the values that were written before its

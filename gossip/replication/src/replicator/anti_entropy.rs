@@ -24,61 +24,80 @@ impl Replicator {
                 self.counters.rejected += 1;
                 self.send(from, Kind::Gossip, &Sync::BadCluster.encode());
             }
-            Sync::DigestHash(digest_hash) => {
-                let (summaries, differ) = digest_hash.compare(&self.recent_digest(now));
-                self.note_digest(from, &summaries, now);
-                let is_free = self.syn_sent.len() < EXCHANGES && !self.syn_sent.contains(&from);
-                if differ != Groups::NONE && is_free {
-                    self.syn_sent.insert(from);
-                    let syn = self.syn(differ);
-                    self.send(from, Kind::Gossip, &syn.encode());
-                }
-            }
-            Sync::Syn { groups, digest, .. } => {
-                let is_first = self.inbound_syncs.insert(from);
-                self.note_digest(from, &digest, now);
-                let ours = self.digest(groups);
-
-                // A sender that omits itself from its digest is running the stale-state check and
-                // is waiting for its own records, so send those first.
-                let waits = groups.contain(from)
-                    && !digest.iter().any(|summary| summary.incarnation.node == from);
-                let room = ANSWER_BYTES.saturating_sub(ours.len() * SUMMARY_BYTES).min(DELTA_BYTES);
-                let delta = self.delta(groups, &digest, waits.then_some(from), room);
-                let answer = Sync::SynAck { groups, digest: ours, delta };
-                self.send(from, Kind::Gossip, &answer.encode());
-
-                // The sender may be the only reachable peer, so run the stale-state check with it.
-                if is_first && self.stale_check.is_some() {
-                    self.send(from, Kind::Gossip, &self.syn(Groups::ALL).encode());
-                }
-            }
+            Sync::DigestHash(digest_hash) => self.on_digest_hash(from, &digest_hash, now),
+            Sync::Syn { groups, digest, .. } => self.on_syn(from, groups, &digest, now),
             Sync::SynAck { groups, digest, delta } => {
-                let own = self.config.node;
-                // A peer that has forgotten this node still lists it, but has no records to send.
-                let has_records = |summary: &Summary| {
-                    summary.incarnation.node == own && summary.dropped_to < summary.version
-                };
-                let is_known = !groups.contain(own) || digest.iter().any(has_records);
-                let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
-
-                self.note_digest(from, &digest, now);
-                self.apply(from, delta, now);
-                // End the stale-state check only if the peer sent this node's records or has none.
-                // A response to a SYN from the previous run omits the records and proves nothing.
-                if has_own_records || !is_known {
-                    self.finish_stale_check();
-                }
-
-                let delta = self.delta(groups, &digest, None, DELTA_BYTES);
-                if !delta.is_empty() {
-                    self.send(from, Kind::Gossip, &Sync::Ack { delta }.encode());
-                }
+                self.on_syn_ack(from, groups, &digest, delta, now)
             }
             Sync::Ack { delta } => self.apply(from, delta, now),
             Sync::BadCluster => {
                 tracing::debug!(%from, "peer rejected the exchange: cluster ID mismatch")
             }
+        }
+    }
+
+    /// Starts an exchange for the groups whose hashes differ, within this round's limit.
+    fn on_digest_hash(&mut self, from: NodeId, digest_hash: &DigestHash, now: Instant) {
+        let (summaries, differing) = digest_hash.compare(&self.recent_digest(now));
+        self.note_digest(from, &summaries, now);
+
+        let may_start = self.syn_sent.len() < EXCHANGES && !self.syn_sent.contains(&from);
+        if differing != Groups::NONE && may_start {
+            self.syn_sent.insert(from);
+            let syn = self.syn(differing);
+            self.send(from, Kind::Gossip, &syn.encode());
+        }
+    }
+
+    /// Responds with the local digest and the values that the peer lacks.
+    fn on_syn(&mut self, from: NodeId, groups: Groups, digest: &[Summary], now: Instant) {
+        let is_first = self.inbound_syncs.insert(from);
+        self.note_digest(from, digest, now);
+        let ours = self.digest(groups);
+
+        // A sender that omits itself from its digest is running the stale-state check and
+        // is waiting for its own records, so send those first.
+        let waits =
+            groups.contain(from) && !digest.iter().any(|summary| summary.incarnation.node == from);
+        let room = ANSWER_BYTES.saturating_sub(ours.len() * SUMMARY_BYTES).min(DELTA_BYTES);
+        let delta = self.delta(groups, digest, waits.then_some(from), room);
+        let answer = Sync::SynAck { groups, digest: ours, delta };
+        self.send(from, Kind::Gossip, &answer.encode());
+
+        // The sender may be the only reachable peer, so run the stale-state check with it.
+        if is_first && self.stale_check.is_some() {
+            self.send(from, Kind::Gossip, &self.syn(Groups::ALL).encode());
+        }
+    }
+
+    /// Applies the peer's values, and ends the exchange with those that the peer lacks.
+    fn on_syn_ack(
+        &mut self,
+        from: NodeId,
+        groups: Groups,
+        digest: &[Summary],
+        delta: Vec<NodeDelta>,
+        now: Instant,
+    ) {
+        let own = self.config.node;
+        // Check the versions too, because a peer that has forgotten this node still lists it.
+        let has_records = |summary: &Summary| {
+            summary.incarnation.node == own && summary.dropped_to < summary.version
+        };
+        let is_known = !groups.contain(own) || digest.iter().any(has_records);
+        let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
+
+        self.note_digest(from, digest, now);
+        self.apply(from, delta, now);
+        // End the stale-state check only if the peer sent this node's records or has none.
+        // A response to a SYN from the previous run omits the records and proves nothing.
+        if has_own_records || !is_known {
+            self.finish_stale_check();
+        }
+
+        let delta = self.delta(groups, digest, None, DELTA_BYTES);
+        if !delta.is_empty() {
+            self.send(from, Kind::Gossip, &Sync::Ack { delta }.encode());
         }
     }
 
@@ -265,7 +284,9 @@ impl Replicator {
         let silence = self.config.timing.ping_after();
         let silent: BTreeSet<_> = self.detector.silent(silence, now).collect_tree();
         let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
-        inbound_syncs.retain(|_| is_idle);
+        if !is_idle {
+            inbound_syncs.clear();
+        }
         let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
         let responsive: Vec<_> = running.iter().filter(|node| !is_left_out(node)).collect();
 

@@ -29,7 +29,8 @@ impl Statements {
         (!self.is_confirmed(node)).then_some(entry)
     }
 
-    /// Adds a statement from this node's disk. An undone removal was verified when it arrived.
+    /// Adds a statement from this node's disk. An undone removal is not verified again, because
+    /// that was done when it arrived.
     pub(crate) fn restore(&mut self, statement: Statement, signer: &dyn Signer) -> Option<bool> {
         if self.is_void(statement.by) {
             return Some(self.record_undone(statement));
@@ -44,11 +45,17 @@ impl Statements {
             statement.decision(),
             Some(Decision::Dismiss { .. } | Decision::Retire { .. })
         );
-        let own = self.by_id.values().filter(|one| revokes && one.by == statement.by);
-        let removals = own.filter(|one| removed_node(one).is_some()).cloned();
-        let mut all: Vec<_> = removals.take(MAX_STATEMENTS_PER_MESSAGE - 1).collect();
-        all.push(statement);
-        all
+        if !revokes {
+            return vec![statement];
+        }
+
+        let upheld = self
+            .by_id
+            .values()
+            .filter(|known| known.by == statement.by && removed_node(known).is_some());
+        let mut batch: Vec<_> = upheld.take(MAX_STATEMENTS_PER_MESSAGE - 1).cloned().collect();
+        batch.push(statement);
+        batch
     }
 
     /// Returns whether `signer` is a retired CA or a dismissed issuer.
@@ -63,8 +70,9 @@ impl Statements {
         // Two issuers can remove a node concurrently. Choose the lowest node ID so that all members
         // agree on the successor.
         let known = self.successors.get(&node).copied();
-        let first = successor.into_iter().chain(known).min();
-        self.successors.extend(first.map(|first| (node, first)));
+        if let Some(lowest) = successor.into_iter().chain(known).min() {
+            self.successors.insert(node, lowest);
+        }
     }
 
     /// Drops the statements of `signer`, and derives the removals from the others.
@@ -73,6 +81,7 @@ impl Statements {
         let dropped: Vec<_> = dropped.cloned().collect();
         self.by_id.retain(|_, statement| statement.by != signer);
         self.list.drop_signer(signer);
+
         self.removed.clear();
         self.successors.clear();
         for decision in self.by_id.values().filter_map(Statement::decision).collect::<Vec<_>>() {
@@ -80,6 +89,7 @@ impl Statements {
                 self.apply_removal(node, name, successor);
             }
         }
+
         for statement in dropped {
             self.record_undone(statement);
         }

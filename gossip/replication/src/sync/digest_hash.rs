@@ -59,18 +59,27 @@ impl DigestHash {
     /// members, reconstructed for the matching groups, and the set of groups that differ.
     pub(crate) fn compare(&self, digest: &[Summary]) -> (Vec<Summary>, Groups) {
         let ours = Self::of(digest, self.salt);
-        let differ =
-            ours.groups.iter().zip(&self.groups).map(|(ours, theirs)| ours.sum != theirs.sum);
-        let differ = Groups(differ.rev().fold(0, |bits, differs| bits << 1 | u32::from(differs)));
+        let mut differing = Groups::NONE;
+        for (index, (ours, theirs)) in ours.groups.iter().zip(&self.groups).enumerate() {
+            if ours.sum != theirs.sum {
+                differing.0 |= 1 << index;
+            }
+        }
+
+        // A matching group has the same live members on both sides, so its heartbeats pair up with
+        // the local summaries in order.
         let mut beats: Vec<_> = self.groups.iter().map(|group| group.beats.iter()).collect();
-        let same = digest
-            .iter()
-            .filter(|ours| ours.heartbeat > 0 && !differ.contain(ours.incarnation.node));
-        let summaries = same.filter_map(|ours| {
-            let low = *beats[group_of(ours.incarnation.node)].next()?;
-            Some(Summary { heartbeat: nearest(ours.heartbeat, low), ..*ours })
-        });
-        (summaries.collect(), differ)
+        let mut summaries = Vec::new();
+        for summary in digest {
+            let node = summary.incarnation.node;
+            if summary.heartbeat > 0
+                && !differing.contain(node)
+                && let Some(&low) = beats[group_of(node)].next()
+            {
+                summaries.push(Summary { heartbeat: nearest(summary.heartbeat, low), ..*summary });
+            }
+        }
+        (summaries, differing)
     }
 }
 

@@ -134,6 +134,7 @@ pub(crate) fn free_in(
 ) -> usize {
     let Some((first, last)) = local.layout.ends(family, index) else { return 0 };
     let size = local.layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
+
     // The block owner may exclude any address from a delegation, so these sets can overlap. Count
     // each address once.
     let unusable = local.layout.unusable_in(family, index);
@@ -142,6 +143,7 @@ pub(crate) fn free_in(
     let leased = own.leases.range(first..=last).map(|(ip, _)| ip).filter(is_ours);
     let quarantined = own.quarantined(first..=last, clock).map(|(ip, _)| ip).filter(is_ours);
     let quarantined = quarantined.filter(|ip| !own.leases.contains_key(*ip));
+
     size - unusable.len() - transferred.count() - leased.count() - quarantined.count()
 }
 
@@ -224,6 +226,7 @@ fn choose(
     if desired == 0 {
         return Vec::new();
     }
+
     let order = local.layout.lenders_for(own.node);
     let revoked = |lender: &NodeId| local.view.revoked.contains(lender);
     let order: Vec<NodeId> = order.into_iter().filter(|lender| !revoked(lender)).collect();
@@ -237,6 +240,7 @@ fn choose(
             OwnerSupply { lender, free, spare }
         })
         .collect();
+
     // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
     // blocks for them.
     let spare: usize = supply.iter().map(|supply| supply.spare).sum();
@@ -246,16 +250,18 @@ fn choose(
 
     let mut chosen = Vec::new();
     for number in 0..desired {
-        let spare = supply.iter().position(|supply| supply.spare > 0);
-        let any = || supply.iter().position(|supply| supply.free > 0);
-        let place = spare.or_else(|| if number < needed { any() } else { None });
+        let is_needed = number < needed;
+        let mut place = supply.iter().position(|owner| owner.spare > 0);
+        if place.is_none() && is_needed {
+            place = supply.iter().position(|owner| owner.free > 0);
+        }
         match place {
             Some(place) => {
                 supply[place].free -= 1;
                 supply[place].spare = supply[place].spare.saturating_sub(1);
                 chosen.push(supply[place].lender);
             }
-            None if number < needed => chosen.extend(fallback),
+            None if is_needed => chosen.extend(fallback),
             None => break,
         }
     }
@@ -265,6 +271,7 @@ fn choose(
 struct OwnerSupply {
     lender: NodeId,
     free: usize,
+    /// The free blocks that remain after the other nodes' requests.
     spare: usize,
 }
 

@@ -3,7 +3,7 @@
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr};
 
-use weft_model::{BlockIndex, CollectTree as _, Family, Unit};
+use weft_model::{CollectTree as _, Family, Unit};
 
 use crate::{
     demand::{self, Demand, Requests},
@@ -14,13 +14,14 @@ use crate::{
 /// Ends the holds whose block owner has delegated the unit again. This happens only after an
 /// operator has removed this node from the cluster.
 pub(crate) fn fenced(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
-    let taken = |unit: Unit, seq: u64| {
-        let moved =
-            |loan: &weft_model::Loan| loan.seq > seq || (loan.seq == seq && loan.to != own.node);
-        local.loan(unit).is_some_and(moved)
-    };
-    let lost = own.holds.held.iter().filter(|(unit, hold)| taken(**unit, hold.seq));
-    lost.map(|(&unit, _)| Transition::End { unit }).collect()
+    let mut ends = Vec::new();
+    for (&unit, hold) in &own.holds.held {
+        let Some(loan) = local.loan(unit) else { continue };
+        if loan.seq > hold.seq || (loan.seq == hold.seq && loan.to != own.node) {
+            ends.push(Transition::End { unit });
+        }
+    }
+    ends
 }
 
 /// Starts a hold for each delegation to this node that it has neither accepted nor released yet.
@@ -87,7 +88,7 @@ fn single_returns(
     clock: &Clock<'_>,
 ) -> Vec<Transition> {
     let wanted = LazyCell::new(|| wanted_elsewhere(local, own));
-    let over = |ip: &IpAddr| {
+    let is_unneeded = |ip: &IpAddr| {
         let quarantined = own.is_quarantined(*ip, clock);
         !own.leases.contains_key(ip)
             && !requests.contains_fixed(*ip)
@@ -98,9 +99,10 @@ fn single_returns(
         Unit::Address(ip) => Some(*ip),
         Unit::Block(..) => None,
     });
-    singles.filter(over).map(|ip| Transition::End { unit: Unit::Address(ip) }).collect()
+    singles.filter(is_unneeded).map(|ip| Transition::End { unit: Unit::Address(ip) }).collect()
 }
 
+/// Gives back the empty blocks that another node needs urgently, or that this node can spare.
 fn block_returns(
     local: &LocalView<'_>,
     own: &State,
@@ -110,49 +112,79 @@ fn block_returns(
 ) -> Vec<Transition> {
     let mut demand = Demand::of(local, own, requests, clock, family);
     let shortage = LazyCell::new(|| local.urgent_shortage(family));
-    let mut returns = Vec::new();
+    let scarcity = LazyCell::new(|| local.scarcity(family));
 
-    // A block returned to an unreachable owner would be unusable until that owner is back.
-    let can_take = |index: BlockIndex| {
-        let lender = local.layout.lender(Unit::Block(family, index));
-        lender.is_some_and(|lender| local.is_reachable(lender))
-    };
-    let ends = |index| {
-        local.layout.ends(family, index).expect("a block with an owner is within the layout")
-    };
-    let quarantined_since = |index| {
-        let (first, last) = ends(index);
-        own.quarantined(first..=last, clock).map(|(_, since)| *since).max()
-    };
-    let mut blocks: Vec<_> = own.blocks(family).filter(|(index, _)| can_take(*index)).collect();
-    let has_predecessor = |index| {
-        let (first, last) = ends(index);
-        own.memory.range(first..=last).any(|(_, memory)| memory.predecessor().is_some())
-    };
-    blocks.sort_by_cached_key(|(index, _)| (quarantined_since(*index), has_predecessor(*index)));
-    let mut scarcity = None;
-    for (index, hold) in blocks {
-        let (first, last) = ends(index);
-        if own.leases.range(first..=last).next().is_some() {
-            continue;
-        }
-        let unit = Unit::Block(family, index);
-        let mut quarantined = own.quarantined(first..=last, clock).map(|(ip, _)| ip);
-        let is_quiet = quarantined.all(|ip| hold.transferred.contains(ip));
-        let free = demand::free_in(local, own, clock, (family, index), hold);
-        let needed_here = demand.pending > demand.free - free;
-        let in_reserve = free > 0 && demand.free - free < demand.pending + demand.reserve;
-        let unused = is_quiet && clock.idle_for(unit) >= clock.idle;
+    let mut returns = Vec::new();
+    for block in empty_blocks(local, own, clock, family) {
+        let free_without = demand.free - block.free;
+
         // Cut the quarantine short if an endpoint on any node would otherwise get no address.
-        let needed_there = !needed_here && returns.len() < *shortage;
-        let mut is_scarce =
-            || returns.len() < *scarcity.get_or_insert_with(|| local.scarcity(family));
-        if needed_there || (unused && !in_reserve && (!has_predecessor(index) || is_scarce())) {
-            demand.free -= free;
-            returns.push(Transition::End { unit });
+        let is_needed_here = free_without < demand.pending;
+        let is_needed_elsewhere = !is_needed_here && returns.len() < *shortage;
+
+        let is_in_reserve = block.free > 0 && free_without < demand.pending + demand.reserve;
+        let is_spare = block.is_idle && !is_in_reserve;
+
+        // Keep a spare block for its remembered addresses, unless the owners are short of blocks.
+        if is_needed_elsewhere
+            || (is_spare && (!block.has_predecessor || returns.len() < *scarcity))
+        {
+            demand.free = free_without;
+            returns.push(Transition::End { unit: block.unit });
         }
     }
     returns
+}
+
+/// A held block without leases.
+struct EmptyBlock {
+    unit: Unit,
+    /// The number of addresses that are available for dynamic allocation.
+    free: usize,
+    /// The latest release of an address that is still quarantined.
+    last_release: Option<u64>,
+    has_predecessor: bool,
+    /// Whether the idle timeout and all quarantines have passed.
+    is_idle: bool,
+}
+
+/// Lists the blocks that could be given back, starting with those that would be missed least.
+fn empty_blocks(
+    local: &LocalView<'_>,
+    own: &State,
+    clock: &Clock<'_>,
+    family: Family,
+) -> Vec<EmptyBlock> {
+    let mut blocks = Vec::new();
+    for (index, hold) in own.blocks(family) {
+        // Keep the block of an unreachable owner, or it would be unusable until that owner is back.
+        let unit = Unit::Block(family, index);
+        if !local.layout.lender(unit).is_some_and(|lender| local.is_reachable(lender)) {
+            continue;
+        }
+
+        let (first, last) =
+            local.layout.ends(family, index).expect("a block with an owner is within the layout");
+        if own.leases.range(first..=last).next().is_some() {
+            continue;
+        }
+
+        let has_quarantine =
+            own.quarantined(first..=last, clock).any(|(ip, _)| !hold.transferred.contains(ip));
+        blocks.push(EmptyBlock {
+            unit,
+            free: demand::free_in(local, own, clock, (family, index), hold),
+            last_release: own.quarantined(first..=last, clock).map(|(_, since)| *since).max(),
+            has_predecessor: own
+                .memory
+                .range(first..=last)
+                .any(|(_, memory)| memory.predecessor().is_some()),
+            is_idle: !has_quarantine && clock.idle_for(unit) >= clock.idle,
+        });
+    }
+
+    blocks.sort_by_key(|block| (block.last_release, block.has_predecessor));
+    blocks
 }
 
 /// Returns the fixed addresses that other live nodes have requested but not yet received.

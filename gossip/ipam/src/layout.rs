@@ -155,11 +155,13 @@ impl<'a> Layout<'a> {
         let Some(blocks) = self.blocks(family) else { return 0 };
         let lenders = self.lenders();
         let count = blocks.count as usize;
+
+        // Blocks are dealt to the owners in turn. A successor has several places in that order.
         let places = lenders.iter().enumerate().filter(|(_, other)| **other == lender);
-        let all: usize =
+        let owned: usize =
             places.map(|(place, _)| count.saturating_sub(place).div_ceil(lenders.len())).sum();
         let unusable = self.unusable_blocks(family).into_iter();
-        all - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(lender)).count()
+        owned - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(lender)).count()
     }
 
     /// Returns the number of addresses in the subnet of `family`, or 0 if there is no such subnet.

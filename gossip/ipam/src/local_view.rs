@@ -64,7 +64,7 @@ impl<'a> LocalView<'a> {
     /// Returns the nodes whose own hold records cover `ip`.
     pub(crate) fn holders_of(&self, ip: IpAddr) -> impl Iterator<Item = NodeId> {
         let block = self.layout.block_of(ip);
-        let has = move |record: &HoldRecord| {
+        let covers_ip = move |record: &HoldRecord| {
             let of_block = block.and_then(|block| record.held.get(&block));
             record.held.contains_key(&Unit::Address(ip))
                 || of_block.is_some_and(|hold| !hold.transferred.contains(&ip))
@@ -73,8 +73,11 @@ impl<'a> LocalView<'a> {
         let others = self.view.holds.iter().map(|(&node, &record)| (node, record));
         let others = others.filter(move |(node, _)| Some(*node) != me);
         let own = self.own.map(|own| (own.node, &own.holds));
-        let all = others.chain(own).filter(|(node, _)| !self.view.revoked.contains(node));
-        all.filter(move |(_, record)| has(record)).map(|(node, _)| node)
+        others
+            .chain(own)
+            .filter(|(node, _)| !self.view.revoked.contains(node))
+            .filter(move |(_, record)| covers_ip(record))
+            .map(|(node, _)| node)
     }
 
     /// Returns the addresses to exclude from a new delegation of a block. Returns `None` if the
@@ -85,6 +88,7 @@ impl<'a> LocalView<'a> {
         if self.outstanding(block).is_some() {
             return None;
         }
+
         let is_taken = |&ip: &IpAddr| {
             self.outstanding(Unit::Address(ip)).is_some()
                 || self.view.kept.contains(&ip)
@@ -101,19 +105,20 @@ impl<'a> LocalView<'a> {
         let Some(record) = self.loans(lender) else { return share };
 
         // A block also counts as taken if all its addresses are delegated individually.
-        let touched: BTreeSet<BlockIndex> = record
-            .loans
-            .keys()
-            .filter_map(|&unit| match unit {
-                Unit::Block(of, index) => (of == family).then_some(index),
-                Unit::Address(ip) => match self.layout.block_of(ip)? {
-                    Unit::Block(of, index) => (of == family).then_some(index),
-                    Unit::Address(_) => None,
-                },
-            })
-            .filter(|&index| self.layout.lender(Unit::Block(family, index)) == Some(lender))
-            .collect_tree();
-        share - touched.into_iter().filter(|&b| self.is_taken(family, b)).count()
+        let mut touched = BTreeSet::new();
+        for &unit in record.loans.keys() {
+            let block = match unit {
+                Unit::Block(..) => Some(unit),
+                Unit::Address(ip) => self.layout.block_of(ip),
+            };
+            if let Some(Unit::Block(block_family, index)) = block
+                && block_family == family
+                && self.layout.lender(Unit::Block(family, index)) == Some(lender)
+            {
+                touched.insert(index);
+            }
+        }
+        share - touched.into_iter().filter(|&index| self.is_taken(family, index)).count()
     }
 
     /// Counts the blocks that `lender` has delegated to each node.

@@ -133,10 +133,17 @@ impl Ipam {
     ) -> Result<AddressGrant, Refusal> {
         let is_new = self.state.lease_of(endpoint, ask.family()).is_none();
         let grant = self.lease(endpoint, ask, view, now)?;
-        match (ask, grant.unit) {
-            _ if !is_new => {}
-            (Ask::Fixed(ip), Unit::Block(..)) => drop(self.state.memory.insert(ip, Memory::Fixed)),
-            (Ask::Fixed(_) | Ask::Any(_), _) => drop(self.state.memory.remove(&grant.ip)),
+        if !is_new {
+            return Ok(grant);
+        }
+
+        // Remember a fixed address in a held block, so that dynamic requests get it last.
+        if let Ask::Fixed(ip) = ask
+            && matches!(grant.unit, Unit::Block(..))
+        {
+            self.state.memory.insert(ip, Memory::Fixed);
+        } else {
+            self.state.memory.remove(&grant.ip);
         }
         Ok(grant)
     }
@@ -304,6 +311,7 @@ impl Ipam {
             let local = local_view(&self.network, view, &self.state);
             return Err(refusal::explain(&local, &self.state, &clock, ask));
         };
+
         self.requests.0.remove(&key);
         self.state.leases.insert(grant.ip, Lease { endpoint, grant });
         self.state.last_used.remove(&grant.ip);
@@ -311,6 +319,7 @@ impl Ipam {
         Ok(grant)
     }
 
+    /// Runs all rules: first as a holder, then as a requester and as a block owner.
     fn settle(&mut self, view: &View<'_>, now: u64) {
         self.age(now);
         self.apply(view, now, |local, own, _, _| holder::fenced(local, own));
@@ -319,6 +328,7 @@ impl Ipam {
         self.apply(view, now, holder::returns);
         self.ask(view, now);
         while self.lend(view, now) {}
+
         // Accept delegations from this node to itself immediately.
         self.apply(view, now, |local, own, _, _| holder::starts(local, own));
         self.age(now);

@@ -23,12 +23,15 @@ pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &Vie
     let layout = Layout::after(network, &view.successors);
     let local = LocalView { layout, view, own: None };
     let Some(lender) = layout.lender(grant.unit) else { return false };
+    if !layout.covers(grant.unit, grant.ip) {
+        return false;
+    }
+    if lender_agrees(&local, node, grant) {
+        return true;
+    }
+
     let has_owner_record = view.loans.contains_key(&lender) && !layout.is_inherited(grant.unit);
-    layout.covers(grant.unit, grant.ip)
-        && (lender_agrees(&local, node, grant)
-            || !has_owner_record
-                && local.lent_to(grant.ip).is_none()
-                && is_only_holder(&local, node, grant))
+    !has_owner_record && local.lent_to(grant.ip).is_none() && is_only_holder(&local, node, grant)
 }
 
 /// Returns whether `ip` is neither delegated by its owner nor claimed by any holder.

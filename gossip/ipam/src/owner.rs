@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::{Family, Unit};
+use weft_model::{BlockIndex, Family, Unit};
 
 use crate::{
     local_view::{Claim, LocalView},
@@ -44,19 +44,22 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
         return None;
     }
 
-    let free = |index| Some((index, local.exceptions(family, index)?));
-    // Blocks of low addresses come last. So do those of a removed node, which could not quarantine
-    // their addresses.
-    let popular = Popular::of(local.layout, family);
-    let has_plain =
-        |index: &_| local.layout.usable_in(family, *index).any(|ip| !popular.contains(ip));
-    let is_reclaimed = |index| {
-        let loan = local.loan(Unit::Block(family, index));
-        loan.is_some_and(|loan| local.view.revoked.contains(&loan.to))
+    let free_blocks = || {
+        local
+            .layout
+            .share(own.node, family)
+            .filter_map(|index| Some((index, local.exceptions(family, index)?)))
     };
-
-    let share = || local.layout.share(own.node, family).filter_map(free);
-    let preferred = share().find(|(index, _)| has_plain(index) && !is_reclaimed(*index));
-    let (index, except) = preferred.or_else(|| share().next())?;
+    let preferred = free_blocks().find(|(index, _)| !is_last_resort(local, family, *index));
+    let (index, except) = preferred.or_else(|| free_blocks().next())?;
     Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
+}
+
+/// Returns whether to delegate a block last: it has only addresses that users often fix, or it
+/// comes from a removed node, which could not quarantine them.
+fn is_last_resort(local: &LocalView<'_>, family: Family, index: BlockIndex) -> bool {
+    let popular = Popular::of(local.layout, family);
+    let last_loan = local.loan(Unit::Block(family, index));
+    local.layout.usable_in(family, index).all(|ip| popular.contains(ip))
+        || last_loan.is_some_and(|loan| local.view.revoked.contains(&loan.to))
 }

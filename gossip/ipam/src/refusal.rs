@@ -9,7 +9,7 @@ use crate::{
     state::Clock, usage,
 };
 
-/// The reason why an address allocation failed, permanently or for now.
+/// A rejected address request, with its reason. The rejection may be temporary.
 #[derive(Clone, Debug, Eq, PartialEq, thiserror::Error)]
 pub enum Refusal {
     #[error("network {network} has no {family} subnet: request an address of the other IP version")]
@@ -216,6 +216,7 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
         return Refusal::Waiting { network, asked };
     }
 
+    // A large cluster is not exhausted yet while this node awaits a single address.
     let singles = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
     let mut owners = singles.filter_map(|ip| layout.lender(layout.block_of(*ip)?));
     if let Some(asked) = owners.next().filter(|_| local.view.nodes > MAX_SMALL_CLUSTER) {

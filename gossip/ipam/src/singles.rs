@@ -62,26 +62,9 @@ pub(crate) fn wanted(
 
     // The holder may have a lease that no record shows, so try other addresses after a while.
     let seed = own.node.digest(&(clock.now / RETRY_SECS).to_be_bytes());
-    let first = BlockIndex::from(u16::from_be_bytes([seed[0], seed[1]]));
-    let order = || (0..blocks.count()).map(move |step| (first + step) % blocks.count());
-    let returned = order().flat_map(|index| {
-        let block = Unit::Block(family, index);
-        let hold = local.outstanding(block).and_then(|loan| local.holds(loan.to)?.held.get(&block));
-        hold.into_iter().flat_map(|hold| hold.transferred.iter().copied())
-    });
-
-    // Start near the top of each block, because a holder allocates its lowest addresses first.
-    let unused = order().flat_map(|index| {
-        let mut addresses: Vec<_> = local.layout.usable_in(family, index).collect();
-        addresses.reverse();
-        let offset = usize::from(seed[2]) % (addresses.len() / 2).max(1);
-        addresses.rotate_left(offset);
-        addresses
-    });
-
     let peers = local.wants().filter(|(node, _)| *node != own.node);
     let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
-    for ip in returned.chain(unused) {
+    for ip in candidates(local, family, blocks.count(), seed) {
         if !contested.contains(&ip) && is_obtainable(local, own, ip) {
             wanted.insert(ip);
         }
@@ -92,13 +75,41 @@ pub(crate) fn wanted(
     wanted
 }
 
+/// Lists the addresses to try: those that holders have already transferred back, then all others.
+/// `seed` varies the order, so that nodes rarely choose the same address.
+fn candidates<'a>(
+    local: &'a LocalView<'_>,
+    family: Family,
+    block_count: u32,
+    seed: [u8; 32],
+) -> impl Iterator<Item = IpAddr> + 'a {
+    let first = BlockIndex::from(u16::from_be_bytes([seed[0], seed[1]]));
+    let blocks = (0..block_count).map(move |step| (first + step) % block_count);
+
+    let transferred = blocks.clone().flat_map(move |index| {
+        let block = Unit::Block(family, index);
+        let hold = local.outstanding(block).and_then(|loan| local.holds(loan.to)?.held.get(&block));
+        hold.into_iter().flat_map(|hold| hold.transferred.iter().copied())
+    });
+
+    // Start near the top of each block, because a holder allocates its lowest addresses first.
+    let others = blocks.flat_map(move |index| {
+        let mut addresses: Vec<_> = local.layout.usable_in(family, index).collect();
+        addresses.reverse();
+        let offset = usize::from(seed[2]) % (addresses.len() / 2).max(1);
+        addresses.rotate_left(offset);
+        addresses
+    });
+    transferred.chain(others)
+}
+
 /// Returns the first of the `requested` addresses that has arrived.
 pub(crate) fn received(
     local: &LocalView<'_>,
     own: &State,
     requested: impl Iterator<Item = IpAddr>,
 ) -> Option<AddressGrant> {
-    // The request may still list the address of a cancelled fixed request.
+    // Skip addresses outside the dynamic range, which a cancelled fixed request may have left.
     let is_dynamic = |ip: &IpAddr| local.layout.block_of(*ip).is_some();
     requested.filter(is_dynamic).find_map(|ip| {
         let unit = Unit::Address(ip);

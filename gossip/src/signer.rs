@@ -68,9 +68,12 @@ impl Signer for RecordSigner {
     fn key_of(&self, node: NodeId, certificate: &[u8]) -> Option<[u8; 32]> {
         let certificate = Certificate::from_chain(certificate).ok()?;
         let key = certificate.public_key();
+
+        // A listed node needs no trusted certificate, because its ID is the hash of its key.
         if self.roster.as_ref().is_some_and(|roster| roster.statements().is_listed(node)) {
             return (key.node_id() == node).then(|| *key.as_bytes());
         }
+
         let begin = certificate.validity().from;
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let holder = anchor.verify(self.cluster, &certificate, begin).ok()?;

@@ -119,7 +119,7 @@ pub(super) async fn accept(context: Context) {
         };
         let Some(incoming) = incoming else { return };
 
-        // A peer's address can lead to this agent, for example if both have the same private address.
+        // Ignore this agent's own dial, which arrives here if a peer has the same private address.
         // The dial then times out, as it does for any address at which the peer is unreachable.
         if context.instance.has_dialled(&incoming) {
             incoming.ignore();

@@ -57,6 +57,7 @@ impl Dialer {
             self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
             return;
         };
+
         let context = context.clone();
         let abandon = self.abandon.clone();
         self.dial = Some(Box::pin(async move {
@@ -129,6 +130,7 @@ async fn dial(
     if let Ok(connected) = time::timeout(limit, &mut handshake).await {
         return ((address, admit(connected, &context).await), None);
     }
+
     let rest = async move {
         match time::timeout(2 * MAX_RTT, abandon.run_until_cancelled(handshake)).await {
             Ok(Some(connected)) => (address, Some(admit(connected, &context).await)),

@@ -90,6 +90,7 @@ impl Enrolment {
         let node = key.node_id();
         let issuer = self.issuer()?;
         let validity = self.validity(request, now)?;
+
         let taken = |why| PeerRefusal::Name { name: request.name.clone(), why };
         self.reserve_name(&request.name, node).map_err(taken)?;
         issuer.tokens.consume(token, node, now).map_err(|error| {
@@ -140,11 +141,14 @@ impl Enrolment {
         let view = self.roster.as_ref().map(Roster::view);
         let published =
             |node: NodeId| Some(view.as_ref()?.members.get(&node)?.node.as_ref()?.name.clone());
-        reserved.retain(|_, one| {
-            at.duration_since(one.at) < RESERVATION
-                && !self.revoked.borrow().contains(&one.holder)
-                && published(one.holder) == one.published
+
+        // A reservation ends when it expires, or its holder is removed or publishes another name.
+        reserved.retain(|_, reservation| {
+            at.duration_since(reservation.at) < RESERVATION
+                && !self.revoked.borrow().contains(&reservation.holder)
+                && published(reservation.holder) == reservation.published
         });
+
         (self.admission.admit)(name, node)?;
         if published(node).as_ref() == Some(name) {
             return Ok(());

@@ -59,6 +59,7 @@ impl FailureLog {
         if self.last.get(&(ip, reason)).is_some_and(is_recent) {
             return Line::Debug;
         }
+
         let minute = self.minute.filter(|minute| is_recent(&minute.begin));
         let mut minute = minute.unwrap_or(Minute { begin: now, lines: 0 });
         minute.lines = minute.lines.saturating_add(1);
@@ -66,6 +67,7 @@ impl FailureLog {
         if minute.lines > MAX_LINES_PER_MINUTE {
             return if minute.lines == MAX_LINES_PER_MINUTE + 1 { Line::Last } else { Line::Debug };
         }
+
         evict_if_full(&mut self.last, |at| *at);
         self.last.insert((ip, reason), now);
         Line::Full

@@ -123,17 +123,8 @@ pub struct QuicCarrier {
 }
 
 impl QuicCarrier {
-    /// Binds the UDP socket and starts accepting connections. Must be called within a tokio
-    /// runtime. Every peer needs a valid certificate.
-    ///
-    /// # Errors
-    /// Fails if the address cannot be bound.
-    pub fn bind(config: QuicConfig) -> Result<Self, BindError> {
-        Self::start(config, None, None)
-    }
-
-    /// Binds like [`Self::bind`], but accepts peers by the membership rules of `roster`, after an
-    /// exchange of statements.
+    /// Binds the UDP socket, and accepts peers by the membership rules of `roster`, after an
+    /// exchange of statements. Must be called within a tokio runtime.
     ///
     /// # Errors
     /// Fails if the address cannot be bound.
@@ -153,7 +144,7 @@ impl QuicCarrier {
         Self::start(config, Some(roster), Some(socket))
     }
 
-    fn start(
+    pub(crate) fn start(
         config: QuicConfig,
         roster: Option<Roster>,
         socket: Option<UdpSocket>,
@@ -182,6 +173,8 @@ impl QuicCarrier {
         let presented = watch::Sender::new(tls::member_key(&identity));
         let present = || tls::Presented(presented.subscribe());
 
+        // Both directions use the same trust and certificate. The statement exchange needs a
+        // roster.
         let protocols: &[&[u8]] = match roster {
             Some(_) => &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER],
             None => &[tls::ALPN_MEMBER],
@@ -210,6 +203,8 @@ impl QuicCarrier {
         let (public, public_updates) = watch::channel(BTreeMap::new());
         let (kept, to_keep) = watch::channel(BTreeSet::new());
 
+        // The tasks share `context`, and the carrier and the router hold opposite ends of the
+        // channels.
         let own = identity.node();
         let identity = own_identity;
         let context = Context {
@@ -423,19 +418,12 @@ impl QuicCarrier {
         self.own.identity.subscribe()
     }
 
-    /// Obtains a renewed certificate for this node. An issuer signs its own renewal. Any other node
-    /// sends a request over an existing connection to the node `issuer`.
+    /// Obtains a certificate for this node with the name `name`. An issuer signs its own. Any other
+    /// node sends a request over an existing connection to the node `issuer`.
     ///
     /// # Errors
-    /// Fails if there is no connection to `issuer`, or the request is rejected or times out.
-    pub async fn renew(&self, issuer: NodeId) -> Result<Certificate, Failure> {
-        self.renew_as(issuer, self.identity().name()).await
-    }
-
-    /// Obtains a certificate like [`Self::renew`], but for the node name `name`.
-    ///
-    /// # Errors
-    /// Fails like [`Self::renew`], or if the issuer knows another node with that name.
+    /// Fails if there is no connection to `issuer`, the request is rejected or times out, or the
+    /// issuer knows another node with that name.
     pub async fn renew_as(&self, issuer: NodeId, name: &Label) -> Result<Certificate, Failure> {
         let identity = self.identity();
         let now = self.clock.now();

@@ -70,6 +70,7 @@ pub(super) struct Peer {
     wanted_until: Instant,
     /// Approximate time of the last message sent or received.
     active: Instant,
+    /// The number of messages sent and received at the last deadline, which reveals new activity.
     counted: u64,
     idle_reported: bool,
 }
@@ -221,6 +222,8 @@ impl Peer {
         let Some(link) = self.links.preferred().cloned() else { return };
         let id = link.id();
         let frames = link.received_frames();
+
+        // Any frame that has arrived since the send counts as its acknowledgement.
         self.expected = self.expected.filter(|known| (known.link, known.frames) == (id, frames));
         let silence = self.context.timing.silence;
         if self.expected.is_some_and(|known| known.since.elapsed() >= silence) {
@@ -282,7 +285,8 @@ impl Peer {
     }
 
     /// Returns the ID of the preferred connection if it was dialled to a public address, and the
-    /// advertised address has not been tried since. Hosts on one private network should use it.
+    /// advertised address has not been tried since. Hosts on one private network should switch to
+    /// the advertised address.
     fn upgradable(&self) -> Option<usize> {
         let link = self.links.preferred()?;
         let is_public = link.dialled && self.public.contains(&link.address);
@@ -347,12 +351,16 @@ impl Peer {
         let limit =
             if self.links.is_empty() { MAX_QUEUED_DISCONNECTED } else { MAX_QUEUED_CONNECTED };
         let mut room = MAX_QUEUED_BYTES;
-        let fitting = self.queue.iter().rev().take(limit).take_while(|message| {
-            let fits = message.len() <= room;
-            room = room.saturating_sub(message.len());
-            fits
-        });
-        let excess = self.queue.len() - fitting.count();
+        let mut kept = 0;
+        for message in self.queue.iter().rev().take(limit) {
+            if message.len() > room {
+                break;
+            }
+            room -= message.len();
+            kept += 1;
+        }
+
+        let excess = self.queue.len() - kept;
         self.queue.drain(..excess);
         self.meter.not_sent(excess);
     }

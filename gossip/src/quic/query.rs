@@ -96,6 +96,7 @@ impl QuicCarrier {
     ) -> Result<String, Failure> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connected(node, address));
         let session = connecting.await.map_err(|_| self.connect_failure(node, address))?;
+
         let timeout = match request {
             MemberRequest::Read { read } => read_timeout(read),
             MemberRequest::Renewal(_) | MemberRequest::Rename { .. } => READ_TIMEOUT,

@@ -88,6 +88,7 @@ pub(super) async fn serve(context: &Context, pem: &str) -> Response {
     let local = context.local.clone();
     let now = context.clock.now();
     let verified = verify(&identity, &known, pem, now);
+
     let renamed = off_worker(move || {
         let (name, proof) = verified?;
         let stored = local.change(|own| own.renamed(name, proof));
@@ -106,9 +107,10 @@ fn verify(
     let certificate = Certificate::from_pem(pem.as_bytes())?;
     let strict = Rules { strict_expiry: true, ..Rules::default() };
     let is_valid = strict.admit(known, &credential(identity, known, &certificate, now)).is_ok();
-    // Members see each other's certificates, and must not be able to replay an earlier name.
+    // Reject older certificates, or any member could replay one to restore an earlier name.
     let is_recent = certificate.validity().from >= identity.certificate().validity().from;
     let is_own = certificate.public_key() == identity.key().public_key();
+
     match certificate.name().and_then(|name| name.parse().ok()) {
         Some(name) if is_valid && is_recent && is_own => Ok((name, certificate)),
         Some(_) | None => Err(PeerRefusal::Request(

@@ -212,6 +212,9 @@ impl Router {
         let Some(node) = node.or_else(|| self.directory.node_at(address, connected)) else {
             return self.command(Target::Unknown(address), Command::Send(message));
         };
+
+        // Without a connection or an advertised address, the caller's address is the only one to
+        // dial.
         let is_lost = !connected(node) && self.directory.claim(node).is_none();
         if is_lost && node_behind(address).is_none() {
             self.command(Target::Node(node), Command::Introduce(address));
@@ -255,6 +258,7 @@ impl Router {
             }
             self.stop_unknown_dial(node);
         }
+
         let public = self.public.borrow_and_update().clone();
         for node in self.directory.set_public(public) {
             if self.peers.contains_key(&Target::Node(node)) {
@@ -285,11 +289,13 @@ impl Router {
             Some(gate) => self.close_where(|link, _| gate.review(link, now)),
             None => self.close_where(|link, _| link.expired(own, now)),
         }
+
         let view = self.published.borrow().clone();
         let links = view.peers.values().flat_map(|known| &known.links);
         for link in links.filter(|link| link.is_pass_outdated(now)) {
             link.close("closed: the session has expired or the clock has changed");
         }
+
         let kept = self.to_keep.borrow_and_update().clone();
         let revoked = self.revoked.borrow().clone();
         for node in kept.into_iter().filter(|node| *node != own && !revoked.contains(node)) {
@@ -320,7 +326,9 @@ impl Router {
         let at = self.context.clock.now();
         self.edit(|view| {
             *view.failures.entry(failure.reason).or_default() += 1;
-            // A cloned host exits once it is refused, which aborts its other connections.
+
+            // Keep the report of a clone. The clone exits once it is refused, and the errors of its
+            // aborted connections would otherwise replace that report.
             let is_aborted =
                 [FailureReason::Closed, FailureReason::Protocol].contains(&failure.reason);
             let is_clone = |last: &LastFailure| {
@@ -330,6 +338,7 @@ impl Router {
             if is_aborted && view.last.get(&address).is_some_and(is_clone) {
                 return;
             }
+
             evict_if_full(&mut view.last, |last| last.at);
             let before = view.last.get(&address).filter(|last| last.failure == failure);
             let count = before.map_or(0, |last| last.count) + 1;

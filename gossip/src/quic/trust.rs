@@ -269,6 +269,8 @@ pub fn credential(
     };
     let successors = std::iter::successors(successor(identity.ca()), successor);
     let mut authorities = identity.authorities().cloned().chain(successors.take(MAX_SUCCESSORS));
+
+    // Verify as of the certificate's start, so that an expired one still shows its signer.
     let validity = certificate.validity();
     let signer = authorities.find(|ca| {
         Anchor::new([ca]).verify(identity.cluster(), certificate, validity.from).is_ok()

@@ -77,14 +77,20 @@ async fn ca_rotation_keeps_members_connected() {
     // Both nodes still present certificates from the previous CA.
     beta.send(&cluster.issuer, "hello");
     assert_eq!(cluster.issuer.recv().await.from, beta.node());
-    let renewed = beta.carrier.renew(cluster.issuer.node()).await.unwrap();
+    let renewed =
+        beta.carrier.renew_as(cluster.issuer.node(), beta.carrier.identity().name()).await.unwrap();
     assert!(is_by_present_authority(&beta.carrier.identity(), &renewed));
     assert!(!is_by_present_authority(&beta.carrier.identity(), beta.identity.certificate()));
     beta.carrier.present(renewed).unwrap();
     beta.send(&gamma, "one of each");
     assert_eq!(gamma.recv().await.from, beta.node());
     // A node that joins during the rotation trusts both CAs.
-    let own = cluster.issuer.carrier.renew(cluster.issuer.node()).await.unwrap();
+    let own = cluster
+        .issuer
+        .carrier
+        .renew_as(cluster.issuer.node(), cluster.issuer.carrier.identity().name())
+        .await
+        .unwrap();
     cluster.issuer.carrier.present(own).unwrap();
     let (issuer, seeds) = (issuing.issuer().unwrap(), [cluster.issuer.address()]);
     let (grant, now) = (Grant::default(), OffsetDateTime::now_utc());

@@ -65,7 +65,13 @@ async fn node_behind_nat_uses_outbound_connection() {
     site.inside.push(&site.outside).await;
     site.outside.push(&site.inside).await;
 
-    let renewed = site.inside.agent.carrier.renew(site.outside.node()).await.unwrap();
+    let renewed = site
+        .inside
+        .agent
+        .carrier
+        .renew_as(site.outside.node(), site.inside.agent.carrier.identity().name())
+        .await
+        .unwrap();
     site.inside.agent.carrier.present(renewed).unwrap();
     let peers = site.outside.agent.carrier.peers();
     assert_eq!(peers.len(), 1, "{peers:?}");

@@ -110,7 +110,8 @@ async fn renewed_certificate_is_used_before_expiry() {
         }
         assert_eq!(sessions(issuer, &beta)[0].expires(), short.validity().until);
 
-        let newer = beta.carrier.renew(issuer.node()).await.unwrap();
+        let newer =
+            beta.carrier.renew_as(issuer.node(), beta.carrier.identity().name()).await.unwrap();
         beta.carrier.present(newer.clone()).unwrap();
         throughout(SHORT + Duration::from_secs(2), || {
             assert!(!sessions(&beta, issuer).is_empty(), "{}", beta.state());

@@ -44,19 +44,19 @@ impl FromStr for Advertise {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let found = text
-            .parse::<IpAddr>()
-            .map(|ip| Self { ip, port: None })
-            .or_else(|_| {
-                text.parse().map(|a: SocketAddr| Self { ip: a.ip(), port: Some(a.port()) })
-            })
-            .map_err(
+        let advertise = if let Ok(ip) = text.parse::<IpAddr>() {
+            Self { ip, port: None }
+        } else {
+            let address: SocketAddr = text.parse().map_err(
                 |_| "expected ADDRESS or ADDRESS:PORT, such as 192.0.2.11 or [2001:db8::1]:6790",
             )?;
-        let usable =
-            !found.ip.is_unspecified() && !found.ip.is_loopback() && !found.ip.is_multicast();
-        if usable && found.port != Some(0) {
-            Ok(found)
+            Self { ip: address.ip(), port: Some(address.port()) }
+        };
+
+        let Self { ip, port } = advertise;
+        let is_reachable = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
+        if is_reachable && port != Some(0) {
+            Ok(advertise)
         } else {
             Err("expected a unicast address and port that other hosts can reach".into())
         }

@@ -153,7 +153,7 @@ impl TryFrom<String> for DnsServer {
     fn try_from(text: String) -> Result<Self, InvalidDnsServer> {
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         let word = parse::trim(&text);
-        // The `resolv.conf` parser would drop everything after the first word.
+        // Reject several words, because the `resolv.conf` parser would silently drop all but one.
         if word.contains(is_separator) {
             return Err(InvalidDnsServer(text));
         }
@@ -354,8 +354,8 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Returns whether only an edit of the file can cure the error. A file system or an interface may
-    /// still appear.
+    /// Returns whether only an edit of the file can cure the error. A missing file or interface is
+    /// not permanent, because it may still appear.
     #[doc(hidden)]
     pub fn is_permanent(&self) -> bool {
         use io::ErrorKind::{FileTooLarge, InvalidData, IsADirectory};

@@ -13,6 +13,7 @@ pub fn start() {
     let text = std::env::var("WEFT_LOG").map(|text| with_current_paths(&text));
     let filter = text.ok().and_then(|text| EnvFilter::try_new(text).ok());
     let filter = filter.unwrap_or_else(|| EnvFilter::new("info"));
+
     let journal = Journal::behind_stderr();
     let text = journal.is_none().then(|| {
         let stderr = std::io::stderr;
@@ -29,13 +30,18 @@ fn with_current_paths(filter: &str) -> String {
         directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
     }));
 
-    // The longest matching target applies, and the last of several equal ones.
+    // Repeat each directive that covered the old driver for the new one. The last of several equal
+    // targets applies, so put the more specific ones later, and the user's own filter last.
     directives.sort_by_key(|(target, _)| target.len());
-    let added = directives.into_iter().filter_map(|(target, rest)| {
+    let mut added = Vec::new();
+    for (target, rest) in directives {
         let is_ancestor = RELEASED_DRIVER.starts_with(target) && !DRIVER.starts_with(target);
-        let module = if is_ancestor { "" } else { target.strip_prefix(RELEASED_DRIVER)? };
-        Some(format!("{DRIVER}{module}{rest},"))
-    });
+        if is_ancestor {
+            added.push(format!("{DRIVER}{rest},"));
+        } else if let Some(module) = target.strip_prefix(RELEASED_DRIVER) {
+            added.push(format!("{DRIVER}{module}{rest},"));
+        }
+    }
     String::from_iter(added) + &filter
 }
 

@@ -42,7 +42,7 @@ fn with_system_directories(inherited: &OsStr) -> OsString {
     let mut path = inherited.to_owned();
     for directory in SYSTEM_PATH.split(':') {
         if !env::split_paths(inherited).any(|known| known == Path::new(directory)) {
-            // An empty entry would stand for the working directory.
+            // Add no leading colon, because an empty entry would stand for the working directory.
             path.push(if path.is_empty() { "" } else { ":" });
             path.push(directory);
         }

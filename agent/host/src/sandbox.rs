@@ -1,6 +1,7 @@
 //! Sandboxes on this host: resolves references to network namespaces, and creates namespaces for
 //! `weft run`.
 
+mod compat;
 #[doc(hidden)]
 pub mod private_files;
 mod error;
@@ -18,8 +19,7 @@ use weft_control::{HOST_SANDBOX, request::Sandbox};
 use weft_model::SandboxId;
 use weft_vxlan::{Namespace, NamespaceError};
 
-pub use self::error::SandboxError;
-use self::private_files::PrivateFile;
+pub use self::{compat::cover, error::SandboxError};
 
 /// Resolves a sandbox reference (a process ID or a path) to its network namespace.
 pub trait Locate {
@@ -101,16 +101,6 @@ pub fn leave_host(hostname: &str) -> Result<(), SandboxError> {
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
         .map_err(SandboxError::Unshare)?;
     nix::unistd::sethostname(hostname).map_err(SandboxError::Unshare)
-}
-
-/// Bind-mounts a file containing `text` over `target`, in this process's mount namespace only. The
-/// mount lasts until the host replaces `target`.
-///
-/// # Errors
-///
-/// Fails if the file cannot be written or mounted.
-pub fn cover(target: &str, text: &str) -> Result<(), SandboxError> {
-    PrivateFile::create(target, text).map(drop)
 }
 
 /// Hides the sockets of systemd-resolved and nscd, in this process's mount namespace only. The C

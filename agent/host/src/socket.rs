@@ -22,6 +22,7 @@ pub async fn bind(path: &Path, group: Option<&str>) -> Result<UnixListener, Sock
     if UnixStream::connect(path).await.is_ok() {
         return Err(SocketError::InUse { path: path.into() });
     }
+
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent).map_err(failed)?;
     }
@@ -29,6 +30,7 @@ pub async fn bind(path: &Path, group: Option<&str>) -> Result<UnixListener, Sock
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
         _ => {}
     }
+
     let listener = UnixListener::bind(path).map_err(failed)?;
     if let Some(name) = group {
         let group = Group::from_name(name).map_err(|e| failed(e.into()))?;

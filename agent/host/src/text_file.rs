@@ -65,7 +65,7 @@ fn decode(bytes: &[u8]) -> Option<String> {
         [0xfe, 0xff, rest @ ..] => wide(rest, u16::from_be_bytes),
         [0xef, 0xbb, 0xbf, rest @ ..] | rest => String::from_utf8(rest.to_vec()).ok(),
     };
-    // UTF-16 without a byte order mark is valid UTF-8 in which every other byte is zero.
+    // Reject NUL bytes, or UTF-16 without a byte order mark would pass as UTF-8.
     text.filter(|text| !text.contains('\0'))
 }
 
@@ -84,7 +84,7 @@ impl Read for Timed {
                 ready => ready? > 0,
             };
             match self.file.read(buffer) {
-                // A pipe reports a hang-up only once it has had a writer (fifo(7)).
+                // An end without a hang-up means that the pipe never had a writer (fifo(7)).
                 Ok(0) if !is_ready => {
                     return Err(io::Error::other("it is a named pipe that no process writes to"));
                 }

@@ -1,5 +1,6 @@
 //! Selects this host's underlay address, and a replacement if that address disappears.
 
+mod compat;
 mod fallbacks;
 mod selection;
 
@@ -21,7 +22,10 @@ use weft_vxlan::{
 
 #[doc(hidden)]
 pub use self::fallbacks::{Candidates, Fallbacks};
-pub use self::selection::{Origin, Selection};
+pub use self::{
+    compat::choose,
+    selection::{Origin, Selection},
+};
 use crate::{
     advertise::{Advertise, AdvertiseOption, Selector},
     config::{AGENT_PORT, AgentConfig},
@@ -119,6 +123,7 @@ pub fn configured(
         file.write_later(fallbacks.clone());
     }
 
+    // Record that a new node began with the route's source, so that later starts choose it too.
     if is_new(&config.state_dir)
         && route_source(host)? == Some(selection.ip)
         && advertise_address(host)?.ip() != selection.ip
@@ -163,20 +168,6 @@ fn resolve(
     Ok((SocketAddr::new(selection.ip, port.unwrap_or(AGENT_PORT)), selection))
 }
 
-/// Selects the local underlay address at startup, as [`Selection`] describes. Without `requested`,
-/// returns the source address of the default route.
-///
-/// # Errors
-///
-/// Fails if the host has no suitable address, or its addresses cannot be read.
-pub fn choose(
-    requested: Option<IpAddr>,
-    state_dir: &Path,
-    host: &Namespace,
-) -> Result<IpAddr, UnderlayError> {
-    Ok(select(requested.map(Selector::Address), state_dir, host)?.ip)
-}
-
 fn select(
     selector: Option<Selector>,
     state_dir: &Path,
@@ -190,8 +181,9 @@ fn select(
     fallbacks.select(last.as_ref(), &candidates(selector, host)?.preferring(source), detect)
 }
 
-/// Returns whether no agent has run with this state. Peers and firewalls may rely on the address
-/// that an earlier release selected.
+/// Returns whether no agent has run with this state. Only such a node starts to follow the default
+/// route's source, because peers and firewalls may rely on the address that an earlier release
+/// selected.
 fn is_new(state_dir: &Path) -> bool {
     !["underlay.json", "state.json", "book.json"].iter().any(|file| state_dir.join(file).exists())
 }

@@ -57,8 +57,11 @@ impl FromStr for AdvertiseOption {
             }
             Err(error) => error,
         };
+
         let split = text.rsplit_once(':').and_then(|(name, port)| Some((name, port.parse().ok()?)));
         let (name, port) = split.map_or((text, None), |(name, port)| (name, Some(port)));
+
+        // If the text is an address after all, it is an unusable one, so report the first error.
         match name.parse() {
             Ok(Selector::Address(_)) => Err(not_address),
             Ok(selector) => Ok(Self { selector, port: port.map(NonZeroU16::get) }),

@@ -82,7 +82,8 @@ pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPort
             continue;
         }
 
-        // A cluster can do without plain or encrypted networks, but not without the agent's port.
+        // Fail only for the agent's port, because a cluster can do without plain or encrypted
+        // networks.
         let is_fatal = closed.contains(&ports.agent) && !filter.uncertain.contains(&ports.agent);
         let outcome = if is_fatal { Outcome::Failed } else { Outcome::Unknown };
         let is_uncertain = closed.is_subset(&filter.uncertain);

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{Ipv4Addr, UdpSocket},
+    net::{IpAddr, Ipv4Addr, UdpSocket},
 };
 
 use weft_model::Chain;
@@ -72,14 +72,16 @@ fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
     }
 }
 
+fn find_underlay(config: &AgentConfig) -> Result<(IpAddr, Underlay), String> {
+    let host = Namespace::current().map_err(|error| Chain(&error).to_string())?;
+    crate::underlay_address::current(config, &host)
+        .and_then(|ip| Ok((ip, Underlay::of(ip.into(), &[], &host)?)))
+        .map_err(|error| Chain(&error).to_string())
+}
+
 /// Checks that this host has an underlay address to advertise.
 fn underlay(steps: &mut Steps, config: &AgentConfig) {
-    let found = Namespace::current().map_err(|error| Chain(&error).to_string()).and_then(|host| {
-        let found = crate::underlay_address::current(config, &host);
-        let found = found.and_then(|ip| Ok((ip, Underlay::of(ip.into(), &[], &host)?)));
-        found.map_err(|error| Chain(&error).to_string())
-    });
-    match found {
+    match find_underlay(config) {
         Ok((vtep, underlay)) => {
             steps.passed(
                 "underlay",

@@ -21,11 +21,16 @@ impl FromStr for Selector {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let text = parse::trim(text);
-        // A mistyped IPv4 address would be a valid interface name.
+        if let Ok(ip) = text.parse() {
+            return Ok(Self::Address(ip));
+        }
+        if let Ok(subnet) = text.parse::<IpNet>() {
+            return Ok(Self::Subnet(subnet.trunc()));
+        }
+
+        // Require a letter, or a mistyped IPv4 address would pass as an interface name.
         let has_letter = text.contains(|c: char| c.is_ascii_alphabetic());
-        let interface = || text.parse().ok().filter(|_| has_letter).map(Self::Interface);
-        let subnet = || text.parse().ok().map(|net: IpNet| Self::Subnet(net.trunc()));
-        text.parse().ok().map(Self::Address).or_else(subnet).or_else(interface).ok_or_else(|| {
+        text.parse().ok().filter(|_| has_letter).map(Self::Interface).ok_or_else(|| {
             "expected an address, an interface or a subnet, such as 192.0.2.11, wg0 or 192.0.2.0/24"
                 .into()
         })

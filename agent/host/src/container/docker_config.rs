@@ -95,8 +95,8 @@ impl DockerConfig {
         self.pools.iter().map(|pool| pool.base)
     }
 
-    /// `command` has arguments that end in NUL. Docker refuses to start if it and the file have the
-    /// same setting.
+    /// Combines the configuration file with `command`, whose arguments end in NUL. Neither needs
+    /// precedence, because Docker refuses to start if both have the same setting.
     fn of(command: &str, read: impl Fn(&str) -> io::Result<Vec<u8>>) -> Result<Self, String> {
         let path = values(command, "--config-file").last().unwrap_or(DEFAULT_CONFIG);
         let config = match read(path) {
@@ -129,6 +129,7 @@ impl DockerConfig {
 fn read_unchanged(path: &Path, since: SystemTime) -> io::Result<Vec<u8>> {
     let content = fs::read(path);
 
+    // For a missing file, check its directory, whose change time shows a removal.
     let witness = if content.is_ok() { path } else { path.parent().unwrap_or(path) };
     for file in [fs::metadata(witness)?, fs::symlink_metadata(witness)?] {
         let changed = Duration::from_secs(file.ctime().unsigned_abs())
@@ -143,7 +144,8 @@ fn read_unchanged(path: &Path, since: SystemTime) -> io::Result<Vec<u8>> {
 /// Returns the start time of a process, rounded up to a clock tick.
 pub fn start_time(process: &Path) -> Option<SystemTime> {
     let stat = fs::read(process.join("stat")).ok()?;
-    // Field 22 of proc_pid_stat(5), in units of 10 ms. The name in field 2 may contain spaces.
+    // Field 22 of proc_pid_stat(5), in units of 10 ms. Count from the end of field 2, a name that
+    // may contain spaces.
     let ticks: u64 = String::from_utf8_lossy(&stat)
         .rsplit_once(')')?
         .1

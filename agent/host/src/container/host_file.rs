@@ -12,7 +12,7 @@ use std::{
 
 use weft_model::{ClusterId, NodeId};
 
-/// It is also the build context for the services of other hosts.
+/// The directory of the file. It is also the build context for the services of other hosts.
 pub const DIRECTORY: &str = "/var/lib/weft-compose";
 pub const FILE: &str = "host.env";
 /// The value of every variable.
@@ -51,8 +51,10 @@ pub fn write(directory: &Path, cluster: ClusterId, node: NodeId) -> anyhow::Resu
     }
 
     if !names(directory, node) {
-        let first = (!file.try_exists()?).then(|| first_id_variable(cluster));
-        let text = String::from_iter([node_variable(node)].into_iter().chain(first).map(line));
+        let mut text = line(node_variable(node));
+        if !file.try_exists()? {
+            text.push_str(&line(first_id_variable(cluster)));
+        }
         weft_storage::write_atomic(&file, text.as_bytes())?;
     }
 

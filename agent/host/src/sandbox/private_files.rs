@@ -71,7 +71,8 @@ impl PrivateFile {
 
         let mut fill_and_mount = || -> io::Result<()> {
             file.write_all(content)?;
-            // The command may drop its privileges, and the umask may be strict.
+            // Let everyone read it, whatever the umask, because the command may drop its
+            // privileges.
             file.set_permissions(Permissions::from_mode(0o644))?;
             let none = None::<&str>;
             let mount_point = path_of(mount_point.as_raw_fd());
@@ -116,24 +117,17 @@ pub fn run_watcher() -> ExitCode {
 fn watch() -> io::Result<()> {
     let mut arguments = env::args().skip(1);
     let mut user = Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
-    let inherited: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
-        .flatten()
-        // The descriptor of this directory listing is closed before the list is used.
-        .filter(|entry| !entry.path().read_link().is_ok_and(|to| to.ends_with("fd")))
-        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
-    let reopen = |argument: String| -> io::Result<PrivateFile> {
-        let (fd, target) = argument.split_once('=').ok_or(io::ErrorKind::InvalidInput)?;
-        let file = File::open(path_of(fd.parse().map_err(io::Error::other)?))?;
-        Ok(PrivateFile { target: target.into(), file })
-    };
-    let mut files = arguments.map(reopen).collect::<io::Result<Vec<_>>>()?;
-    // The caller of `weft run` may wait for the command to close a pipe or release a lock.
+
+    // Close the inherited descriptors, because the caller of `weft run` may be waiting for the
+    // command to close a pipe or release a lock. Reopen the private files before that.
+    let inherited = open_descriptors()?;
+    let mut files = arguments.map(|argument| reopen(&argument)).collect::<io::Result<Vec<_>>>()?;
     inherited.into_iter().filter(|fd| *fd > 2).try_for_each(unistd::close)?;
+
     let mounts = File::open("/proc/self/mountinfo")?;
     let namespace = mount_namespace(Path::new("/proc/self")).ok_or(io::ErrorKind::NotFound)?;
     prctl::set_name(c"weft-run-files")?;
-    // The command must not find a child process that it did not start.
+    // Detach, because the command must not find a child process that it did not start.
     unistd::daemon(false, true)?;
 
     let own = Path::new("/proc").join(std::process::id().to_string());
@@ -145,7 +139,8 @@ fn watch() -> io::Result<()> {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
-        // A command that daemonises leaves other processes in the namespace.
+
+        // Exit with the namespace's last process, which is not the command if that has daemonised.
         if !is_user(&user) {
             let processes = fs::read_dir("/proc")?.flatten().filter(|entry| {
                 entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok())
@@ -156,6 +151,22 @@ fn watch() -> io::Result<()> {
             }
         }
     }
+}
+
+/// Lists this process's file descriptors, except the one that reads the list.
+fn open_descriptors() -> io::Result<Vec<RawFd>> {
+    let descriptors = fs::read_dir("/proc/self/fd")?
+        .flatten()
+        .filter(|entry| !entry.path().read_link().is_ok_and(|target| target.ends_with("fd")))
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    Ok(descriptors.collect())
+}
+
+/// Opens the inherited file that the argument `FD=TARGET` describes.
+fn reopen(argument: &str) -> io::Result<PrivateFile> {
+    let (fd, target) = argument.split_once('=').ok_or(io::ErrorKind::InvalidInput)?;
+    let file = File::open(path_of(fd.parse().map_err(io::Error::other)?))?;
+    Ok(PrivateFile { target: target.into(), file })
 }
 
 /// Returns the inode number of the mount namespace of the process with the given `/proc` directory.

@@ -34,13 +34,30 @@ struct Fallback {
 }
 
 impl Fallback {
-    /// Returns whether `from` is back as it was. keepalived adds an address as a /32 by default.
+    /// Returns whether `from` is back with its old prefix length. If that is unknown, a /32 does
+    /// not count, because keepalived adds floating addresses in that form.
     fn is_restored_as(&self, HostAddress { subnet, .. }: &HostAddress) -> bool {
         match self.prefix_len {
             Some(before) => before == subnet.prefix_len(),
             None => !is_single(*subnet),
         }
     }
+}
+
+/// Returns the last detected address instead of `detected` if both are on the same interface and
+/// subnet. The kernel's order is no guide, because an address that returns goes behind a floating
+/// one.
+fn prefer_last(detected: IpAddr, last: Option<&LastAddress>, addresses: &[HostAddress]) -> IpAddr {
+    if let Some(last) = last
+        && last.origin == Some(Origin::Detected)
+        && let Some(old) = find(last.ip, addresses)
+        && let Some(new) = find(detected, addresses)
+        && old.interface == new.interface
+        && old.subnet == new.subnet
+    {
+        return last.ip;
+    }
+    detected
 }
 
 fn is_single(subnet: IpNet) -> bool {
@@ -96,17 +113,8 @@ impl Fallbacks {
         Candidates { selector, addresses, tentative }: &Candidates,
         detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
     ) -> Result<Selection, UnderlayError> {
-        // Prefer the last address to a detected one on the same interface and subnet. An address
-        // that returns goes to the end of the kernel's list, behind a floating address.
-        let keep_last = |detected: IpAddr| {
-            let place =
-                |ip| find(ip, addresses).map(|address| (&address.interface, address.subnet));
-            let last =
-                last.filter(|last| last.origin == Some(Origin::Detected)).map(|last| last.ip);
-            last.filter(|ip| place(*ip).is_some() && place(*ip) == place(detected))
-                .unwrap_or(detected)
-        };
-        let selection = Selection::new(*selector, last, addresses, || detect().map(keep_last))?;
+        let detect = || detect().map(|detected| prefer_last(detected, last, addresses));
+        let selection = Selection::new(*selector, last, addresses, detect)?;
 
         let is_allowed = |address: &HostAddress| match *selector {
             None => true,

@@ -53,6 +53,7 @@ impl Selection {
             return Ok(chosen(found.ip));
         }
 
+        // Nothing matches now. Stay with the address that once did, or with its replacement.
         let Selector::Address(requested) = choice else {
             let missing = || UnderlayError::NoMatch(choice.to_string());
             return previous.map(|last| chosen(last.ip)).ok_or_else(missing);
@@ -61,6 +62,7 @@ impl Selection {
             return Ok(chosen(replacement(last, addresses).unwrap_or(last.ip)));
         }
 
+        // The host never had the requested address, so it may be the public side of a NAT.
         let kept = last.filter(|last| {
             !matches!(last.origin, Some(Origin::Chosen(_))) && find(last.ip, addresses).is_some()
         });
@@ -119,7 +121,8 @@ fn stood_for(last: &LastAddress, selector: Selector) -> bool {
 }
 
 /// Returns `last` if the host still has it, else an address in its subnet, else the new address of
-/// its interface. An address that the interface already had may belong to another network.
+/// its interface. The last applies only if the interface had no other address, which might belong
+/// to another network.
 fn replacement(last: &LastAddress, addresses: &[HostAddress]) -> Option<IpAddr> {
     let usable = || {
         addresses

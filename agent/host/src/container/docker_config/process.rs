@@ -9,25 +9,32 @@ use std::{
 const PID_FILE: &str = "/var/run/docker.pid";
 const SOCKET: &str = "/var/run/docker.sock";
 
-/// The result of the last search, which reads much of `/proc`.
+/// The process ID from the last search, cached because a search reads much of `/proc`.
 static FOUND: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the daemon's arguments, each of which ends in NUL, or `None` while it is stopped.
 pub(super) fn command() -> Option<String> {
     let proc = Path::new("/proc");
     let pid = fs::read_to_string(PID_FILE).ok().and_then(|text| text.trim().parse::<u32>().ok());
-    let usual = pid.and_then(|pid| daemon_command(&proc.join(pid.to_string())));
-    // Docker's snap has the usual socket, but its own pid file.
-    usual.or_else(|| Path::new(SOCKET).exists().then(|| search(proc))?)
+    if let Some(command) = pid.and_then(|pid| daemon_command(&proc.join(pid.to_string()))) {
+        return Some(command);
+    }
+
+    // Search all processes if the socket exists, because Docker's snap has its pid file elsewhere.
+    if Path::new(SOCKET).exists() { search(proc) } else { None }
 }
 
 fn search(proc: &Path) -> Option<String> {
     let read = |pid: u32| {
         let process = proc.join(pid.to_string());
-        let command = is_host_daemon(proc, &process).then(|| daemon_command(&process))??;
+        if !is_host_daemon(proc, &process) {
+            return None;
+        }
+        let command = daemon_command(&process)?;
         FOUND.store(pid, Ordering::Relaxed);
         Some(command)
     };
+
     read(FOUND.load(Ordering::Relaxed)).or_else(|| {
         let mut entries = fs::read_dir(proc).ok()?.flatten();
         entries.find_map(|entry| read(entry.file_name().to_str()?.parse().ok()?))
@@ -46,7 +53,8 @@ fn is_host_daemon(proc: &Path, process: &Path) -> bool {
         && ["ns/net", "ns/pid"].into_iter().all(is_shared)
 }
 
-/// After a crash, another program may have the ID in the pid file.
+/// Returns the command line of `process` if it is Docker's daemon. The name is checked because,
+/// after a crash, another program may have the ID in the pid file.
 fn daemon_command(process: &Path) -> Option<String> {
     let command = fs::read_to_string(process.join("cmdline")).ok()?;
     command.split('\0').next()?.contains("dockerd").then_some(command)

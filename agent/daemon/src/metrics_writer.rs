@@ -55,18 +55,14 @@ impl Writer<'_, '_> {
         rows: impl IntoIterator<Item = ([(&'static str, String); L], u64)>,
     ) -> fmt::Result {
         let mut totals = self.totals.lock().unwrap_or_else(PoisonError::into_inner);
-        let rows: Vec<_> = rows
-            .into_iter()
-            .map(|(labels, n)| {
-                let key = labels.iter().fold(name.to_owned(), |mut key, (label, value)| {
-                    let _ = write!(key, "\n{label}={value}");
-                    key
-                });
-                (labels, ConstCounter::new(totals.total(key, n)))
-            })
-            .collect();
+        let mut counters = Vec::new();
+        for (labels, raw) in rows {
+            let total = totals.total(series_key(name, &labels), raw);
+            counters.push((labels, ConstCounter::new(total)));
+        }
         drop(totals);
-        self.family(name, help, MetricType::Counter, rows)
+
+        self.family(name, help, MetricType::Counter, counters)
     }
 
     fn family<const L: usize>(
@@ -83,6 +79,15 @@ impl Writer<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Returns the key that identifies one series in the [`Totals`].
+fn series_key(name: &str, labels: &[(&str, String)]) -> String {
+    let mut key = name.to_owned();
+    for (label, value) in labels {
+        let _ = write!(key, "\n{label}={value}");
+    }
+    key
 }
 
 /// An integer type that can be converted to a gauge value, saturating at `i64::MAX`.

@@ -37,7 +37,8 @@ impl Totals {
         if now < count.last {
             count.before += count.last;
         }
-        (count.last, count.seen) = (now, self.readings);
+        count.last = now;
+        count.seen = self.readings;
         count.before + now
     }
 }

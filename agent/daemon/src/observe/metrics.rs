@@ -25,7 +25,7 @@ use prometheus_client::{
 use weft_api::types::{FindingId, NodeLiveness};
 use weft_control::cluster::Cluster;
 use weft_gossip::Gossip;
-use weft_model::{CollectTree as _, Label, Network, NetworkId};
+use weft_model::{Label, NetworkId};
 
 pub(crate) use self::exposition::Format;
 use crate::{
@@ -51,7 +51,8 @@ pub struct Sources {
 pub fn router(sources: Sources) -> Router {
     let scrape_state = ScrapeState::default();
     let answer = move |headers: HeaderMap| {
-        let (sources, scrape_state) = (sources.clone(), scrape_state.clone());
+        let sources = sources.clone();
+        let scrape_state = scrape_state.clone();
         let format = Format::accepted(headers.get(header::ACCEPT));
         async move {
             let text = format.encode(&sources.registry(scrape_state).await);
@@ -83,12 +84,14 @@ impl Sources {
         self.report.limits.refresh().await;
         let snapshot = self.report.snapshot();
         let names = labels(&snapshot.cluster);
+
         let mut endpoints = BTreeMap::new();
         for network in snapshot.cluster.networks() {
-            let here = snapshot.state.endpoints.of(network.id).count();
-            let all = snapshot.cluster.endpoints(network.id).count();
-            endpoints.insert(network.id, (here, all));
+            let local = snapshot.state.endpoints.of(network.id).count();
+            let cluster = snapshot.cluster.endpoints(network.id).count();
+            endpoints.insert(network.id, EndpointCounts { local, cluster });
         }
+
         let mut nodes = BTreeMap::from([
             (NodeLiveness::Alive, 0),
             (NodeLiveness::Suspect, 0),
@@ -97,11 +100,13 @@ impl Sources {
         for node in self.report.nodes() {
             *nodes.entry(node.state).or_default() += 1;
         }
+
         let encryption = self.report.encryption();
         let mut findings = BTreeMap::from_iter(FindingId::ALL.iter().map(|id| (*id, 0)));
         for finding in self.report.findings(&encryption) {
             *findings.entry(finding.id).or_default() += 1;
         }
+
         let plane = self.report.data_plane();
         let services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
         let denied = self.report.recorder.denied_packets().await;
@@ -132,14 +137,14 @@ impl Sources {
 /// Returns the `network` label value of each network: its name, or its short ID if another network
 /// owns that name. Duplicate label sets would make the whole response invalid.
 fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
-    let has_name = |network: &Network| {
-        let named = cluster.find_network(network.name.as_str());
-        named.is_some_and(|named| named.id == network.id)
-    };
-    let label = |network: &Network| {
-        if has_name(network) { network.name.to_string() } else { network.id.short() }
-    };
-    cluster.networks().map(|network| (network.id, label(network))).collect_tree()
+    let mut labels = BTreeMap::new();
+    for network in cluster.networks() {
+        let owner = cluster.find_network(network.name.as_str());
+        let has_name = owner.is_some_and(|owner| owner.id == network.id);
+        let label = if has_name { network.name.to_string() } else { network.id.short() };
+        labels.insert(network.id, label);
+    }
+    labels
 }
 
 /// A point-in-time sample of all metrics.
@@ -149,8 +154,7 @@ struct Reading {
     names: BTreeMap<NetworkId, String>,
     findings: BTreeMap<FindingId, i64>,
     nodes: BTreeMap<NodeLiveness, i64>,
-    /// The number of endpoints on each network: on this host, and in the whole cluster.
-    endpoints: BTreeMap<NetworkId, (usize, usize)>,
+    endpoints: BTreeMap<NetworkId, EndpointCounts>,
     /// The expiry time of the node certificate, in seconds since the Unix epoch.
     expires: i64,
     usage: SpaceUsage,
@@ -164,11 +168,19 @@ struct Reading {
     sealed: encryption::Reading,
 }
 
+/// The number of endpoints on a network.
+#[derive(Debug)]
+struct EndpointCounts {
+    local: usize,
+    cluster: usize,
+}
+
 impl Collector for Reading {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let out = &mut Writer { encoder: &mut encoder, totals: &self.totals };
         self.cluster(out)?;
         self.tables(out)?;
+        self.gossip_traffic(out)?;
         self.gossip(out)?;
         self.dns(out)?;
         self.space(out)?;
@@ -191,6 +203,7 @@ impl Reading {
             "Current problems that weft status reports, by finding ID and severity",
             findings,
         )?;
+
         let nodes = self.nodes.iter().map(|(state, n)| {
             let state = match state {
                 NodeLiveness::Alive => "alive",
@@ -200,13 +213,19 @@ impl Reading {
             ([("state", state.to_owned())], *n)
         });
         out.gauges("gossip_nodes", "Nodes in the cluster, by liveness state", nodes)?;
+
         out.gauge("networks", "Networks known to this node", self.names.len())?;
-        let here = self.endpoints.iter();
-        let here = here.filter_map(|(id, (here, _))| Some(([self.network(*id)?], *here)));
-        out.gauges("endpoints_local", "Endpoints on this host, by network", here)?;
-        let all = self.endpoints.iter();
-        let all = all.filter_map(|(id, (_, all))| Some(([self.network(*id)?], *all)));
-        out.gauges("endpoints", "Endpoints in the whole cluster, by network", all)?;
+        out.gauges(
+            "endpoints_local",
+            "Endpoints on this host, by network",
+            self.by_network(&self.endpoints).map(|(network, counts)| ([network], counts.local)),
+        )?;
+        out.gauges(
+            "endpoints",
+            "Endpoints in the whole cluster, by network",
+            self.by_network(&self.endpoints).map(|(network, counts)| ([network], counts.cluster)),
+        )?;
+
         out.gauge(
             "certificate_expiry_timestamp_seconds",
             "Expiry time of this node's certificate, in seconds since the Unix epoch",
@@ -224,34 +243,39 @@ impl Reading {
     }
 
     fn tables(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
-        let of_host = ("network", String::new());
-        let host = self.plane.host.iter().map(|(table, s)| (of_host.clone(), *table, s));
-        let known = self.plane.networks.iter();
-        let known = known.filter_map(|(id, network)| Some((self.network(*id)?, network)));
-        let networks = known.flat_map(|(label, network)| {
-            network.tables.iter().map(move |(table, s)| (label.clone(), *table, s))
-        });
-        let rows: Vec<_> = host
-            .chain(networks)
-            .flat_map(|(network, table, status)| {
-                let names = [table.as_str()].into_iter().chain(deprecated_name(table));
-                names.map(move |name| ([network.clone(), ("table", name.to_owned())], status))
-            })
-            .collect();
-        let each = |read: fn(&weft_vxlan::TableStatus) -> u64| {
+        let host = (("network", String::new()), &self.plane.host);
+        let networks = self
+            .by_network(&self.plane.networks)
+            .map(|(network, status)| (network, &status.tables));
+
+        let mut rows = Vec::new();
+        for (network, tables) in [host].into_iter().chain(networks) {
+            for (&table, status) in tables {
+                for name in [table.as_str()].into_iter().chain(deprecated_name(table)) {
+                    rows.push(([network.clone(), ("table", name.to_owned())], status));
+                }
+            }
+        }
+
+        let series = |read: fn(&weft_vxlan::TableStatus) -> u64| {
             rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
         };
         out.counters(
             "reconcile_ops",
             "Operations applied to the kernel, by network and table",
-            each(|s| s.applied),
+            series(|status| status.applied),
         )?;
         out.counters(
             "reconcile_drift",
             "Kernel operations that repaired a change made outside weft",
-            each(|s| s.drift),
+            series(|status| status.drift),
         )?;
-        out.counters("reconcile_failures", "Kernel operations that failed", each(|s| s.failed))?;
+        out.counters(
+            "reconcile_failures",
+            "Kernel operations that failed",
+            series(|status| status.failed),
+        )?;
+
         let lag = rows
             .iter()
             .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
@@ -262,7 +286,7 @@ impl Reading {
         )
     }
 
-    fn gossip(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+    fn gossip_traffic(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
         let gossip = &self.gossip;
         let flows = [
             ("gossip", gossip.gossip),
@@ -270,21 +294,27 @@ impl Reading {
             ("receipt", gossip.receipt),
             ("statements", gossip.statements),
         ];
-        let each = |read: fn(&weft_gossip::Flow) -> [(&'static str, u64); 2]| {
-            flows.iter().flat_map(move |(kind, flow)| {
-                read(flow).map(|(direction, n)| {
-                    ([("direction", direction.to_owned()), ("kind", (*kind).to_owned())], n)
-                })
-            })
-        };
-        let bytes = each(|f| [("received", f.received_bytes), ("sent", f.sent_bytes)]);
+
+        let mut bytes = Vec::new();
+        let mut messages = Vec::new();
+        for (kind, flow) in flows {
+            let labels = |direction: &str| [("direction", direction.into()), ("kind", kind.into())];
+            bytes.push((labels("received"), flow.received_bytes));
+            bytes.push((labels("sent"), flow.sent_bytes));
+            messages.push((labels("received"), flow.received_messages));
+            messages.push((labels("sent"), flow.sent_messages));
+        }
+
         out.counters(
             "gossip_bytes",
             "Bytes of gossip messages exchanged with other agents",
             bytes,
         )?;
-        let messages = each(|f| [("received", f.received_messages), ("sent", f.sent_messages)]);
-        out.counters("gossip_messages", "Gossip messages exchanged with other agents", messages)?;
+        out.counters("gossip_messages", "Gossip messages exchanged with other agents", messages)
+    }
+
+    fn gossip(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let gossip = &self.gossip;
         let plain = |n: u64| [(NO_LABELS, n)];
         out.counters("gossip_rounds", "Gossip anti-entropy rounds started", plain(gossip.rounds))?;
         out.counters("gossip_pushes", "Local changes pushed to peers", plain(gossip.pushes))?;
@@ -308,6 +338,7 @@ impl Reading {
             "Gossip records rejected because their signature was invalid",
             plain(gossip.forged),
         )?;
+
         out.gauge(
             "gossip_unknown_keys",
             "Gossip keys that this version does not recognise, usually from newer agents",
@@ -326,9 +357,7 @@ impl Reading {
     }
 
     fn dns(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
-        let known = self.dns.networks.iter();
-        let known = known.filter_map(|(id, counts)| Some((self.network(*id)?, counts)));
-        let queries = known.flat_map(|(network, counts)| {
+        let queries = self.by_network(&self.dns.networks).flat_map(|(network, counts)| {
             [
                 ("answered", counts.answered),
                 ("nodata", counts.nodata),
@@ -342,9 +371,8 @@ impl Reading {
             .map(|(result, n)| ([network.clone(), ("result", result.to_owned())], n))
         });
         out.counters("dns_queries", "DNS queries from containers, by result", queries)?;
-        let known = self.dns.networks.iter();
-        let known = known.filter_map(|(id, counts)| Some((self.network(*id)?, counts)));
-        let limited = known.flat_map(|(network, counts)| {
+
+        let limited = self.by_network(&self.dns.networks).flat_map(|(network, counts)| {
             [
                 ("query", "delayed", counts.delayed),
                 ("query", "refused", counts.over_limit),
@@ -352,9 +380,7 @@ impl Reading {
                 ("connection", "refused", counts.connections_refused),
             ]
             .map(|(kind, result, n)| {
-                let [kind, result] =
-                    [("kind", kind), ("result", result)].map(|(k, v)| (k, v.into()));
-                ([network.clone(), kind, result], n)
+                ([network.clone(), ("kind", kind.to_owned()), ("result", result.to_owned())], n)
             })
         });
         out.counters(
@@ -362,6 +388,7 @@ impl Reading {
             "DNS queries and connections delayed or refused by the per-container rate limit",
             limited,
         )?;
+
         let upstream = &self.dns.upstream;
         let attempts = [
             ("reply", upstream.replies),
@@ -380,33 +407,40 @@ impl Reading {
     }
 
     fn space(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
-        let rows: Vec<_> = self
-            .usage
-            .iter()
-            .filter_map(|(id, rows)| Some((self.network(*id)?, rows)))
-            .flat_map(|(network, rows)| rows.iter().map(move |row| (network.clone(), row)))
-            .collect();
-        let each = |read: fn(&weft_api::types::SpaceStatus) -> u64| {
-            rows.iter().map(move |(network, row)| {
-                let family = ("family", row.family.to_string().to_lowercase());
-                ([network.clone(), family], read(row))
-            })
+        let mut rows = Vec::new();
+        for (network, spaces) in self.by_network(&self.usage) {
+            for space in spaces {
+                let family = ("family", space.family.to_string().to_lowercase());
+                rows.push(([network.clone(), family], space));
+            }
+        }
+
+        let series = |read: fn(&weft_api::types::SpaceStatus) -> u64| {
+            rows.iter().map(move |(labels, space)| (labels.clone(), read(space)))
         };
         out.gauges(
             "ipam_owned_addresses",
             "Addresses in the blocks that this node can allocate from",
-            each(|r| r.owned),
+            series(|space| space.owned),
         )?;
         out.gauges(
             "ipam_free_addresses",
             "Addresses that are free in this node's blocks",
-            each(|r| r.free),
+            series(|space| space.free),
         )?;
         out.gauges(
             "ipam_leased_addresses",
             "Addresses that are allocated from this node's blocks",
-            each(|r| r.leased),
+            series(|space| space.leased),
         )
+    }
+
+    /// Replaces each network ID with its label, and skips the removed networks.
+    fn by_network<'a, T>(
+        &self,
+        rows: impl IntoIterator<Item = (&'a NetworkId, T)>,
+    ) -> impl Iterator<Item = ((&'static str, String), T)> {
+        rows.into_iter().filter_map(|(id, row)| Some((self.network(*id)?, row)))
     }
 
     /// Returns the `network` label of a network, or `None` if the network has been removed.

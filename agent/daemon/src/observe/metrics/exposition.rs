@@ -19,7 +19,9 @@ impl Format {
     /// Returns the format that the client's `Accept` header prefers.
     pub(super) fn accepted(accept: Option<&HeaderValue>) -> Self {
         let text = accept.and_then(|value| value.to_str().ok()).unwrap_or_default();
-        let (mut open, mut classic) = (0.0, 0.0_f32);
+
+        let mut open = 0.0;
+        let mut classic = 0.0_f32;
         for range in text.split(',') {
             let mut parts = range.split(';').map(str::trim);
             let kind = parts.next().unwrap_or_default();
@@ -31,6 +33,7 @@ impl Format {
                 _ => {}
             }
         }
+
         if open > 0.0 && open >= classic { Self::OpenMetrics } else { Self::Classic }
     }
 

@@ -1,3 +1,5 @@
+//! Metrics for the usage of limited resources and of subnets.
+
 use std::{fmt, sync::Arc};
 
 use weft_control::cluster::Cluster;
@@ -48,6 +50,7 @@ impl Reading {
             "Limit of a resource on this host",
             resources(|usage| usage.limit),
         )?;
+
         let subnets = |read: fn(Usage) -> u64| {
             self.subnets.iter().filter_map(move |(id, family, usage)| {
                 Some(([label(*id)?, ("family", family.to_string().to_lowercase())], read(*usage)))

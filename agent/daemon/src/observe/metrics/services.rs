@@ -43,13 +43,14 @@ impl Traffic {
     /// Adds the increase of each frontend's counters to its service's totals.
     fn count(&mut self, now: BTreeMap<(NetworkId, Frontend), (Key, Counters)>) {
         let mut last = std::mem::take(&mut self.last);
-        for (at, (key, counters)) in now {
-            let before = last.remove(&at).unwrap_or_default();
+        for (frontend, (key, counters)) in now {
+            let before = last.remove(&frontend).unwrap_or_default();
             // A counter that decreased belongs to a recreated frontend, which started from zero.
             let is_same = counters.connections >= before.connections
                 && counters.requests.packets >= before.requests.packets
                 && counters.answers.packets >= before.answers.packets;
             let before = if is_same { before } else { Counters::default() };
+
             let sum = self.sums.entry(key).or_default();
             sum.connections += counters.connections - before.connections;
             for (sum, now, before) in [
@@ -59,7 +60,7 @@ impl Traffic {
                 sum.packets += now.packets - before.packets;
                 sum.bytes += now.bytes.saturating_sub(before.bytes);
             }
-            self.last.insert(at, counters);
+            self.last.insert(frontend, counters);
         }
     }
 
@@ -87,13 +88,17 @@ impl Reading {
                 counted.insert((*id, frontend), (key(cluster, *id, &pool.service), counters));
             }
         }
+
         let backends = backends(cluster);
         let is_known = |key: &Key| {
-            backends.contains_key(key) || key.1.is_empty() && cluster.network(key.0).is_some()
+            let (network, service) = key;
+            backends.contains_key(key)
+                || (service.is_empty() && cluster.network(*network).is_some())
         };
         let mut traffic = traffic.lock().unwrap_or_else(PoisonError::into_inner);
         traffic.count(counted);
         let traffic = traffic.of(is_known);
+
         Self {
             backends,
             projects: ready_by_project(cluster),
@@ -110,8 +115,11 @@ impl Reading {
         out: &mut Writer<'_, '_>,
         label: impl Fn(NetworkId) -> Option<(&'static str, String)> + Copy,
     ) -> fmt::Result {
-        let of = |(network, service): &Key| Some([label(*network)?, ("service", service.clone())]);
-        let backends = self.backends.iter().filter_map(|(key, states)| Some((of(key)?, states)));
+        let labels_of =
+            |(network, service): &Key| Some([label(*network)?, ("service", service.clone())]);
+
+        let backends =
+            self.backends.iter().filter_map(|(key, states)| Some((labels_of(key)?, states)));
         let backends = backends.flat_map(|([network, service], states)| {
             states.iter().map(move |(state, n)| {
                 ([network.clone(), service.clone(), ("state", (*state).to_owned())], *n)
@@ -122,23 +130,27 @@ impl Reading {
             "Service backends in the whole cluster, by state",
             backends,
         )?;
+
         let projects = self.projects.iter().filter_map(|((key, project), n)| {
-            let [network, service] = of(key)?;
+            let [network, service] = labels_of(key)?;
             Some(([network, service, ("project", project.clone())], *n))
         });
         let help = "Ready backends in the whole cluster of each project's service";
         out.gauges("project_ready_backends", help, projects)?;
+
         let unready = self.unready.iter().filter_map(|((key, reason), n)| {
-            let [network, service] = of(key)?;
+            let [network, service] = labels_of(key)?;
             Some(([network, service, ("reason", (*reason).to_owned())], *n))
         });
         let help = "Service backends in the whole cluster that cannot serve, by reason";
         out.gauges("service_unready_backends", help, unready)?;
+
         let traffic: Vec<_> =
-            self.traffic.iter().filter_map(|(key, n)| Some((of(key)?, n))).collect();
+            self.traffic.iter().filter_map(|(key, n)| Some((labels_of(key)?, n))).collect();
         let connections = traffic.iter().map(|(labels, n)| (labels.clone(), n.connections));
         let help = "New connections to a service that this host load-balanced";
         out.counters("service_connections", help, connections)?;
+
         let bytes = traffic.iter().flat_map(|([network, service], n)| {
             [("request", n.requests.bytes), ("answer", n.answers.bytes)].map(|(direction, n)| {
                 ([network.clone(), service.clone(), ("direction", direction.to_owned())], n)
@@ -149,9 +161,11 @@ impl Reading {
             "Bytes of service traffic that this host load-balanced",
             bytes,
         )?;
+
         self.kernel(out, label)
     }
 
+    /// Writes the metrics of the load-balancing and published port rules.
     fn kernel(
         &self,
         out: &mut Writer<'_, '_>,
@@ -163,29 +177,32 @@ impl Reading {
             .iter()
             .filter_map(|(id, status)| Some(([label(*id)?], status)))
             .collect();
-        let host = ([("network", String::new())], &self.status.host);
-        let each = |read: fn(&NetworkServicesStatus) -> u64| {
+        let host = &self.status.host;
+        let host_labels = [("network", String::new())];
+
+        let series = |read: fn(&NetworkServicesStatus) -> u64| {
             rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
         };
         out.counters(
             "service_changes",
             "Updates applied to the load-balancing rules",
-            each(|s| s.changes),
+            series(|status| status.changes),
         )?;
-        let repairs = each(|s| s.repairs).chain([(host.0.clone(), host.1.repairs)]);
+        let repairs = series(|status| status.repairs).chain([(host_labels.clone(), host.repairs)]);
         out.counters(
             "service_repairs",
             "Repairs of load-balancing or published port rules that were changed outside weft",
             repairs,
         )?;
-        let failures = each(|s| s.failures).chain([(host.0, host.1.failures)]);
+        let failures = series(|status| status.failures).chain([(host_labels, host.failures)]);
         out.counters(
             "service_failures",
             "Failed attempts to apply load-balancing or published port rules",
             failures,
         )?;
         let help = "UDP conntrack entries deleted because their backend was removed";
-        out.counters("service_forgotten_flows", help, each(|s| s.forgotten))?;
+        out.counters("service_forgotten_flows", help, series(|status| status.forgotten))?;
+
         let lag = rows
             .iter()
             .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
@@ -194,14 +211,15 @@ impl Reading {
             "Time taken to apply the last service change to the kernel",
             lag,
         )?;
-        let ports = [("open", host.1.open.len()), ("taken", host.1.taken.len())];
+
+        let ports = [("open", host.open.len()), ("taken", host.taken.len())];
         let ports = ports.map(|(state, n)| ([("state", state.to_owned())], n));
         out.gauges(
             "published_ports",
             "Published ports on this host, by state (open, or taken by another process)",
             ports,
         )?;
-        let applied = i64::from(host.1.error.is_none());
+        let applied = i64::from(host.error.is_none());
         out.gauges(
             "published_in_force",
             "Whether this host's published port rules are applied (1) or failed (0)",
@@ -213,7 +231,7 @@ impl Reading {
 /// Counts each service's backends by state. Empty states are included, so that their series do not
 /// disappear.
 fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
-    let mut all = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
             let mut states: BTreeMap<_, _> =
@@ -221,38 +239,44 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
             for backend in service.backends() {
                 *states.entry(service.readiness(&backend).state()).or_default() += 1;
             }
-            all.insert((network.id, service.name.as_service()), states);
+            counts.insert((network.id, service.name.as_service()), states);
         }
     }
-    all
+    counts
 }
 
+/// Counts the ready backends of each project's service.
+///
 /// A backend of both its project's service and one for all projects counts for the former.
 fn ready_by_project(cluster: &Cluster) -> BTreeMap<(Key, String), usize> {
-    let mut all = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
         let name = service.short_name();
         for backend in service.backends() {
             let Some(qualified) = QualifiedName::within(name, backend.endpoint) else { continue };
-            if cluster.service_for(backend.endpoint, name).is_some_and(|it| it.name == service.name)
+            if cluster
+                .service_for(backend.endpoint, name)
+                .is_some_and(|owner| owner.name == service.name)
             {
                 let key = ((service.network, name.to_string()), qualified.project());
                 let is_ready = service.readiness(&backend).state() == "ready";
-                *all.entry(key).or_default() += usize::from(is_ready);
+                *counts.entry(key).or_default() += usize::from(is_ready);
             }
         }
     }
-    all
+    counts
 }
 
+/// Counts the backends that cannot serve, by service and reason.
 fn unready(cluster: &Cluster) -> BTreeMap<(Key, &'static str), usize> {
-    let mut all = BTreeMap::new();
+    let mut counts = BTreeMap::new();
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
-        for reason in service.backends().filter_map(|it| service.readiness(&it).reason()) {
-            *all.entry(((service.network, service.name.as_service()), reason)).or_default() += 1;
+        for reason in service.backends().filter_map(|backend| service.readiness(&backend).reason())
+        {
+            *counts.entry(((service.network, service.name.as_service()), reason)).or_default() += 1;
         }
     }
-    all
+    counts
 }
 
 const STATES: [&str; 6] = ["ready", "standby", "starting", "unhealthy", "draining", "unreachable"];

@@ -108,7 +108,8 @@ impl Sources {
         }
 
         let plane = self.report.data_plane();
-        let services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
+        let mut services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
+        services.add_crashed(&self.report.exits.crashes());
         let denied = self.report.recorder.denied_packets().await;
         Reading {
             totals,

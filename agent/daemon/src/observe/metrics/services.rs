@@ -12,6 +12,7 @@ use weft_model::{CollectTree as _, Label, NetworkId, QualifiedName};
 use weft_vxlan::DataPlane;
 
 use super::{NO_LABELS, Writer};
+use crate::observe::exits::Crash;
 
 /// A network and a service name. The published ports of containers without a service share the
 /// empty name.
@@ -105,6 +106,19 @@ impl Reading {
             unready: unready(cluster),
             traffic,
             status,
+        }
+    }
+
+    /// Reports zero ready backends for each project's service whose last container has crashed. That
+    /// container has no endpoint, so the series would otherwise disappear.
+    pub(super) fn add_crashed(&mut self, crashes: &[Crash]) {
+        for Crash { group, endpoint, .. } in crashes {
+            if group.project.is_some()
+                && let Some(name) = QualifiedName::within(&group.service, endpoint)
+            {
+                let service = (group.network, group.service.to_string());
+                self.projects.entry((service, name.project())).or_default();
+            }
         }
     }
 

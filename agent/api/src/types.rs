@@ -90,6 +90,18 @@ pub struct NetworkStatus {
     pub addresses: Vec<SpaceStatus>,
 }
 
+/// A network and its endpoints, as shown by `weft network ls` and `weft network inspect`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[schemars(rename = "NetworkStatus")]
+#[doc(hidden)]
+pub struct NetworkDetails {
+    #[serde(flatten)]
+    pub status: NetworkStatus,
+    /// Whether the network's containers may read the metrics and the scrape targets.
+    #[serde(default)]
+    pub metrics: bool,
+}
+
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum NetworkState {

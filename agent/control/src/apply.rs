@@ -54,6 +54,8 @@ pub struct NetworkEntry {
     pub place: Place,
     pub request: CreateNetwork,
     pub settings: NetworkSettings,
+    /// Whether the network's containers may read the metrics.
+    pub metrics: bool,
     pub services: Vec<(Place, ServiceEntry)>,
     /// The policies, without duplicates.
     pub policies: Vec<(Place, Policy)>,
@@ -84,6 +86,8 @@ pub struct Current(pub Vec<Existing>);
 pub struct Existing {
     pub network: Network,
     pub settings: NetworkSettings,
+    /// Whether the network's containers may read the metrics.
+    pub metrics: bool,
     pub endpoints: usize,
     pub services: Vec<ServiceEntry>,
     pub policies: Vec<(Label, Policy)>,

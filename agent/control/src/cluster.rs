@@ -9,6 +9,7 @@ mod docker;
 mod identity;
 mod listings;
 mod lost_changes;
+mod metrics;
 mod reach;
 #[doc(hidden)]
 pub mod lookup;

@@ -330,6 +330,9 @@ impl Controller {
             Request::ExtendNetwork { network, more } => {
                 self.extend_network(&network, more).map(Answer::Network)
             }
+            Request::SetMetrics { network, enabled } => {
+                self.set_metrics(&network, enabled).map(Answer::Network)
+            }
             Request::SetDockerMode { network, mode } => {
                 self.set_docker_mode(&network, mode).map(Answer::Network)
             }

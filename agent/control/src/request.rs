@@ -65,6 +65,12 @@ pub enum Request {
         network: String,
         mode: Option<weft_model::DockerMode>,
     },
+    /// Sets whether a network's containers may read the metrics and the scrape targets.
+    #[doc(hidden)]
+    SetMetrics {
+        network: String,
+        enabled: bool,
+    },
     /// Encrypts an existing network. The caller has tested the tunnels between its hosts.
     #[doc(hidden)]
     EncryptNetwork {

@@ -108,6 +108,15 @@ impl Control {
         self.send_for_network(Request::SetDockerMode { network, mode }).await
     }
 
+    /// Sets whether a network's containers may read the metrics.
+    pub(crate) async fn set_metrics(
+        &self,
+        network: String,
+        enabled: bool,
+    ) -> Result<NetworkId, Refusal> {
+        self.send_for_network(Request::SetMetrics { network, enabled }).await
+    }
+
     /// Encrypts an existing network on all hosts.
     pub(crate) async fn encrypt_network(&self, network: NetworkId) -> Result<(), Refusal> {
         self.send(Request::EncryptNetwork { network: network.to_string() }).await.map(drop)

@@ -17,6 +17,7 @@ mod data_plane;
 mod dead_hosts;
 mod forwarding;
 mod http;
+mod network_metrics;
 mod panics;
 mod resolver;
 mod shutdown;

@@ -37,8 +37,8 @@ use serde::Deserialize;
 use weft_api::types::{
     AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork, CreateToken,
     CreatedToken, EndpointStatus, Exited, Expose, Finding, IssuerDetails, IssuerRequest,
-    NetworkStatus, NodeDetails, NodeStatus, Note, Problem, Resolved, Sandbox, Status, TokenStatus,
-    UpdateNetwork,
+    NetworkDetails, NetworkStatus, NodeDetails, NodeStatus, Note, Problem, Resolved, Sandbox,
+    Status, TokenStatus, UpdateNetwork,
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 use weft_model::EndpointId;
@@ -110,6 +110,7 @@ routes! { Api;
     "/v1/networks/{network}": get network, patch update_network, delete remove_network;
     "/v1/networks/{network}/settings": post extend_network;
     "/v1/networks/{network}/docker": post add_to_docker, delete undo_add_to_docker;
+    "/v1/networks/{network}/metrics": post enable_metrics, delete disable_metrics;
     "/v1/networks/{network}/conflicts": delete dismiss_conflicts;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
@@ -204,55 +205,72 @@ async fn replace_authority(State(api): State<Api>) -> Answer<()> {
     Ok(Json(api.decisions.replace_authority().await?))
 }
 
-async fn networks(State(api): State<Api>) -> Answer<Vec<NetworkStatus>> {
-    Ok(Json(api.report.networks().await?))
+async fn networks(State(api): State<Api>) -> Answer<Vec<NetworkDetails>> {
+    let networks = api.report.networks().await?;
+    Ok(Json(networks.into_iter().map(|status| network_details(&api, status)).collect()))
 }
 
-async fn network(State(api): State<Api>, Path(network): Path<String>) -> Answer<NetworkStatus> {
-    Ok(Json(api.report.network(&network).await?))
+/// Adds the settings that the released status has no field for.
+fn network_details(api: &Api, status: NetworkStatus) -> NetworkDetails {
+    let metrics = api.report.snapshot().cluster.metrics_address(status.network.id).is_some();
+    NetworkDetails { status, metrics }
+}
+
+async fn network(State(api): State<Api>, Path(network): Path<String>) -> Answer<NetworkDetails> {
+    Ok(Json(network_details(&api, api.report.network(&network).await?)))
 }
 
 async fn create_network(
     State(api): State<Api>,
     Body(request): Body<CreateNetwork>,
-) -> Result<Created<NetworkStatus>, Refused> {
+) -> Result<Created<NetworkDetails>, Refused> {
     let id = api.control.create_network(request).await?;
-    Ok(Created(once_in_docker(&api, id).await?))
+    Ok(Created(network_details(&api, once_in_docker(&api, id).await?)))
 }
 
 async fn add_to_docker(
     State(api): State<Api>,
     Path(network): Path<String>,
     Body(AddToDocker { mode }): Body<AddToDocker>,
-) -> Answer<NetworkStatus> {
+) -> Answer<NetworkDetails> {
     let id = api.control.set_docker_mode(network, Some(mode)).await?;
-    Ok(Json(once_in_docker(&api, id).await?))
+    Ok(Json(network_details(&api, once_in_docker(&api, id).await?)))
 }
 
 async fn undo_add_to_docker(
     State(api): State<Api>,
     Path(network): Path<String>,
-) -> Answer<NetworkStatus> {
+) -> Answer<NetworkDetails> {
     let id = api.control.set_docker_mode(network, None).await?;
-    Ok(Json(api.report.network(&id.to_string()).await?))
+    Ok(Json(network_details(&api, api.report.network(&id.to_string()).await?)))
 }
 
 async fn update_network(
     State(api): State<Api>,
     Path(network): Path<String>,
     Body(update): Body<UpdateNetwork>,
-) -> Answer<NetworkStatus> {
+) -> Answer<NetworkDetails> {
     let id = api.control.update_network(network, update).await?;
-    Ok(Json(api.report.network(&id.to_string()).await?))
+    Ok(Json(network_details(&api, api.report.network(&id.to_string()).await?)))
 }
 
 async fn extend_network(
     State(api): State<Api>,
     Path(network): Path<String>,
     Body(more): Body<weft_model::NetworkSettings>,
-) -> Answer<NetworkStatus> {
+) -> Answer<NetworkDetails> {
     let id = api.control.extend_network(network, more).await?;
-    Ok(Json(api.report.network(&id.to_string()).await?))
+    Ok(Json(network_details(&api, api.report.network(&id.to_string()).await?)))
+}
+
+async fn enable_metrics(State(api): State<Api>, Path(network): Path<String>) -> Answer<()> {
+    api.control.set_metrics(network, true).await?;
+    Ok(Json(()))
+}
+
+async fn disable_metrics(State(api): State<Api>, Path(network): Path<String>) -> Answer<()> {
+    api.control.set_metrics(network, false).await?;
+    Ok(Json(()))
 }
 
 async fn dismiss_conflicts(State(api): State<Api>, Path(network): Path<String>) -> Answer<()> {
@@ -262,7 +280,7 @@ async fn dismiss_conflicts(State(api): State<Api>, Path(network): Path<String>) 
 async fn create_docker_network(
     State(api): State<Api>,
     Body(request): Body<CreateNetwork>,
-) -> Result<Created<NetworkStatus>, Refused> {
+) -> Result<Created<NetworkDetails>, Refused> {
     let docker = api.docker.as_ref().ok_or_else(|| {
         Refusal::missing(
             "the Docker plugin is disabled on this agent; set docker = true in its \
@@ -278,7 +296,7 @@ async fn create_docker_network(
         return Err(Refusal::field("driver", message).into());
     }
     let id = docker.create_everywhere(request).await?;
-    Ok(Created(once_in_docker(&api, id).await?))
+    Ok(Created(network_details(&api, once_in_docker(&api, id).await?)))
 }
 
 #[derive(Deserialize, JsonSchema)]

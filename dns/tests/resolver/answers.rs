@@ -181,6 +181,17 @@ fn docker_and_podman_host_names_resolve() {
 }
 
 #[test]
+fn metrics_name_resolves_only_on_a_network_that_serves_them() {
+    let mut directory = directory();
+    let vault = directory.networks.get_mut(&network(VAULT)).unwrap();
+    *vault = vault.as_ref().clone().with_metrics(Some(ip("10.34.0.1"))).into();
+
+    let packet = query("metrics.weft.internal", Rtype::A);
+    assert_eq!(line(&ask(&packet, &directory, VAULT, "10.34.0.2")), "10.34.0.1");
+    assert_eq!(line(&ask(&packet, &directory, APP, "10.32.0.66")), "NXDOMAIN weft.internal");
+}
+
+#[test]
 fn former_container_name_is_not_forwarded() {
     let before = directory();
     let mut history = weft_dns::NameHistory::default();

@@ -50,6 +50,8 @@ pub struct NetworkNames {
     ranks: BTreeMap<IpAddr, AddressRank>,
     /// Whether any entry has a project.
     has_projects: bool,
+    /// The address at which the agent serves metrics to this network, if it does.
+    pub(crate) metrics: Option<IpAddr>,
 }
 
 impl NetworkNames {
@@ -112,6 +114,7 @@ impl NetworkNames {
             services: BTreeMap::new(),
             spanning: SpanningServices::new(),
             ranks: BTreeMap::new(),
+            metrics: None,
         }
     }
 
@@ -139,6 +142,13 @@ impl NetworkNames {
     #[must_use]
     pub fn with_ranks(self, ranks: BTreeMap<IpAddr, AddressRank>) -> Self {
         Self { ranks, ..self }
+    }
+
+    /// Sets the answer for `metrics.weft.internal`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_metrics(self, metrics: Option<IpAddr>) -> Self {
+        Self { metrics, ..self }
     }
 
     /// Chooses among the addresses of one answer, if any of them is impaired.

@@ -23,6 +23,10 @@ use crate::{
     reverse::Reverse,
 };
 
+/// The key of `metrics.weft.internal`. The name does not follow the cluster's domain, so that one
+/// scrape configuration fits every cluster.
+const METRICS_KEY: &str = "internal.weft.metrics";
+
 /// The networks visible to one client, in lookup order.
 pub(crate) struct View<'a> {
     directory: &'a Directory,
@@ -182,6 +186,12 @@ impl<'a> View<'a> {
     }
 
     pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
+        if name.as_str() == METRICS_KEY
+            && let Some(listener) = self.names().find_map(|network| network.metrics)
+        {
+            return Lookup::Addresses { ips: vec![listener], zone: name.label_count() };
+        }
+
         let linked = self.linked(name);
         let name = linked.as_ref().unwrap_or(name);
         let lookup = match Reverse::parse(name) {

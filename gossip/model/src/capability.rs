@@ -117,6 +117,8 @@ capabilities! {
     FramePieces = "frame-pieces", "large datagrams on a narrow encrypted path";
     /// Treats a stopped agent as an outage of its backends on encrypted networks.
     EncryptedFailover = "encrypted-failover", "failover from a stopped agent on an encrypted network";
+    /// Serves metrics and scrape targets to the containers of a network that allows it.
+    NetworkMetrics = "network-metrics", "--metrics on networks";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

@@ -252,6 +252,7 @@ pub(crate) fn manifest(names: [&str; 2]) -> Manifest {
         place: Place::default(),
         request: from_value(json!({"name": NETWORK, "subnets": ["10.79.0.0/20"]})).expect(valid),
         settings: Default::default(),
+        metrics: false,
         services: names.map(|it| (Place::default(), from_value(service(it)).expect(valid))).into(),
         policies: policies
             .map(|it: Value| (Place::default(), from_value(it).expect(valid)))
@@ -271,6 +272,7 @@ fn current(cluster: &Cluster) -> Current {
     let existing = cluster.find_network(NETWORK).map(|network| Existing {
         network: cluster.with_docker_labels(network),
         settings: Default::default(),
+        metrics: false,
         endpoints: 0,
         services: cluster.services(network.id).filter_map(service).collect(),
         policies: cluster

@@ -8,7 +8,7 @@ use weft_model::{Label, NetworkSettings};
 use super::{Client, ClientError, route::Route};
 use crate::types::{
     AddToDocker, Attached, CreateNetwork, CreatePolicy, DryRun, DryRunOutcome, EncryptNetwork,
-    Expose, HostFault, NetworkStatus, PolicyStatus, Suggestion, UpdateNetwork,
+    Expose, HostFault, NetworkDetails, NetworkStatus, PolicyStatus, Suggestion, UpdateNetwork,
 };
 
 impl Client {
@@ -20,10 +20,19 @@ impl Client {
         self.get(&Route::new("networks").join(network)).await
     }
 
+    /// Like [`networks`](Self::networks), with the settings that the released status lacks.
+    pub async fn detailed_networks(&self) -> Result<Vec<NetworkDetails>, ClientError> {
+        self.get("/v1/networks").await
+    }
+
+    pub async fn detailed_network(&self, network: &str) -> Result<NetworkDetails, ClientError> {
+        self.get(&Route::new("networks").join(network)).await
+    }
+
     pub async fn create_network(
         &self,
         request: &CreateNetwork,
-    ) -> Result<NetworkStatus, ClientError> {
+    ) -> Result<NetworkDetails, ClientError> {
         self.post("/v1/networks", request).await
     }
 
@@ -31,7 +40,7 @@ impl Client {
     pub async fn create_docker_network(
         &self,
         request: &CreateNetwork,
-    ) -> Result<NetworkStatus, ClientError> {
+    ) -> Result<NetworkDetails, ClientError> {
         self.post("/v1/docker/networks", request).await
     }
 
@@ -39,7 +48,7 @@ impl Client {
         &self,
         network: impl Display,
         request: &UpdateNetwork,
-    ) -> Result<NetworkStatus, ClientError> {
+    ) -> Result<NetworkDetails, ClientError> {
         self.patch(&Route::new("networks").join(network), request).await
     }
 
@@ -62,6 +71,12 @@ impl Client {
 
     pub async fn remove_from_docker(&self, network: &str) -> Result<NetworkStatus, ClientError> {
         self.delete(&Route::new("networks").join(network).join("docker")).await
+    }
+
+    /// Sets whether the network's containers may read the metrics.
+    pub async fn set_metrics(&self, network: &str, enabled: bool) -> Result<(), ClientError> {
+        let route = Route::new("networks").join(network).join("metrics");
+        if enabled { self.post(&route, &()).await } else { self.delete(&route).await }
     }
 
     /// Turns encryption on, and returns the hosts that have not switched in time.

@@ -1,6 +1,6 @@
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceDetails};
+use weft_api::types::{EndpointStatus, NetworkDetails, NodeStatus, ServiceDetails};
 use weft_control::cluster::lookup::Reference;
 
 use crate::{
@@ -40,7 +40,7 @@ enum Kind {
 
 struct Objects {
     endpoints: Vec<EndpointStatus>,
-    networks: Vec<NetworkStatus>,
+    networks: Vec<NetworkDetails>,
     services: Vec<ServiceDetails>,
     nodes: Vec<NodeStatus>,
 }
@@ -81,7 +81,7 @@ impl Objects {
     async fn fetch(agent: &Client, network: Option<&str>) -> anyhow::Result<Self> {
         let mut objects = Self {
             endpoints: agent.endpoints().await?,
-            networks: agent.networks().await?,
+            networks: agent.detailed_networks().await?,
             services: agent.services(None).await?,
             nodes: agent.nodes().await?,
         };
@@ -107,8 +107,10 @@ impl Objects {
                 let matching: Vec<_> = self
                     .networks
                     .iter()
-                    .filter(|status| wanted.matches(&status.network.name, status.network.id))
-                    .map(|status| docker_format::describe(status, &self.nodes, false))
+                    .filter(|NetworkDetails { status, .. }| {
+                        wanted.matches(&status.network.name, status.network.id)
+                    })
+                    .map(|details| docker_format::describe(details, &self.nodes, false))
                     .collect();
                 if matching.is_empty() {
                     Vec::from_iter(docker_format::predefined(name))

@@ -12,20 +12,24 @@ use crate::common::escape;
 /// Returns a file that declares everything in `current`.
 pub(crate) fn write(current: &Current) -> String {
     let mut text = String::new();
-    for Existing { network, settings, services, policies, .. } in &current.0 {
+    for Existing { network, settings, metrics, services, policies, .. } in &current.0 {
         let name = &network.name;
-        // Each host creates its own predefined network, with its own subnet.
+        // Each host creates its own predefined network, with its own subnet, so omit its definition.
         let is_predefined = name.as_str() == "bridge";
         let mut keys = if is_predefined { Keys::default() } else { of_network(network) };
         keys.0.extend(of_settings(settings).0);
+        if *metrics {
+            keys.0.push(("metrics", true.into()));
+        }
         if is_predefined && keys.0.is_empty() && services.is_empty() && policies.is_empty() {
             continue;
         }
+
         table(format_args!("[network.{name}]"), &keys, &mut text);
         for service in services {
-            let own = service.name.as_service();
-            let quote = if own.contains('.') { "\"" } else { "" };
-            let heading = format!("[network.{name}.service.{quote}{own}{quote}]");
+            let key = service.name.as_service();
+            let quote = if key.contains('.') { "\"" } else { "" };
+            let heading = format!("[network.{name}.service.{quote}{key}{quote}]");
             table(heading, &of_service(service), &mut text);
         }
         for (_, policy) in policies {

@@ -1,4 +1,7 @@
+//! `weft network`: creates, lists and inspects networks.
+
 mod settings;
+mod metrics;
 
 use std::net::IpAddr;
 
@@ -6,7 +9,7 @@ use anyhow::Context;
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
-use weft_api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeLiveness};
+use weft_api::types::{CreateNetwork, NetworkDetails, NetworkState, NetworkStatus, NodeLiveness};
 use weft_control::capabilities::DOCKER_BINDING_LABEL;
 use weft_host::checks::Cause;
 use weft_host::container::{
@@ -15,13 +18,13 @@ use weft_host::container::{
 };
 use weft_model::{DockerMode, Driver, InvalidName, Label, NetworkSettings, Subnet, parse};
 
-pub(crate) use self::settings::set_docker_mode;
 use self::settings::{Settings, Update};
+pub(crate) use self::{metrics::set_metrics, settings::set_docker_mode};
 use super::{encryption, host_access, network_rm};
 use crate::{
     Client,
     common::{
-        docker_format,
+        agent_support, docker_format,
         findings::Changed,
         output::{self, Output},
         parse::{parse_pair, unique},
@@ -137,32 +140,10 @@ pub(crate) struct Create {
 impl Network {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
-            Command::Create(create) => {
-                create.run(Destination::Cluster, agent, out).await?;
-            }
-            Command::Ls => {
-                let networks = agent.networks().await?;
-                let predefined = || predefined(&networks);
-                let existing = networks.iter().map(|status| json!(status));
-                let all: Vec<_> =
-                    existing.chain(predefined().map(docker_format::predefined_status)).collect();
-                let rows = networks.iter().map(row).chain(predefined().map(row_of_predefined));
-                out.show(&all, |out| out.table(HEADINGS, rows))?;
-            }
-            // As in Docker, `inspect` prints JSON regardless of `--format`.
+            Command::Create(create) => create.run(Destination::Cluster, agent, out).await?,
+            Command::Ls => list(agent, out).await?,
             Command::Inspect { networks, verbose } => {
-                let nodes = agent.nodes().await?;
-                let mut found = Vec::new();
-                for network in &networks {
-                    found.push(match agent.network(network).await {
-                        Ok(status) => docker_format::describe(&status, &nodes, verbose),
-                        Err(error) => match docker_format::predefined(network) {
-                            Some(shown) if error.is_missing() => shown,
-                            _ => return Err(error.into()),
-                        },
-                    });
-                }
-                out.json(&found)?;
+                inspect(&networks, verbose, agent, out).await?
             }
             Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { networks, force } => {
@@ -172,6 +153,44 @@ impl Network {
         }
         Ok(())
     }
+}
+
+async fn list(agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+    let networks = agent.detailed_networks().await?;
+
+    let mut objects: Vec<_> = networks.iter().map(|details| json!(details)).collect();
+    let mut rows: Vec<_> = networks.iter().map(|details| row(&details.status)).collect();
+    for name in predefined(&networks) {
+        objects.push(docker_format::predefined_status(name));
+        rows.push(row_of_predefined(name));
+    }
+
+    out.show(&objects, |out| out.table(HEADINGS, rows))?;
+    Ok(())
+}
+
+/// Prints JSON regardless of `--format`, as Docker does.
+async fn inspect(
+    networks: &[String],
+    verbose: bool,
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let nodes = agent.nodes().await?;
+
+    let mut descriptions = Vec::new();
+    for network in networks {
+        descriptions.push(match agent.detailed_network(network).await {
+            Ok(details) => docker_format::describe(&details, &nodes, verbose),
+            Err(error) => match docker_format::predefined(network) {
+                Some(description) if error.is_missing() => description,
+                _ => return Err(error.into()),
+            },
+        });
+    }
+
+    out.json(&descriptions)?;
+    Ok(())
 }
 
 /// The place in which a command creates a network.
@@ -190,27 +209,44 @@ impl Create {
     ) -> anyhow::Result<()> {
         let update = self.settings.request(agent).await?;
         self.settings.check_open_ports(agent, &self.name, false).await?;
+        let has_metrics = self.has_metrics();
         let mut request = self.into_request()?;
-        crate::common::agent_support::require_for_network(agent, &request).await?;
+        agent_support::require_for_network(agent, &request).await?;
+        if has_metrics {
+            metrics::check_new_network(agent, &request).await?;
+        }
         let clear_text = encryption::offer(agent, &mut request).await?;
+
         let mut created = match destination {
             Destination::Cluster => agent.create_network(&request).await?,
             Destination::Docker => agent.create_docker_network(&request).await?,
         };
+        let id = created.status.network.id;
+        let incomplete =
+            || format!("network {} was created, but its settings were not applied", request.name);
         if let Some(update) = update {
-            let (id, name) = (created.network.id, &created.network.name);
-            let context = format!("network {name} was created, but its settings were not applied");
-            created = agent.update_network(id, &update).await.context(context)?;
+            created = agent.update_network(id, &update).await.with_context(incomplete)?;
         }
-        top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
+        if has_metrics {
+            set_metrics(agent, &id.to_string(), true).await.with_context(incomplete)?;
+            created.metrics = true;
+        }
+
+        let network = &created.status.network;
+        top_level_domain_warning(&network.name).into_iter().for_each(output::warn);
         clear_text.into_iter().for_each(output::warn);
-        host_access::warn_if_isolated(&created.network);
-        recommend_ipv6(agent, &created.network).await;
-        out.show_line(&created, created.network.id)?;
-        if created.network.labels.contains_key(DOCKER_LABEL) {
-            Changed::default().network(&created.network.name).warn_of_findings(agent).await;
+        host_access::warn_if_isolated(network);
+        recommend_ipv6(agent, network).await;
+
+        out.show_line(&created, id)?;
+        if network.labels.contains_key(DOCKER_LABEL) {
+            Changed::default().network(&network.name).warn_of_findings(agent).await;
         }
         Ok(())
+    }
+
+    pub(crate) fn has_metrics(&self) -> bool {
+        self.settings.metrics
     }
 
     /// Returns the request that creates the network, and the settings that follow it.
@@ -234,6 +270,7 @@ impl Create {
             labels: unique("--label", self.label)?,
             options: unique("--opt", self.opt.into_iter().chain(icc).collect())?,
         };
+
         if self.name.contains('.') {
             request.labels.insert(NAME_LABEL.into(), self.name);
         }
@@ -249,9 +286,10 @@ async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
     let is_local = network.driver.is_local();
     let hosts = if is_local { "this host" } else { "every host" };
     let Some(Cause { evidence, remedy }) = Cause::ipv6_only(hosts, network) else { return };
+
     let mut nodes = agent.node_details().await.unwrap_or_default();
-    nodes.retain(|it| it.status.this || !is_local && it.status.state != NodeLiveness::Left);
-    if !nodes.is_empty() && nodes.iter().all(|it| it.ipv6_only) {
+    nodes.retain(|node| node.status.this || (!is_local && node.status.state != NodeLiveness::Left));
+    if !nodes.is_empty() && nodes.iter().all(|node| node.ipv6_only) {
         output::warn(format_args!("{evidence}; {remedy}"));
     }
 }
@@ -264,6 +302,7 @@ fn mark_for_docker(request: &mut CreateNetwork) -> anyhow::Result<()> {
         "--docker needs the overlay driver, because a {driver} network is local to one host; run \
          `docker network create -d {driver}` instead"
     );
+
     DockerMode::full(request.internal).mark(&mut request.labels);
     if let Some(text) = request.options.remove(BINDING_OPTION) {
         anyhow::ensure!(!request.internal, "--opt {BINDING_OPTION} cannot be used with --internal");
@@ -279,8 +318,9 @@ const HEADINGS: [&str; 9] =
 
 /// Returns the predefined networks missing from `networks`. The agent creates `bridge` on first
 /// use.
-fn predefined(networks: &[NetworkStatus]) -> impl Iterator<Item = &'static str> {
-    let exists = |name: &str| networks.iter().any(|status| status.network.name.as_str() == name);
+fn predefined(networks: &[NetworkDetails]) -> impl Iterator<Item = &'static str> {
+    let exists =
+        |name: &str| networks.iter().any(|details| details.status.network.name.as_str() == name);
     ["bridge", "host", "none"].into_iter().filter(move |name| !exists(name))
 }
 

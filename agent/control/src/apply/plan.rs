@@ -206,6 +206,7 @@ impl<'a> Planner<'a> {
             },
         };
         self.settings(entry, existing);
+        self.metrics(entry, existing);
 
         for (place, service) in &entry.services {
             match validate::extended_service(service, &network) {
@@ -284,6 +285,21 @@ impl<'a> Planner<'a> {
             let change = Change::UpdateNetwork { network: entry.request.name.clone(), update };
             let step = Step::new(&entry.request.name, Some(entry.place.line), change);
             self.steps.push((Phase::Settings, step.changing(keys)));
+        }
+    }
+
+    /// Plans the `metrics` key. As with the other settings, only the network's owner resets it by
+    /// omitting it.
+    fn metrics(&mut self, entry: &NetworkEntry, existing: Option<&Existing>) {
+        let is_owner = existing.is_none_or(|existing| self.owns(&existing.network.labels));
+        let is_declared = is_owner || entry.place.keys.contains_key("metrics");
+        let is_enabled = existing.is_some_and(|existing| existing.metrics);
+
+        if is_declared && entry.metrics != is_enabled {
+            let network = &entry.request.name;
+            let change = Change::SetMetrics { network: network.clone(), enabled: entry.metrics };
+            let step = Step::new(network, Some(entry.place.line), change);
+            self.steps.push((Phase::Settings, step.changing(vec!["metrics"])));
         }
     }
 

@@ -48,6 +48,10 @@ pub enum Change {
         network: Label,
         mode: Option<DockerMode>,
     },
+    SetMetrics {
+        network: Label,
+        enabled: bool,
+    },
     RemoveNetwork {
         network: Label,
     },
@@ -83,9 +87,9 @@ impl Step {
     pub(super) fn new(network: &Label, line: Option<usize>, change: Change) -> Self {
         let (action, kind, object) = match &change {
             Change::CreateNetwork(_) => ("create", "network", network.to_string()),
-            Change::UpdateNetwork { .. } | Change::SetDockerMode { .. } => {
-                ("update", "network", network.to_string())
-            }
+            Change::UpdateNetwork { .. }
+            | Change::SetDockerMode { .. }
+            | Change::SetMetrics { .. } => ("update", "network", network.to_string()),
             Change::RemoveNetwork { .. } => ("remove", "network", network.to_string()),
             Change::CreateService(service) => ("create", "service", service.name.as_service()),
             Change::UpdateService { service, .. } | Change::PublishPort { service, .. } => {
@@ -152,6 +156,9 @@ impl From<Change> for Request {
             }
             Change::SetDockerMode { network, mode } => {
                 Self::SetDockerMode { network: network.to_string(), mode }
+            }
+            Change::SetMetrics { network, enabled } => {
+                Self::SetMetrics { network: network.to_string(), enabled }
             }
             Change::RemoveNetwork { network } => {
                 Self::RemoveNetwork { network: network.to_string(), force: false }

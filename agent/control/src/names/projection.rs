@@ -92,6 +92,7 @@ struct Contents {
     services: Vec<Service>,
     spanning: SpanningServices,
     ranks: BTreeMap<IpAddr, AddressRank>,
+    metrics: Option<IpAddr>,
 }
 
 impl NamesProjection {
@@ -325,7 +326,13 @@ impl DnsBuilder<'_> {
             name: name.clone(),
             backends: backends.into_values().collect(),
         });
-        Contents { entries, services: services.collect(), spanning, ranks: self.ranks(network) }
+        Contents {
+            entries,
+            services: services.collect(),
+            spanning,
+            ranks: self.ranks(network),
+            metrics: self.cluster.metrics_address(network),
+        }
     }
 
     /// Builds the entry of each endpoint, without the names that services have taken and without
@@ -522,6 +529,7 @@ fn index(network: &Network, contents: &Contents) -> NetworkNames {
         .with_services(contents.services.iter().cloned())
         .with_spanning(contents.spanning.clone())
         .with_ranks(contents.ranks.clone())
+        .with_metrics(contents.metrics)
 }
 
 /// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched

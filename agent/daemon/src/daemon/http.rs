@@ -6,17 +6,18 @@ use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, UnixListener};
 use weft_model::Chain;
 
-use super::Environment;
+use super::{
+    Environment,
+    network_metrics::{self, MAX_METRICS_CONNECTIONS},
+};
 use crate::{
     host::http,
     observe::metrics,
     server::{self, Api, discovery, node_metrics, readiness},
 };
 
-/// The maximum number of connections to the metrics listener. Further clients wait.
-const MAX_METRICS_CONNECTIONS: usize = 1024;
-
-/// Starts both listeners. The TCP listener serves only metrics, scrape targets and readiness.
+/// Starts the API server, and the metrics listeners of the host and of the networks. Those serve only
+/// metrics and scrape targets, and the host's also serves readiness.
 pub(super) async fn start(
     env: &Environment,
     api: &Api,
@@ -29,16 +30,25 @@ pub(super) async fn start(
             tracing::error!(error = %Chain(&error), "API server failed");
         }
     });
+
+    // The listeners share one router, and thus its limit on relayed scrapes.
+    let scraping = metrics_router(api).merge(discovery::routes().with_state(api.report.clone()));
+    network_metrics::start(env, &api.report, scraping.clone());
+
     if let Some(address) = env.config.metrics {
         let listener = TcpListener::bind(address).await.with_context(|| {
             format!("cannot serve metrics on {address}: set `metrics` to a free address")
         })?;
-        let discovery =
-            discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
-        let router = metrics_router(api).merge(discovery).layer(Extension(discovery::OverTcp));
-        let service = TowerToHyperService::new(router);
-        let (name, findings) = ("the metrics listener", env.findings.reporter());
-        let serve = http::serve(name, MAX_METRICS_CONNECTIONS, listener, service, findings);
+
+        let readiness = readiness::routes().with_state(api.report.clone());
+        let router = scraping.merge(readiness).layer(Extension(discovery::Listener::Host));
+        let serve = http::serve(
+            "the metrics listener",
+            MAX_METRICS_CONNECTIONS,
+            listener,
+            TowerToHyperService::new(router),
+            env.findings.reporter(),
+        );
         env.spawn(|stop| stop.run_until_cancelled_owned(serve));
     }
     Ok(())

@@ -2,28 +2,30 @@
 
 use std::{convert::Infallible, error::Error, time::Duration};
 
-use axum::serve::Listener;
+use axum::{extract::ConnectInfo, serve::Listener};
 use hyper::{
     Request, Response,
     body::{Body, Incoming},
     server::conn::http1,
-    service::Service,
+    service::{Service, service_fn},
 };
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::task::JoinSet;
 use weft_api::types::FindingId;
 
-use crate::findings::{Reporter, found};
+use crate::findings::{Found, Reporter, found};
 
 /// The time after which a connection without a request is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Serves at most `limit` connections at a time, and reports when that many are open. `name`
 /// describes the listener in that finding. Dropping the future closes the connections.
+///
+/// Each request has the client's address in a [`ConnectInfo`] extension.
 pub(crate) async fn serve<S, B>(
     name: &str,
     limit: usize,
-    mut listener: impl Listener,
+    mut listener: impl Listener<Addr: Clone + Sync>,
     service: S,
     findings: Reporter,
 ) -> Infallible
@@ -35,35 +37,43 @@ where
     let mut connections = JoinSet::new();
     loop {
         let is_full = connections.len() >= limit;
-        findings.set(is_full.then(|| {
-            found(
-                FindingId::LimitReached,
-                name,
-                format!("new clients of {name} wait, because it has {limit} open connections"),
-                "stop or restart the client that holds the connections",
-            )
-        }));
-        tokio::select! {
-            Some(_) = connections.join_next() => {}
-            (stream, _) = listener.accept(), if !is_full => {
-                let mut builder = http1::Builder::new();
-                builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
-                let connection = builder.serve_connection(TokioIo::new(stream), service.clone());
-                connections.spawn(async move {
-                    if let Err(error) = connection.await {
-                        tracing::debug!(%error, "HTTP connection ended");
-                    }
-                });
+        findings.set(is_full.then(|| limit_reached(name, limit)));
+
+        let (stream, client) = tokio::select! {
+            Some(_) = connections.join_next() => continue,
+            accepted = listener.accept(), if !is_full => accepted,
+        };
+
+        let service = service.clone();
+        let with_address = service_fn(move |mut request: Request<Incoming>| {
+            request.extensions_mut().insert(ConnectInfo(client.clone()));
+            service.call(request)
+        });
+
+        let mut builder = http1::Builder::new();
+        builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+        let connection = builder.serve_connection(TokioIo::new(stream), with_address);
+        connections.spawn(async move {
+            if let Err(error) = connection.await {
+                tracing::debug!(%error, "HTTP connection ended");
             }
-        }
+        });
     }
+}
+
+fn limit_reached(name: &str, limit: usize) -> Found {
+    found(
+        FindingId::LimitReached,
+        name,
+        format!("new clients of {name} wait, because it has {limit} open connections"),
+        "stop or restart the client that holds the connections",
+    )
 }
 
 #[cfg(test)]
 mod tests {
     use std::io;
 
-    use hyper::service::service_fn;
     use tokio::{
         io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
         sync::mpsc,

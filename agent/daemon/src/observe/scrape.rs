@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
 };
 
 use schemars::JsonSchema;
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use weft_control::cluster::{Cluster, Placed, lookup};
 use weft_host::container::labels::{scrape_setting, scraped_ports};
 use weft_model::{
-    Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId,
+    Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId, NodeId,
 };
 
 /// A target group in the Prometheus HTTP service discovery format.
@@ -38,67 +38,95 @@ pub enum Role {
     Container,
 }
 
+/// The targets that a scraper can reach.
+#[derive(Default)]
+pub(crate) struct Scraper<'a> {
+    pub(crate) relay: Relay<'a>,
+    /// The scraper's networks, if they are known.
+    pub(crate) networks: Option<Vec<NetworkId>>,
+}
+
+/// When another agent is scraped through this one, with the address of this agent's listener.
+#[derive(Clone, Copy, Default)]
+pub(crate) enum Relay<'a> {
+    #[default]
+    Never,
+    /// Only if it has no reachable listener.
+    Fallback(&'a str),
+    /// Unless it is too old for that.
+    Always(&'a str),
+}
+
 /// Returns the scrape targets: agents sorted by name, then opted-in containers sorted by network
 /// and name.
 ///
 /// Targets on unreachable nodes stay in the list until the node leaves, because an alert on `up ==
 /// 0` needs the target to exist.
 pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
-    targets_via(cluster, selection, None)
+    targets_for(cluster, selection, &Scraper::default())
 }
 
-/// Like [`targets`]. Also lists the agents that have no reachable listener, as targets at `relay`,
-/// the address of this agent's listener.
-pub(crate) fn targets_via(
+/// Like [`targets`], as `scraper` reaches them.
+pub(crate) fn targets_for(
     cluster: &Cluster,
     selection: Selection,
-    relay: Option<&str>,
+    scraper: &Scraper<'_>,
 ) -> Vec<TargetGroup> {
     let mut groups = Vec::new();
     if selection.role != Some(Role::Container) && selection.network.is_none() {
-        groups.extend(agents(cluster, relay));
+        let mut members: Vec<_> = cluster.members().collect();
+        members.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
+        groups
+            .extend(members.into_iter().filter_map(|member| agent(cluster, member, scraper.relay)));
     }
+
     if selection.role != Some(Role::Agent) {
-        let wanted = |network: &&Network| selection.network.is_none_or(|id| id == network.id);
-        let mut networks: Vec<&Network> =
-            cluster.networks().map(AsRef::as_ref).filter(wanted).collect();
+        let mut networks: Vec<&Network> = cluster.networks().map(AsRef::as_ref).collect();
+        if let Some(selected) = selection.network {
+            networks.retain(|network| network.id == selected);
+        } else if let Some(joined) = &scraper.networks {
+            networks.retain(|network| joined.contains(&network.id));
+        }
         networks.sort_by_key(|network| (&network.name, network.id));
         groups.extend(networks.into_iter().flat_map(|network| containers(cluster, network)));
     }
     groups
 }
 
-fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
-    let mut present: Vec<_> = cluster.members().collect();
-    present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
-    let group = |member: &Member| {
-        let node = member.node.as_ref()?;
-        let mut labels = BTreeMap::from([
-            (METRICS_PATH.into(), DEFAULT_PATH.into()),
-            (SCHEME.into(), "http".into()),
-            meta("role", "agent"),
-            meta("host", node.name.as_str()),
-            meta("host_state", host_state(cluster.is_alive(member.id))),
-            meta("version", &node.version),
-        ]);
-        // A stopped agent keeps a relayed target, which is down until the node is removed.
-        if let Some(address) = node.metrics.filter(|_| member.liveness != Liveness::Left) {
-            return Some(TargetGroup { targets: vec![address.to_string()], labels });
-        }
-        let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
-        // A path with the name stays valid when the host is replaced.
-        let (reference, instance) = match lookup::node(cluster, node.name.as_str()) {
-            Ok(_) => (node.name.to_string(), node.name.to_string()),
-            Err(_) => (member.id.short(), format!("{}-{}", node.name, member.id.short())),
-        };
-        labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{reference}"));
-        // `instance` defaults to the address, which all of these targets share.
-        labels.insert("instance".into(), instance);
-        Some(TargetGroup { targets: vec![relay.to_owned()], labels })
+/// Returns the target of a member's agent, unless neither its own listener nor `relay` serves it.
+fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetGroup> {
+    let node = member.node.as_ref()?;
+    let mut labels = host_labels(cluster, member.id, cluster.is_alive(member.id));
+    labels.extend([
+        (METRICS_PATH.into(), DEFAULT_PATH.into()),
+        (SCHEME.into(), "http".into()),
+        meta("role", "agent"),
+        meta("version", &node.version),
+    ]);
+
+    // A stopped agent keeps a relayed target, which is down until the node is removed.
+    let direct = node.metrics.filter(|_| member.liveness != Liveness::Left);
+    let relay = match relay {
+        Relay::Always(address) => Some(address),
+        Relay::Fallback(address) if direct.is_none() => Some(address),
+        Relay::Fallback(_) | Relay::Never => None,
     };
-    present.into_iter().filter_map(group).collect()
+    let Some(relay) = relay.filter(|_| node.supports(Capability::PeerMetrics)) else {
+        return Some(TargetGroup { targets: vec![direct?.to_string()], labels });
+    };
+
+    // Use the name unless it is ambiguous, because that path stays valid when the host is replaced.
+    let (reference, instance) = match lookup::node(cluster, node.name.as_str()) {
+        Ok(_) => (node.name.to_string(), node.name.to_string()),
+        Err(_) => (member.id.short(), format!("{}-{}", node.name, member.id.short())),
+    };
+    labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{reference}"));
+    // Set `instance`, because it defaults to the address, which all of these targets share.
+    labels.insert("instance".into(), instance);
+    Some(TargetGroup { targets: vec![relay.to_owned()], labels })
 }
 
+/// Returns the targets of the labelled containers on `network`.
 fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
     let mut services: BTreeMap<EndpointId, &Label> = BTreeMap::new();
     for service in cluster.services(network.id) {
@@ -106,57 +134,43 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
             services.entry(backend.endpoint.id).or_insert_with(|| service.short_name());
         }
     }
-    let mut enabled_endpoints: Vec<(Placed<'_>, ScrapeSettings, IpAddr)> = cluster
+
+    let mut labelled: Vec<(Placed<'_>, ScrapeSettings)> = cluster
         .endpoints(network.id)
-        .filter_map(|placed| {
-            Some((
-                placed,
-                ScrapeSettings::read(&placed.endpoint.labels)?,
-                placed.endpoint.ips().next()?,
-            ))
-        })
+        .filter_map(|placed| Some((placed, ScrapeSettings::read(&placed.endpoint.labels)?)))
         .collect();
-    enabled_endpoints.sort_by(|(one, ..), (other, ..)| {
-        let order = |placed: &Placed<'_>| (placed.endpoint.name.clone(), placed.endpoint.id);
-        order(one).cmp(&order(other))
-    });
-    let groups = |(placed, settings, ip): (Placed<'_>, ScrapeSettings, IpAddr)| {
+    labelled.sort_by_key(|(placed, _)| (&placed.endpoint.name, placed.endpoint.id));
+
+    let mut groups = Vec::new();
+    for (placed, settings) in labelled {
         let endpoint = placed.endpoint;
+        let service = endpoint.service.as_ref().or_else(|| services.get(&endpoint.id).copied());
+
         let mut labels = container_labels(endpoint);
-        labels.extend(settings.parameters.clone());
+        labels.extend(host_labels(cluster, placed.node, placed.alive));
         labels.extend([
-            (METRICS_PATH.into(), settings.path.clone()),
-            (SCHEME.into(), settings.scheme.into()),
             meta("role", "container"),
             meta("network", network.name.as_str()),
-            meta("host", &cluster.node_name(placed.node)),
-            meta("host_state", host_state(placed.alive)),
             meta("container", endpoint.name.as_str()),
             meta("endpoint", &endpoint.id.short()),
         ]);
-        let implied = || services.get(&endpoint.id).copied();
-        if let Some(service) = endpoint.service.as_ref().or_else(implied) {
-            labels.extend([meta("service", service.as_str())]);
-        }
+        labels.extend(service.map(|service| meta("service", service.as_str())));
         labels.extend(endpoint.project().map(|project| meta("project", &project)));
-        let is_only = settings.ports.len() == 1;
-        let group = move |port: u16| {
-            let instance = if is_only {
-                endpoint.name.to_string()
-            } else {
-                format!("{}:{port}", endpoint.name)
-            };
-            let mut labels = labels.clone();
-            labels.extend([meta("instance", &instance), meta("port", &port.to_string())]);
-            TargetGroup { targets: vec![SocketAddr::new(ip, port).to_string()], labels }
-        };
-        settings.ports.into_iter().map(group).collect::<Vec<_>>()
-    };
-    enabled_endpoints.into_iter().flat_map(groups).collect()
+        groups.extend(settings.targets(endpoint, labels));
+    }
+    groups
 }
 
-fn host_state(is_alive: bool) -> &'static str {
-    if is_alive { "alive" } else { "suspect" }
+/// Returns the labels that describe a target's host.
+fn host_labels(cluster: &Cluster, id: NodeId, is_alive: bool) -> BTreeMap<String, String> {
+    let mut labels = BTreeMap::from([
+        meta("host", &cluster.node_name(id)),
+        meta("host_state", if is_alive { "alive" } else { "suspect" }),
+    ]);
+    if let Some(node) = cluster.node(id) {
+        labels.extend([meta("host_address", &node.address.ip().to_string())]);
+    }
+    labels
 }
 
 /// Converts a container's labels to Prometheus meta labels. If two keys map to the same name, the
@@ -188,10 +202,36 @@ impl ScrapeSettings {
         let setting = |name| scrape_setting(labels, name);
         let ports = scraped_ports(labels)?;
         let scheme = if setting("scheme") == Some("https") { "https" } else { "http" };
-        let whole = setting("path").unwrap_or(DEFAULT_PATH);
-        let (path, query) = whole.split_once('?').unwrap_or((whole, ""));
+
+        let path_and_query = setting("path").unwrap_or(DEFAULT_PATH);
+        let (path, query) = path_and_query.split_once('?').unwrap_or((path_and_query, ""));
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
         Some(Self { ports, path, parameters: parameters(query), scheme })
+    }
+
+    /// Returns a target with `labels` for each scraped port of `endpoint`.
+    fn targets(
+        self,
+        endpoint: &Endpoint,
+        mut labels: BTreeMap<String, String>,
+    ) -> Vec<TargetGroup> {
+        let Some(ip) = endpoint.ips().next() else { return Vec::new() };
+        labels.extend(self.parameters);
+        labels.insert(METRICS_PATH.into(), self.path);
+        labels.insert(SCHEME.into(), self.scheme.into());
+
+        let mut groups = Vec::new();
+        for &port in &self.ports {
+            let instance = match self.ports.len() {
+                1 => endpoint.name.to_string(),
+                _ => format!("{}:{port}", endpoint.name),
+            };
+            let mut labels = labels.clone();
+            labels.extend([meta("instance", &instance), meta("port", &port.to_string())]);
+            groups
+                .push(TargetGroup { targets: vec![SocketAddr::new(ip, port).to_string()], labels });
+        }
+        groups
     }
 }
 
@@ -216,14 +256,15 @@ fn decoded(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
-        let escaped = after.get(..2).filter(|_| *first == b'%');
-        let escaped = escaped.and_then(|digits| hex(digits[0]).zip(hex(digits[1])));
-        bytes.push(match (escaped, first) {
-            (Some((high, low)), _) => high << 4 | low,
-            (None, b'+') => b' ',
-            (None, other) => *other,
-        });
-        rest = if escaped.is_some() { &after[2..] } else { after };
+        if let [b'%', high, low, after_escape @ ..] = rest
+            && let (Some(high), Some(low)) = (hex(*high), hex(*low))
+        {
+            bytes.push(high << 4 | low);
+            rest = after_escape;
+        } else {
+            bytes.push(if *first == b'+' { b' ' } else { *first });
+            rest = after;
+        }
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
@@ -253,6 +294,9 @@ mod tests {
     use weft_gossip::Member;
 
     use super::*;
+
+    const ON_HOST: Scraper<'_> =
+        Scraper { relay: Relay::Fallback("localhost:9480"), networks: None };
 
     fn labelled(network: &Network, name: &str, pairs: &[(&str, &str)]) -> impl FnOnce(&mut Member) {
         let (id, name) = (network.id, name.to_owned());
@@ -318,7 +362,7 @@ mod tests {
         let cluster = cluster.change_node(1, |node| node.metrics = "192.0.2.1:9480".parse().ok());
         // An older agent cannot serve a relay, so its target would always be down.
         let cluster = cluster.change_node(3, |node| node.capabilities = <_>::default()).build();
-        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let found = targets_for(&cluster, Selection::default(), &ON_HOST);
         let shown = found.iter().map(|TargetGroup { targets, labels }| {
             format!("{}{} {:?}", targets[0], labels[METRICS_PATH], labels.get("instance"))
         });
@@ -330,10 +374,38 @@ mod tests {
     }
 
     #[test]
+    fn requested_relay_replaces_the_listeners_of_agents_that_support_it() {
+        let cluster = (1..=2)
+            .fold(Builder::default(), Builder::node)
+            .change_node(1, |node| node.metrics = "192.0.2.1:9480".parse().ok())
+            .change_node(2, |node| node.metrics = "192.0.2.2:9480".parse().ok())
+            .change_node(2, |node| node.capabilities = <_>::default())
+            .build();
+        let scraper = Scraper { relay: Relay::Always("localhost:9480"), networks: None };
+
+        let groups = targets_for(&cluster, Selection::default(), &scraper);
+        assert_eq!(groups[0].targets, ["localhost:9480"]);
+        assert_eq!(groups[0].labels[METRICS_PATH], "/metrics/h1");
+        assert_eq!(groups[1].targets, ["192.0.2.2:9480"]);
+    }
+
+    #[test]
+    fn scraper_gets_the_containers_of_its_networks() {
+        let cluster = built(Liveness::Alive);
+        let db = cluster.find_network("db").unwrap().id;
+        let scraper = Scraper { networks: Some(vec![db]), ..ON_HOST };
+        let containers = Selection { network: None, role: Some(Role::Container) };
+
+        let groups = targets_for(&cluster, containers, &scraper);
+        assert_eq!(groups.len(), 1);
+        assert_eq!(groups[0].targets, ["10.2.0.8:80"]);
+    }
+
+    #[test]
     fn nodes_with_one_name_are_separate_instances() {
         let cluster = (1..=2).fold(Builder::default(), Builder::node);
         let cluster = cluster.change_node(2, |node| node.name = "h1".parse().unwrap()).build();
-        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let found = targets_for(&cluster, Selection::default(), &ON_HOST);
         let instances: Vec<_> = found.iter().map(|group| &group.labels["instance"]).collect();
         assert_eq!(instances, ["h1-010101010101", "h1-020202020202"]);
         assert_eq!(found[1].labels[METRICS_PATH], "/metrics/020202020202");
@@ -342,7 +414,7 @@ mod tests {
     #[test]
     fn stopped_agent_stays_a_target() {
         let agents = Selection { network: None, role: Some(Role::Agent) };
-        let found = targets_via(&built(Liveness::Left), agents, Some("localhost:9480"));
+        let found = targets_for(&built(Liveness::Left), agents, &ON_HOST);
         assert_eq!(found[1].labels["instance"], "h2");
     }
 

@@ -1,9 +1,12 @@
 //! The route for Prometheus HTTP service discovery.
 
-use std::convert::Infallible;
+use std::{
+    convert::Infallible,
+    net::{IpAddr, SocketAddr},
+};
 
 use axum::{
-    extract::{FromRequestParts, State},
+    extract::{ConnectInfo, FromRequestParts, State},
     http::{HeaderMap, HeaderName, HeaderValue, header::HOST, request::Parts, uri::Authority},
 };
 use schemars::JsonSchema;
@@ -13,12 +16,12 @@ use weft_control::{
     cluster::lookup,
     refusal::{Refusal, RefusalKind},
 };
-use weft_model::Liveness;
+use weft_model::{Liveness, NetworkId};
 
 use super::Json;
 use crate::{
     observe::{
-        scrape::{Role, Selection, TargetGroup, targets_via},
+        scrape::{Relay, Role, Scraper, Selection, TargetGroup, targets_for},
         status::Report,
     },
     server::{
@@ -36,24 +39,69 @@ routes! { Report;
 struct DiscoveryParams {
     network: Option<String>,
     role: Option<Role>,
+    /// Lists every agent as a target at this listener, even one that has a reachable listener itself.
+    #[serde(default)]
+    relay: bool,
 }
 
-/// The request extension that marks the TCP listener.
+/// The request extension that identifies a TCP listener. Requests on the Unix socket have none.
 #[derive(Clone, Copy)]
-pub(crate) struct OverTcp;
+pub(crate) enum Listener {
+    Host,
+    Network(NetworkId),
+}
 
-/// The address at which the client has reached the TCP listener, which NAT or an SSH tunnel can make
-/// differ from the listener's own. `None` on the Unix socket.
-pub(crate) struct ListenerAddress(Option<Authority>);
+/// The origin of a request.
+pub(crate) struct Caller {
+    listener: Option<Listener>,
+    /// The address at which the client has reached the listener, which NAT or an SSH tunnel can make
+    /// differ from the listener's own.
+    authority: Option<Authority>,
+    source: Option<IpAddr>,
+}
 
-impl Reads for ListenerAddress {}
+impl Caller {
+    /// Returns the networks of a caller on a network's listener, which are the only ones that it can
+    /// scrape. Returns `None` for any other caller.
+    async fn networks(&self, report: &Report) -> Option<Vec<NetworkId>> {
+        let Listener::Network(network) = self.listener? else { return None };
 
-impl<S: Send + Sync> FromRequestParts<S> for ListenerAddress {
+        let directory = report.listeners.directory().await;
+        let client = self.source.and_then(|ip| directory.borrow().client(network, ip).cloned());
+        Some(match client {
+            Some(client) => client.attachments.iter().map(|attached| attached.network).collect(),
+            None => vec![network],
+        })
+    }
+
+    /// Chooses the agents that the caller scrapes through its listener.
+    fn relay(&self, is_requested: bool) -> Result<Relay<'_>, Refusal> {
+        match &self.authority {
+            Some(address) if is_requested => Ok(Relay::Always(address.as_str())),
+            Some(address) => Ok(Relay::Fallback(address.as_str())),
+            None if is_requested => Err(Refusal::field(
+                "relay",
+                "cannot list relayed targets without a listener's address: send the request to the \
+                 metrics listener, with a Host header",
+            )),
+            None => Ok(Relay::Never),
+        }
+    }
+}
+
+impl Reads for Caller {}
+
+impl<S: Send + Sync> FromRequestParts<S> for Caller {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        let host = parts.headers.get(HOST).filter(|_| parts.extensions.get::<OverTcp>().is_some());
-        Ok(Self(host.and_then(|host| Authority::try_from(host.as_bytes()).ok())))
+        let listener = parts.extensions.get::<Listener>().copied();
+        let host = parts.headers.get(HOST).filter(|_| listener.is_some());
+        Ok(Self {
+            listener,
+            authority: host.and_then(|host| Authority::try_from(host.as_bytes()).ok()),
+            source: parts.extensions.get::<ConnectInfo<SocketAddr>>().map(|source| source.ip()),
+        })
     }
 }
 
@@ -65,8 +113,8 @@ impl<S: Send + Sync> FromRequestParts<S> for ListenerAddress {
 /// targets.
 async fn discover(
     State(report): State<Report>,
-    ListenerAddress(relay): ListenerAddress,
-    Params(DiscoveryParams { network, role }): Params<DiscoveryParams>,
+    caller: Caller,
+    Params(DiscoveryParams { network, role, relay }): Params<DiscoveryParams>,
 ) -> Result<(HeaderMap, Json<Vec<TargetGroup>>), Refused> {
     let snapshot = report.snapshot();
     if snapshot.warming_up {
@@ -76,17 +124,20 @@ async fn discover(
         )
         .into());
     }
+
     let network = match &network {
         None => None,
         Some(text) => Some(lookup::network(&snapshot.cluster, text)?.id),
     };
+    let scraper = Scraper { relay: caller.relay(relay)?, networks: caller.networks(&report).await };
+    let targets = targets_for(&snapshot.cluster, Selection { network, role }, &scraper);
+
     let mut headers = HeaderMap::new();
     if is_cut_off(&snapshot) {
         let why = "this agent cannot reach any other node; the list may be out of date";
         headers.insert(UNCERTAIN, HeaderValue::from_static(why));
     }
-    let relay = relay.as_ref().map(Authority::as_str);
-    Ok((headers, Json(targets_via(&snapshot.cluster, Selection { network, role }, relay))))
+    Ok((headers, Json(targets)))
 }
 
 /// Returns whether this node has peers and none of their agents is reachable.

@@ -177,7 +177,7 @@ pub(crate) trait Argument {
 impl<T> Argument for State<T> {}
 impl<T> Argument for Path<T> {}
 impl Argument for RawQuery {}
-impl Argument for super::discovery::ListenerAddress {}
+impl Argument for super::discovery::Caller {}
 
 impl<T: JsonSchema> Argument for Params<T> {
     fn describe(schemas: &mut SchemaGenerator, operation: &mut Value) {

@@ -9,6 +9,7 @@ use crate::{Capability, DockerMode};
 pub const EXTENSIONS: &[ExtensionKind] = &[
     ExtensionKind::of::<DockerMode>(),
     ExtensionKind::of::<Kept>(),
+    ExtensionKind::of::<MetricsAccess>(),
     #[cfg(test)]
     ExtensionKind::of::<super::service::tests::Narrowing>(),
 ];
@@ -59,5 +60,23 @@ impl Extension for Kept {
 
     fn merge(earlier: Option<Self>, later: Option<Self>) -> Option<Self> {
         earlier.or(later)
+    }
+}
+
+/// Lets a network's containers read the agents' metrics and the scrape targets.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum MetricsAccess {
+    Read,
+}
+
+impl Extension for MetricsAccess {
+    const KEY: &str = "weft=metrics";
+    const CAPABILITY: Capability = Capability::NetworkMetrics;
+    /// An older agent has no listener on the network, so it serves nothing.
+    const OLDER_AGENTS: OlderAgents = OlderAgents::MayIgnore;
+
+    fn merge(earlier: Option<Self>, later: Option<Self>) -> Option<Self> {
+        earlier.and(later)
     }
 }

@@ -114,7 +114,7 @@ async fn read_networks(
     agent: &Client,
 ) -> anyhow::Result<Vec<NetworkUse>> {
     let mut networks = NetworkUse::group(
-        agent.networks().await?,
+        agent.detailed_networks().await?,
         &agent.services(None).await?,
         &agent.policies(None).await?,
         &nodes.iter().find(|node| node.this).context("no local node")?.name,

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
-use weft_api::types::NetworkStatus;
+use weft_api::types::NetworkDetails;
 
 use super::{
     plan::{HostState, Kept, Kind, Member, Pending},
@@ -134,10 +134,10 @@ impl Host {
         let Some(networks) = report.get("network") else { return Ok(Vec::new()) };
         let networks: Vec<serde_json::Value> = serde_json::from_str(networks)?;
         // Skip the entries that do not parse. They are Docker's predefined networks.
-        let networks = networks.into_iter().flat_map(serde_json::from_value::<NetworkStatus>);
+        let networks = networks.into_iter().flat_map(serde_json::from_value::<NetworkDetails>);
 
         Ok(NetworkUse::group(
-            networks.filter(|status| status.network.driver.is_local()).collect(),
+            networks.filter(|details| details.status.network.driver.is_local()).collect(),
             &serde_json::from_str::<Vec<_>>(report.get("service").context(INCOMPLETE)?)?,
             &serde_json::from_str::<Vec<_>>(report.get("policy").context(INCOMPLETE)?)?,
             &self.state.member.name,

@@ -14,7 +14,8 @@ use std::{collections::BTreeMap, fmt};
 use serde::Serialize;
 use serde_json::Value;
 use weft_api::types::{
-    EndpointStatus, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails, ServiceMode,
+    EndpointStatus, NetworkDetails, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails,
+    ServiceMode,
 };
 use weft_control::apply::Keys;
 use weft_model::{
@@ -44,6 +45,7 @@ pub(super) struct NetworkUse {
     /// The only host that has the network, unless all do.
     host: Option<Label>,
     label_ports: Vec<PortRange>,
+    metrics: bool,
     endpoints: Vec<Endpoint>,
     services: Vec<ServiceDetails>,
     policies: Vec<PolicyStatus>,
@@ -52,18 +54,20 @@ pub(super) struct NetworkUse {
 impl NetworkUse {
     /// Groups the lists that the agent on `host` has returned by network.
     pub(super) fn group(
-        networks: Vec<NetworkStatus>,
+        networks: Vec<NetworkDetails>,
         services: &[ServiceDetails],
         policies: &[PolicyStatus],
         host: &Label,
     ) -> Vec<Self> {
         let mut grouped = Vec::new();
-        for NetworkStatus { network, settings, endpoints, .. } in networks {
+        for NetworkDetails { status, metrics } in networks {
+            let NetworkStatus { network, settings, endpoints, .. } = status;
             let services = services.iter().filter(|service| service.network_id == network.id);
             let policies = policies.iter().filter(|policy| policy.network_id == network.id);
             grouped.push(Self {
                 host: network.driver.is_local().then(|| host.clone()),
                 label_ports: settings.label_ports,
+                metrics,
                 endpoints: endpoints.into_iter().map(identity).collect(),
                 services: services.cloned().collect(),
                 policies: policies.cloned().collect(),
@@ -209,6 +213,25 @@ mod tests {
     use super::*;
 
     #[test]
+    fn release_0_6_0_serves_no_metrics_to_a_network() {
+        let network = &NetworkUse {
+            name: "monitornet".parse().unwrap(),
+            host: None,
+            label_ports: Vec::new(),
+            metrics: true,
+            endpoints: Vec::new(),
+            services: Vec::new(),
+            policies: Vec::new(),
+        };
+
+        let impacts =
+            Rollback { from: V0_7, to: V0_6, nodes: &[], network, networks: &[] }.impacts();
+        let [impact] = &impacts[..] else { panic!("{impacts:?}") };
+        assert!(!impact.opens);
+        assert_eq!(impact.commands, ["weft network update monitornet --no-metrics"]);
+    }
+
+    #[test]
     fn release_0_4_0_misreads_project_names_and_dismissals() {
         let shop = network(1, "shop");
         let container = |(project, service): (&str, &str)| Endpoint {
@@ -227,6 +250,7 @@ mod tests {
             name: shop.name.clone(),
             host: None,
             label_ports: Vec::new(),
+            metrics: false,
             endpoints: [("shop", "db"), ("shop", "web"), ("staging", "db")].map(container).into(),
             services: Vec::new(),
             policies: ["allow", "deny"].map(policy).into(),

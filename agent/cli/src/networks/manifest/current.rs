@@ -1,6 +1,8 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_api::types::{CreateService, NetworkState, ServiceDetails, ServiceMode, Vip};
+use weft_api::types::{
+    CreateService, NetworkDetails, NetworkState, PolicyStatus, ServiceDetails, ServiceMode, Vip,
+};
 use weft_control::{
     apply::{Audit, Current, Existing, ServiceEntry},
     services::options::Options,
@@ -10,33 +12,46 @@ use crate::Client;
 
 /// Reads the declarations from the agent. Omits services that only labels define.
 pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Current> {
-    let mut networks = agent.networks().await?;
+    let networks = agent.detailed_networks().await?;
     let services = agent.services(None).await?;
-    let policies = agent.policies(None).await?;
-    networks.retain(|status| status.state == NetworkState::Ready);
-    networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
-    let existing = networks.into_iter().map(|status| {
+    let mut policies = agent.policies(None).await?;
+    policies.retain(|policy| concerns_file(policy, ends));
+
+    let mut existing = Vec::new();
+    for NetworkDetails { status, metrics } in networks {
+        if status.state != NetworkState::Ready {
+            continue;
+        }
+
         let id = status.network.id;
         let services = services.iter().filter(|service| service.network_id == id);
-        // A network with `icc=false` lists a policy that is part of its definition. A learning policy
-        // is temporary, so only a file that ends it concerns it.
-        let policies = policies.iter().filter(|policy| {
-            policy.network_id == id
-                && (weft_model::Policy::expiry(&policy.name).is_none()
-                    || ends.iter().any(|it| it.name == policy.name))
-                && policy.name.as_str() != weft_control::projection::ISOLATION
-        });
-        Existing {
+        let policies = policies.iter().filter(|policy| policy.network_id == id);
+        existing.push(Existing {
             network: status.network,
             settings: status.settings,
+            metrics,
             endpoints: status.endpoints.len(),
             services: services.filter_map(definition).collect(),
-            policies: policies.map(|it| (it.name.clone(), it.policy.clone())).collect(),
-        }
-    });
-    Ok(Current(existing.collect()))
+            policies: policies.map(|listed| (listed.name.clone(), listed.policy.clone())).collect(),
+        });
+    }
+
+    existing.sort_by(|one, other| one.network.name.cmp(&other.network.name));
+    Ok(Current(existing))
 }
 
+/// Returns whether a file that ends the policies `ends` can declare or remove `policy`.
+fn concerns_file(policy: &PolicyStatus, ends: &[Audit]) -> bool {
+    // The policy that stands for `icc=false` is part of the network's definition.
+    if policy.name.as_str() == weft_control::projection::ISOLATION {
+        return false;
+    }
+
+    let is_temporary = weft_model::Policy::expiry(&policy.name).is_some();
+    !is_temporary || ends.iter().any(|ended| ended.name == policy.name)
+}
+
+/// Returns the request that creates a service, or `None` if the service is not declared.
 pub(crate) fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
     let request = CreateService {
         vip: match status.mode {

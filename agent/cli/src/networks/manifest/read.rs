@@ -133,8 +133,9 @@ impl Reader {
         }
 
         let (place, create) = options?;
+        let metrics = create.has_metrics();
         let (request, settings) = self.built(&place, create.into_declaration())?;
-        Some(NetworkEntry { place, request, settings, services, policies })
+        Some(NetworkEntry { place, request, settings, metrics, services, policies })
     }
 
     fn service(

@@ -3,7 +3,11 @@
 use weft_api::types::CreatePolicy;
 use weft_control::apply::{Batch, Change};
 
-use crate::{Client, common::agent_support, networks::network::set_docker_mode};
+use crate::{
+    Client,
+    common::agent_support,
+    networks::network::{set_docker_mode, set_metrics},
+};
 
 /// Returns the changes at the start of `changes` that one request can make.
 pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
@@ -14,7 +18,8 @@ pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
     if changes.len() > 1 {
         match agent.change_policies(changes).await {
-            // A single request returns the reason for a refusal, and 0.3.0 has no batches.
+            // Fall back to a single request, which returns the reason for a refusal, and which
+            // works with 0.3.0.
             Ok(0) => {}
             Err(error) if error.is_missing() => {}
             count => return Ok(count?.min(changes.len())),
@@ -34,6 +39,9 @@ async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {
         }
         Change::SetDockerMode { network, mode } => {
             set_docker_mode(agent, network.as_str(), *mode).await?;
+        }
+        Change::SetMetrics { network, enabled } => {
+            set_metrics(agent, network.as_str(), *enabled).await?;
         }
         Change::RemoveNetwork { network } => agent.remove_network(network, false).await?,
 

@@ -15,6 +15,7 @@ label = ["note=a \"b\"\\ \u001b[2J \u202e ä"]
 docker = true
 label-ports = ["443", "8000-8099/udp"]
 docker-api = ["traefik."]
+metrics = true
 
 [network.appnet.service.db]
 vip = "none"
@@ -72,6 +73,7 @@ fn cluster(text: &str, owner: Option<&str>) -> Current {
         Existing {
             network: validate::network(&entry.request).unwrap(),
             settings: entry.settings,
+            metrics: entry.metrics,
             endpoints: 0,
             services: entry.services.into_iter().map(|(_, service)| service).collect(),
             policies: entry.policies.into_iter().map(|(place, it)| (name(place), it)).collect(),
@@ -108,6 +110,17 @@ fn export_reproduces_every_key_and_applies_without_changes() {
         assert_eq!(write(&current), COMPLETE);
         assert_starts(&outcome(COMPLETE, &current), &[]);
     }
+}
+
+#[test]
+fn only_the_owner_turns_metrics_off_by_omission() {
+    let enabled = "[network.app]\nmetrics = true";
+    let update = "update network app: metrics";
+    assert_starts(&outcome(enabled, &Current::default()), &["create network app", update]);
+
+    assert_starts(&outcome("[network.app]", &cluster(enabled, Some("default"))), &[update]);
+    assert_starts(&outcome("[network.app]", &cluster(enabled, None)), &[]);
+    assert_starts(&outcome("[network.app]\nmetrics = false", &cluster(enabled, None)), &[update]);
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! `weft network update`, and the flags that it shares with `weft network create`.
 
-use anyhow::Context;
 use clap::Args;
-use weft_api::types::{AddToDocker, NetworkStatus, UpdateNetwork};
+use weft_api::types::{AddToDocker, NetworkDetails, NetworkStatus, UpdateNetwork};
 use weft_control::{apply::Change, networks::settings as settings_definition};
 use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, command, parse};
 
+use super::metrics::set_metrics;
 use crate::{
     Client,
     common::{
@@ -27,6 +27,10 @@ pub(super) struct Settings {
     /// labels that start with this prefix
     #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
     docker_api: Vec<String>,
+    /// Let the network's containers read the whole cluster's metrics and scrape targets at
+    /// metrics.weft.internal:9480
+    #[arg(long)]
+    pub(super) metrics: bool,
 }
 
 /// Update the settings of a network
@@ -77,6 +81,9 @@ pub(super) struct Update {
     /// Stop serving the read-only Docker API
     #[arg(long, conflicts_with = "docker_api")]
     no_docker_api: bool,
+    /// Stop serving metrics and scrape targets to the network's containers
+    #[arg(long, conflicts_with = "metrics")]
+    no_metrics: bool,
     /// Keep the outcome of conflicting changes to the network's services, policies and settings,
     /// and clear their change-lost findings
     #[arg(long)]
@@ -88,7 +95,7 @@ pub(super) struct Update {
 }
 
 impl Settings {
-    /// Returns the validated request for these flags, or `None` if there are none.
+    /// Returns the validated request for the lists in these flags, or `None` if there are none.
     pub(super) async fn request(&self, agent: &Client) -> anyhow::Result<Option<UpdateNetwork>> {
         if self.label_ports.is_empty() && self.docker_api.is_empty() {
             return Ok(None);
@@ -129,66 +136,115 @@ impl Settings {
 
 impl Update {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let switches = self.docker || self.no_docker;
-        let has_flag = switches
-            || self.encrypted
+        let additions = self.additions()?;
+        let replacements = self.settings.request(agent).await?;
+        anyhow::ensure!(
+            replacements.is_some() || additions.is_some() || self.has_switch(),
+            "nothing to update: specify --encrypted, --docker, --metrics, --label-ports, \
+             --label-ports-add, --docker-api, --docker-api-add, --no-docker, --no-metrics, \
+             --no-label-ports, --no-docker-api or --dismiss-conflicts"
+        );
+
+        self.settings.check_open_ports(agent, &self.network, self.force).await?;
+        if let Some(additions) = &additions {
+            self.check_added_ports(agent, &additions.label_ports).await?;
+        }
+        let mut encryption = None;
+        if self.encrypted {
+            encryption = Some(Switch::prepare(agent, &self.network, self.force).await?);
+        }
+
+        if self.docker || self.no_docker {
+            let mode = self.docker.then_some(DockerMode::Gateway);
+            set_docker_mode(agent, &self.network, mode).await?;
+        }
+        if self.settings.metrics || self.no_metrics {
+            set_metrics(agent, &self.network, self.settings.metrics).await?;
+        }
+        if let Some(additions) = &additions {
+            self.extend_lists(agent, additions).await?;
+        }
+        let mut details = self.replace_lists(agent, replacements.unwrap_or_default()).await?;
+        if self.dismiss_conflicts {
+            agent.dismiss_conflicts(&self.network).await?;
+        }
+
+        // This comes last, because it cannot be undone.
+        if let Some(encryption) = encryption {
+            encryption.run(agent).await?;
+            details = agent.detailed_network(&self.network).await?;
+        }
+
+        let name = &details.status.network.name;
+        out.show_line(&details, name)?;
+        Changed::default().network(name).warn_of_findings(agent).await;
+        Ok(())
+    }
+
+    /// Returns whether a flag without a value requests a change.
+    fn has_switch(&self) -> bool {
+        self.encrypted
+            || self.docker
+            || self.no_docker
+            || self.settings.metrics
+            || self.no_metrics
             || self.no_label_ports
             || self.no_docker_api
-            || self.dismiss_conflicts;
-        let more = Settings { label_ports: self.label_ports_add, docker_api: self.docker_api_add };
-        let more = Some(more.checked()?).filter(|more| *more != NetworkSettings::NONE);
-        let update = self.settings.request(agent).await?;
-        let mut update =
-            update.or_else(|| (has_flag || more.is_some()).then(UpdateNetwork::default)).context(
-                "nothing to update: specify --encrypted, --docker, --label-ports, \
-                 --label-ports-add, --docker-api, --docker-api-add, --no-docker, --no-label-ports, \
-                 --no-docker-api or --dismiss-conflicts",
-            )?;
-        self.settings.check_open_ports(agent, &self.network, self.force).await?;
+            || self.dismiss_conflicts
+    }
 
-        // A label that takes effect wins its port from younger containers on other networks.
-        if let Some(more) = more.as_ref().filter(|more| !more.label_ports.is_empty()) {
-            let before = agent.network(&self.network).await?;
-            let all = [before.settings.label_ports, more.label_ports.clone()].concat();
-            check_label_ports(agent, &self.network, all, self.force, consent::OTHER_PORT).await?;
+    /// Returns the validated entries of the `-add` flags, or `None` if there are none.
+    fn additions(&self) -> anyhow::Result<Option<NetworkSettings>> {
+        let flags = Settings {
+            label_ports: self.label_ports_add.clone(),
+            docker_api: self.docker_api_add.clone(),
+            metrics: false,
+        };
+        let additions = flags.checked()?;
+        Ok((additions != NetworkSettings::NONE).then_some(additions))
+    }
+
+    /// Fails if allowing `added` would close a port. A label that takes effect wins its port from
+    /// younger containers on other networks.
+    async fn check_added_ports(&self, agent: &Client, added: &[PortRange]) -> anyhow::Result<()> {
+        if added.is_empty() {
+            return Ok(());
         }
+
+        let before = agent.network(&self.network).await?;
+        let mut ports = before.settings.label_ports;
+        ports.extend_from_slice(added);
+        check_label_ports(agent, &self.network, ports, self.force, consent::OTHER_PORT).await
+    }
+
+    async fn extend_lists(
+        &self,
+        agent: &Client,
+        additions: &NetworkSettings,
+    ) -> anyhow::Result<()> {
+        let route = "/v1/networks/{network}/settings";
+        agent_support::require_route(agent, route, "adding to a list").await?;
+        agent.extend_settings(&self.network, additions).await?;
+        Ok(())
+    }
+
+    /// Applies `update` and the flags that clear a list, and returns the resulting network.
+    async fn replace_lists(
+        &self,
+        agent: &Client,
+        mut update: UpdateNetwork,
+    ) -> anyhow::Result<NetworkDetails> {
         if self.no_label_ports {
             update.label_ports = Some(Vec::new());
         }
         if self.no_docker_api {
             update.docker_api = Some(None);
         }
-        let mut encryption = None;
-        if self.encrypted {
-            encryption = Some(Switch::prepare(agent, &self.network, self.force).await?);
-        }
-        if switches {
-            set_docker_mode(agent, &self.network, self.docker.then_some(DockerMode::Gateway))
-                .await?;
-        }
-        if let Some(more) = &more {
-            agent_support::require_route(
-                agent,
-                "/v1/networks/{network}/settings",
-                "adding to a list",
-            )
-            .await?;
-            agent.extend_settings(&self.network, more).await?;
-        }
+
         let before = agent.network(&self.network).await?;
-        let mut status = agent.update_network(&self.network, &update).await?;
-        warn_of_removed(&before.settings, &status, &update);
-        if self.dismiss_conflicts {
-            agent.dismiss_conflicts(&self.network).await?;
-        }
-        // This comes last, because it cannot be undone.
-        if let Some(encryption) = encryption {
-            encryption.run(agent).await?;
-            status = agent.network(&self.network).await?;
-        }
-        out.show_line(&status, &status.network.name)?;
-        Changed::default().network(&status.network.name).warn_of_findings(agent).await;
-        Ok(())
+        let after = agent.update_network(&self.network, &update).await?;
+        warn_of_removed(&before.settings, &after.status, &update);
+        Ok(after)
     }
 }
 

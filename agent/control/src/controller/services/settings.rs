@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weft_model::{
     DockerMode, Network, NetworkId, NetworkSettings, ServiceState,
-    reserved::{ExtensionKind, Kept, OverriddenPorts, Settings},
+    reserved::{ExtensionKind, Kept, MetricsAccess, OverriddenPorts, Settings},
 };
 
 use crate::{
@@ -30,7 +30,7 @@ impl Controller {
             label_ports: label_ports.map(|ports| [before.label_ports, ports].concat()),
             docker_api: more
                 .docker_api
-                .map(|it| Some(&it | &before.docker_api.unwrap_or_default())),
+                .map(|prefixes| Some(&prefixes | &before.docker_api.unwrap_or_default())),
         };
         self.update_network(network, update)
     }
@@ -44,6 +44,7 @@ impl Controller {
         let label_ports = update.label_ports.is_some().then_some(Field::LabelPorts);
         let docker_api = update.docker_api.is_some().then_some(Field::DockerApi);
         let confirmed = label_ports.into_iter().chain(docker_api).collect();
+
         let mut settings = self.settings(network.id);
         settings.lists = settings_definition::updated(&settings.lists, update)?;
         self.write_settings(&network, &settings, confirmed)
@@ -66,6 +67,7 @@ impl Controller {
                 ),
             );
         }
+
         let cluster = &self.cache.cluster;
         if mode.is_some()
             && cluster.has_swarm_tasks(network.id)
@@ -80,6 +82,7 @@ impl Controller {
                 ),
             ));
         }
+
         if mode.is_none() && DockerMode::is_full(&network) {
             return Err(Refusal::conflict(
                 "network",
@@ -89,14 +92,38 @@ impl Controller {
                 ),
             ));
         }
+
         let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        // Unlike the labels, the gateway setting also applies to Docker networks that users created.
+        // Store the gateway even if the labels have it, because only the setting also applies to
+        // Docker networks that users created.
         let is_new = |mode: &DockerMode| {
             *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
         };
         let mut settings = self.settings(network.id);
         settings.extensions.set(docker.filter(is_new));
         let field = Field::named(ExtensionKind::of::<DockerMode>().name());
+        self.write_settings(&network, &settings, vec![field])
+    }
+
+    /// Sets whether the network's containers may read the metrics and the scrape targets.
+    pub(in crate::controller) fn set_metrics(
+        &mut self,
+        network: &str,
+        enabled: bool,
+    ) -> Result<NetworkId, Refusal> {
+        let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
+        if enabled && !network.driver.has_gateway() {
+            let Network { name, driver, .. } = &*network;
+            let message = format!(
+                "cannot serve metrics on network {name}: weft has no address on a {driver} \
+                 network; use an overlay or bridge network"
+            );
+            return refuse("metrics", message);
+        }
+
+        let mut settings = self.settings(network.id);
+        settings.extensions.set(enabled.then_some(MetricsAccess::Read));
+        let field = Field::named(ExtensionKind::of::<MetricsAccess>().name());
         self.write_settings(&network, &settings, vec![field])
     }
 
@@ -118,16 +145,19 @@ impl Controller {
         settings: &Settings,
         confirmed: Vec<Field>,
     ) -> Result<NetworkId, Refusal> {
-        let (key, before) = (key(network.id), self.settings(network.id));
+        let key = key(network.id);
+        let before = self.settings(network.id);
         if *settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
             return Ok(network.id);
         }
-        // An older node must not prevent turning a feature off.
+
+        // Check only new features, so that an older node cannot prevent turning one off.
         let in_use = capabilities::of_settings(network, &before.lists, Some(&before.extensions));
         let needed =
             capabilities::of_settings(network, &settings.lists, Some(&settings.extensions));
-        let needed = needed.into_iter().filter(|one| !in_use.contains(one));
+        let needed = needed.into_iter().filter(|capability| !in_use.contains(capability));
         capabilities::require(&self.cache.cluster, needed)?;
+
         let state = match settings.to_record(network.id) {
             None => ServiceState::Removed,
             Some(record) => {
@@ -141,13 +171,17 @@ impl Controller {
         Ok(network.id)
     }
 
+    /// Stores the label ports that declared services override.
+    ///
     /// Ignores the quota, which leaves room for this bounded list: a refusal would leave the ports open.
     pub(super) fn write_overridden_ports(&mut self, network: NetworkId, ports: &OverriddenPorts) {
-        let (key, before) = (key(network), self.settings(network));
+        let key = key(network);
+        let before = self.settings(network);
         let mut settings = before.clone();
         ports.write(&mut settings.extensions);
-        // A record that a newer release has closed shows 0.3.0 no label ports.
-        if settings != before && !self.current(&key).is_some_and(|it| it.is_closed()) {
+
+        // Skip a record that a newer release has closed, because it shows 0.3.0 no label ports anyway.
+        if settings != before && !self.current(&key).is_some_and(|record| record.is_closed()) {
             let record = settings.to_record(network).map(Box::new);
             let state = record.map_or(ServiceState::Removed, ServiceState::Defined);
             self.write_service(&key, Edit::new(state));

@@ -147,6 +147,58 @@ fn taken_name_suggests_docker_only_for_the_same_network() {
     }
 }
 
+#[test]
+fn metrics_are_a_setting_of_networks_with_a_gateway() {
+    let mut hosts = Hosts::new(2);
+    let app = hosts.create_network(1, json!({"name": "app", "subnets": ["10.40.0.0/24"]}));
+    assert_eq!(hosts.cluster(2).metrics_address(app), None);
+
+    hosts.ask(1, set_metrics("app", true)).unwrap();
+    hosts.ask(2, update(json!({"label_ports": ["80"]}))).unwrap();
+    let cluster = hosts.cluster(2);
+    assert_eq!(cluster.metrics_address(app), Some([10, 40, 0, 1].into()));
+    assert_eq!(cluster.network_extensions(app).unwrap().0["metrics"], "read");
+
+    hosts.create_network(
+        1,
+        json!({"name": "lan", "driver": "macvlan", "subnets": ["10.41.0.0/24"]}),
+    );
+    assert_eq!(hosts.ask(1, set_metrics("lan", true)).unwrap_err().field, Some("metrics"));
+}
+
+#[test]
+fn old_node_blocks_only_turning_metrics_on() {
+    let mut hosts = Hosts::new(1);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    hosts.ask(1, set_metrics("app", true)).unwrap();
+    hosts.old.insert(2);
+    hosts.start(2);
+
+    hosts.ask(1, set_metrics("app", false)).unwrap();
+    assert!(hosts.ask(1, set_metrics("app", true)).unwrap_err().message.contains("h2"));
+    assert_eq!(hosts.cluster(1).metrics_address(app), None);
+}
+
+#[test]
+fn metrics_stay_off_after_concurrent_changes() {
+    let mut hosts = Hosts::new(2);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    hosts.ask(1, update(json!({"label_ports": ["80"]}))).unwrap();
+
+    hosts.stop(2);
+    hosts.ask(1, set_metrics("app", false)).unwrap();
+    hosts.stop(1);
+    hosts.start(2);
+    hosts.ask(2, set_metrics("app", true)).unwrap();
+    hosts.start(1);
+
+    assert_eq!(hosts.cluster(2).metrics_address(app), None);
+}
+
+fn set_metrics(network: &str, enabled: bool) -> Request {
+    Request::SetMetrics { network: network.into(), enabled }
+}
+
 pub(super) fn set_docker(network: &str, mode: Option<DockerMode>) -> Request {
     Request::SetDockerMode { network: network.into(), mode }
 }

@@ -1,6 +1,6 @@
 //! States the effect of losing each capability. Every new capability needs an entry.
 
-use weft_model::Capability;
+use weft_model::{Capability, command};
 
 use super::{Impact, Release, Rollback, V0_4, V0_5, V0_6, V0_7, policies, selectors, services};
 
@@ -28,6 +28,7 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     // This depends on the paths between hosts, which `hosts::narrow_paths` checks.
     (Capability::FramePieces, V0_7, |_| Vec::new()),
     (Capability::EncryptedFailover, V0_7, services::behind_stopped_agents),
+    (Capability::NetworkMetrics, V0_7, network_metrics),
 ];
 
 /// The changes that have no capability, because hosts need not agree on them.
@@ -51,6 +52,19 @@ pub(super) fn of(rollback: &Rollback<'_>) -> Vec<Impact> {
         }
     }
     impacts
+}
+
+fn network_metrics(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
+    if !network.metrics {
+        return Vec::new();
+    }
+
+    let impact = Impact::stops(
+        "option --metrics".into(),
+        "its containers could no longer scrape the agents or discover targets",
+        "scrape from a host's own listener, and turn the option off",
+    );
+    vec![impact.with([command!("weft network update {} --no-metrics", network.name)])]
 }
 
 #[cfg(test)]

@@ -1,0 +1,38 @@
+//! The network option `--metrics`.
+
+use weft_api::types::{CreateNetwork, DryRun};
+use weft_control::apply::Change;
+
+use crate::{Client, common::agent_support};
+
+const ROUTE: &str = "/v1/networks/{network}/metrics";
+
+/// Sets whether the containers of `network` may read the metrics.
+pub(crate) async fn set_metrics(
+    agent: &Client,
+    network: &str,
+    enabled: bool,
+) -> anyhow::Result<()> {
+    agent_support::require_route(agent, ROUTE, "--metrics").await?;
+    Ok(agent.set_metrics(network, enabled).await?)
+}
+
+/// Fails if the agent would create the network of `request` but refuse the option, so that the
+/// command leaves no network behind.
+pub(super) async fn check_new_network(
+    agent: &Client,
+    request: &CreateNetwork,
+) -> anyhow::Result<()> {
+    agent_support::require_route(agent, ROUTE, "--metrics").await?;
+
+    let network = request.name.clone();
+    let changes =
+        vec![Change::CreateNetwork(request.clone()), Change::SetMetrics { network, enabled: true }];
+    let outcome = agent.dry_run(&DryRun { changes, flows: false }).await?;
+
+    // The real request reports a refused definition.
+    match outcome.refused.filter(|refused| refused.index > 0) {
+        Some(refused) => anyhow::bail!(refused.error),
+        None => Ok(()),
+    }
+}

@@ -1,0 +1,20 @@
+//! The networks whose containers may read the metrics.
+
+use std::net::IpAddr;
+
+use weft_model::{Family, NetworkId, reserved::MetricsAccess};
+
+use super::Cluster;
+
+impl Cluster {
+    /// Returns the gateway address at which each agent serves metrics to its containers on
+    /// `network`, or `None` if that setting is off. Prefers IPv4, because a host may lack IPv6.
+    #[doc(hidden)]
+    pub fn metrics_address(&self, network: NetworkId) -> Option<IpAddr> {
+        self.network_extensions(network)?.get::<MetricsAccess>()?;
+
+        let network = self.network(network)?;
+        let pool = network.pool(Family::V4).or_else(|| network.pool(Family::V6))?;
+        Some(pool.gateway)
+    }
+}

@@ -13,7 +13,7 @@
 #   packages      what makes and tries packages
 #   peers         what benchmarks compare with
 #   profiles      the tools that build the server profiles
-#   recipes       the ACME test server, PostgreSQL, keepalived, WireGuard, fail2ban and gRPC
+#   recipes       the ACME test server, PostgreSQL, node-exporter, keepalived, WireGuard, fail2ban and gRPC
 #   ssh           the SSH server, sudo and rsync
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # No server that it installs is started or enabled.
@@ -118,6 +118,7 @@ for word in "$@"; do
       ;;
     recipes)
       need pebble pebble
+      need prometheus-node-exporter prometheus-node-exporter
       need pg_ctlcluster postgresql
       need keepalived keepalived
       need wg-quick wireguard-tools

@@ -82,7 +82,7 @@ test-deploy: deps engine-deps application-deps current-programs lab-build ## Tes
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	testbed/suite test-deploy
 
-test-tutorial: recipe-deps lab-build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
+test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd \

@@ -6,4 +6,4 @@ scrape_configs:
   - job_name: weft
     scrape_interval: 15s
     http_sd_configs:
-      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=agent
+      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=agent&relay=true

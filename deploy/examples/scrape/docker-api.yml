@@ -8,7 +8,6 @@ scrape_configs:
     scrape_interval: 15s
     docker_sd_configs:
       - host: unix:///run/docker-api/docker.sock
-        refresh_interval: 15s
         filters:
           - name: label
             values: [prometheus.io/scrape=true]

@@ -1,4 +1,4 @@
-# Prometheus on one host, scraping the agents and the containers of all hosts.
+# Prometheus or vmagent on one host, scraping the agents and the containers of all hosts.
 #
 #   weft expose appnet    # give this host an address on the network
 #   prometheus --config.file=prometheus.yml
@@ -16,7 +16,6 @@ scrape_configs:
   - job_name: containers
     http_sd_configs:
       - url: http://127.0.0.1:9480/v1/sd/prometheus?role=container&network=appnet
-        refresh_interval: 5s
     relabel_configs:
       - source_labels: [__meta_weft_instance]
         target_label: instance
@@ -29,8 +28,7 @@ scrape_configs:
 
   - job_name: weft
     http_sd_configs:
-      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=agent
-        refresh_interval: 5s
+      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=agent&relay=true
     relabel_configs:
       - source_labels: [__meta_weft_host]
         target_label: instance

@@ -52,9 +52,25 @@ pub(super) const POSTGRES: Image = Image {
     instructions: &[r#"CMD ["start-postgres"]"#, "EXPOSE 5432", "USER postgres"],
 };
 pub(super) const PROMETHEUS: Image = Image {
-    tag: "prom/prometheus",
+    tag: "prom/prometheus:v3.5.0",
     program: "prometheus",
-    instructions: &[r#"ENTRYPOINT ["prometheus"]"#],
+    instructions: &[r#"ENTRYPOINT ["prometheus"]"#, "USER 65534"],
+};
+pub(super) const NODE_EXPORTER: Image = Image {
+    tag: "prom/node-exporter:v1.9.1",
+    program: "prometheus-node-exporter",
+    // Unlike the official build, Debian's enables the systemd collector.
+    instructions: &[r#"ENTRYPOINT ["prometheus-node-exporter", "--no-collector.systemd"]"#],
+};
+/// Neither Debian nor conda-forge has Grafana, so a web server offers its files on its port.
+pub(super) const GRAFANA: Image = Image {
+    tag: "grafana/grafana:12.1.0",
+    program: "busybox",
+    instructions: &[
+        r#"CMD ["httpd", "-f", "-p", "3000", "-h", "/etc/grafana"]"#,
+        "USER 472",
+        "STOPSIGNAL SIGKILL",
+    ],
 };
 
 /// Gives each daemon the images of Miniflux and PostgreSQL.
@@ -118,6 +134,10 @@ for library in $(ldd "$program" | grep -oE '(=> |^\s)/[^ ]+' | grep -oE '/.+'); 
 done
 cp "$ca" "$root/etc/ssl/certs/ca-certificates.crt"
 echo root:x:0: >"$root/etc/group"
+if [ "$name" = prometheus ]; then
+  cp "$(command -v promtool)" "$root/bin"
+  install -d -o 65534 "$root/prometheus"
+fi
 if [ "$name" = postgres ]; then
   home=${program%/bin/*}
   cp -R --parents "$home"/bin/{initdb,postgres} "$home"/lib/*.so "${home/lib/share}" /usr/share/zoneinfo "$root"

@@ -10,11 +10,18 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::{TIMEOUT, acme::Acme, images};
+use super::{
+    TIMEOUT,
+    acme::Acme,
+    images::{self, Image},
+};
 use crate::{Family, Host, Lab, Machine, Ran, current_program, eventually, pace};
 
 /// The machine outside the cluster, which runs the CA and the clients.
 const OUTSIDE: u8 = 5;
+const ON_EVERY_HOST: [Image; 3] = [images::TRAEFIK, images::MINIFLUX, images::NODE_EXPORTER];
+/// The images that only the first host and its replacement run.
+const ON_FIRST_HOST: [Image; 3] = [images::POSTGRES, images::PROMETHEUS, images::GRAFANA];
 
 /// A lab with room for the hosts h1 to h4. None has weft installed.
 #[derive(Debug)]
@@ -72,7 +79,7 @@ impl Tutorial {
         let acme = Acme::start(lab.host(OUTSIDE))?;
         fs::create_dir_all(layer.join("opt"))?;
         let mut imports = Vec::new();
-        for image in [images::TRAEFIK, images::MINIFLUX, images::POSTGRES, images::PROMETHEUS] {
+        for image in ON_EVERY_HOST.into_iter().chain(ON_FIRST_HOST) {
             let archive = format!("opt/{}.tar", imports.len());
             image.build(&lab, &acme, &layer.join(&archive))?;
             let arguments = image.import_arguments(&acme, &format!("/{archive}"));
@@ -109,8 +116,7 @@ impl Tutorial {
         } else {
             machine.sh("groupadd --system docker; systemctl enable --now docker")
         }?;
-        // Only the first host and its replacement run the database and Prometheus.
-        let count = if matches!(index, 1 | 4) { self.imports.len() } else { 2 };
+        let count = if matches!(index, 1 | 4) { self.imports.len() } else { ON_EVERY_HOST.len() };
         self.imports[..count].iter().try_for_each(|import| machine.sh(import).map(drop))?;
         for other in self.machines.values() {
             machine.accept_ssh_from(other)?;

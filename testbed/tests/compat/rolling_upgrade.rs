@@ -6,6 +6,7 @@ mod encryption;
 mod idle_cluster;
 mod kernel_state;
 mod narrowing;
+mod network_metrics;
 mod policies;
 mod random_rollback;
 mod suggestions;

@@ -349,7 +349,7 @@ impl Prometheus {
     fn start(host: &Arc<Host>) -> anyhow::Result<Self> {
         let config = fs::read_to_string(example("scrape/prometheus.yml"))?;
         let config = config
-            .replace("refresh_interval: 5s", "refresh_interval: 1s")
+            .replace("- url:", "- refresh_interval: 1s\n        url:")
             .replace("scrape_interval: 15s", "scrape_interval: 1s");
         let file = host.dir().join("prometheus.yml");
         fs::write(&file, config)?;

@@ -48,7 +48,7 @@ fn tutorial_works_on_rhel_like_hosts() -> anyhow::Result<()> {
 
 /// Starts the tutorial's final project by service name, because `--place` needs Docker.
 fn deploy_with_podman(site: &Tutorial) -> anyhow::Result<()> {
-    site.sh(1, "./weft install")?;
+    site.sh(1, "weft/weft install")?;
     let (files, scripts): (Vec<_>, Vec<_>) =
         page(TUTORIAL)?.into_iter().partition(|block| block.language == "yaml");
     for (index, command) in scripts.iter().flat_map(Block::commands) {
@@ -73,7 +73,23 @@ fn deploy_with_podman(site: &Tutorial) -> anyhow::Result<()> {
         site.sh(index, "sed -i 's/unless-stopped/always/; /^ *ports:/d' news/compose.yaml")?;
         run(site, index, command)?;
     }
+    monitor_with_podman(site)?;
     check_deployment(site)
+}
+
+/// Starts the monitoring project, with the same changes as the tutorial's own.
+fn monitor_with_podman(site: &Tutorial) -> anyhow::Result<()> {
+    for index in 1..=3 {
+        let services = if index == 1 { "" } else { "node-exporter" };
+        let script = format!(
+            "podman network create -d weft monitornet
+             cd weft/deploy/monitoring
+             sed -i 's/unless-stopped/always/; /^ *ports:/d' compose.yaml
+             GRAFANA_PASSWORD=secret docker compose up -d {services}"
+        );
+        site.sh(index, &script)?;
+    }
+    Ok(())
 }
 
 /// Runs `reload` on h3 and reboots h1. Then checks the application, external names and egress.

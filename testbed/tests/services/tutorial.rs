@@ -1,18 +1,18 @@
 //! Runs the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker, and
-//! with real Traefik, Miniflux, PostgreSQL and Prometheus.
+//! with real Traefik, Miniflux, PostgreSQL, Prometheus and node-exporter.
 
-use std::{collections::BTreeMap, fs, path::Path, time::Duration};
+use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use serde_json::Value;
-use weft_testbed::{Block, Tutorial, eventually, pace};
+use weft_testbed::{Block, Link, Oversize, Tutorial, eventually, pace};
 
-/// Prometheus rereads its targets once a minute.
+use super::prometheus::Prometheus;
+
 pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
 pub(super) const TUTORIAL: &str = "getting-started.md";
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
 /// The commands that a reader repeats while containers start.
-const REPEATED: [&str; 3] = ["pg_isready", "curl ", "weft service ls"];
+const REPEATED: [&str; 4] = ["pg_isready", "promtool", "curl ", "weft service ls"];
 const FIREWALLD: &str = "systemctl enable --now firewalld
     firewall-cmd --permanent --add-interface=eth0; firewall-cmd --reload; systemctl restart docker";
 
@@ -21,7 +21,7 @@ const FIREWALLD: &str = "systemctl enable --now firewalld
 fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()> {
     let mut site = Tutorial::prepare()?;
     provision(&mut site)?;
-    site.sh(2, FIREWALLD)?;
+    obstruct(&site)?;
     deploy(&site)?;
 
     // The host with the database and the active Traefik reboots, and needs no command.
@@ -41,54 +41,77 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     (1..=2).try_for_each(|index| has_the_data(&site, index))?;
     follow(&site, remove)?;
     site.provision(3)?;
+    site.sh(3, FIREWALLD)?;
     site.sh(1, "ssh-keygen -R h3")?;
     follow(&site, add)?;
     place_again(&site, 1)?;
     run(&site, 3, "docker compose up -d")?;
+    monitor_again(&site, 1)?;
     follow(&site, check)?;
     is_working(&site, [1, 2, 3])?;
 
     follow(&site, rejoin)?;
     place_again(&site, 1)?;
+    site.sh(2, "docker rm -f monitoring-node-exporter-1; docker network rm monitornet")?;
     run(&site, 2, "docker compose down; docker network rm newsnet; weft status --wait 30s")?;
     run(&site, 2, "docker compose up -d")?;
+    monitor_again(&site, 1)?;
     is_working(&site, [1, 2, 3])?;
 
     fs::write(site.given.join("cluster.backup"), site.sh(1, "cat cluster.backup")? + "\n")?;
     fs::write(site.given.join("news.sql"), site.sh(1, "cat ~/news.sql")? + "\n")?;
     site.power_off(1)?;
     site.provision(4)?;
-    site.sh(4, "./weft install")?;
+    site.sh(4, FIREWALLD)?;
+    site.sh(4, "weft/weft install")?;
     follow(&site, restore)?;
     eventually(TIMEOUT, "the survivors are alive", || {
         site.sh(4, "[ $(weft node ls | grep -c alive) = 3 ]")
     })?;
     follow(&site, remove_first)?;
-    site.sh(4, "scp -r h2:news .")?;
+    site.sh(4, "scp -r h2:news h2:monitoring .")?;
     place_again(&site, 4)?;
     follow(&site, start)?;
+    monitor_again(&site, 4)?;
     is_working(&site, [4, 2, 3])?;
     denies_other_connections(&site)?;
     for index in [4, 2, 3] {
-        run(&site, index, "docker compose down -v")?;
+        run(&site, index, "docker compose down -v; cd ~/monitoring; docker compose down -v")?;
     }
-    eventually(TIMEOUT, "the network is removed", || site.sh(4, "weft network rm newsnet"))?;
+    for network in ["newsnet", "monitornet"] {
+        eventually(TIMEOUT, "the network is removed", || {
+            site.sh(4, &format!("weft network rm {network}"))
+        })?;
+    }
     site.sh(4, "weft status --all --wait 2m")?;
     site.finish();
     Ok(())
 }
 
-/// Boots h1 to h3, with the weft binary in /root.
+/// Boots h1 to h3, with weft's binary and monitoring project in /root/weft.
 pub(super) fn provision(site: &mut Tutorial) -> anyhow::Result<()> {
-    site.lab.host(1).sh(&format!("strip -o {}/weft $(command -v weft)", site.given.display()))?;
+    site.lab.host(1).sh(&format!(
+        "cd {}; mkdir -p weft/deploy
+         strip -o weft/weft $(command -v weft); cp -r {}/../deploy/monitoring weft/deploy",
+        site.given.display(),
+        env!("CARGO_MANIFEST_DIR")
+    ))?;
     (1..=3).try_for_each(|index| site.provision(index))?;
     // The CA connects to a host whose own Traefik is a standby.
     site.point_name_at(site.lab.host(2))
 }
 
+/// Gives h1 to h3 a firewall, and narrows the link between h1 and h2.
+pub(super) fn obstruct(site: &Tutorial) -> anyhow::Result<()> {
+    for index in 1..=3 {
+        site.sh(index, FIREWALLD)?;
+    }
+    site.lab.set_link(1, 2, Link::default().mtu(1300, Oversize::Reported))
+}
+
 /// Follows the tutorial and checks the result.
 pub(super) fn deploy(site: &Tutorial) -> anyhow::Result<()> {
-    site.sh(1, "./weft install")?;
+    site.sh(1, "weft/weft install")?;
     let mut compose = String::new();
     for block in page(TUTORIAL)? {
         if block.language == "yaml" {
@@ -134,17 +157,28 @@ pub(super) fn is_working(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> 
     site.sh(hosts[0], "weft status --all --wait 2m")?;
     has_three_replicas(site, hosts[0])?;
     hosts.iter().try_for_each(|&index| has_the_data(site, index))?;
-    let mut commands = page(TUTORIAL)?.into_iter().flat_map(|block| block.commands());
-    let query = commands.find(|(_, it)| it.contains("/api/v1/query"));
-    scrapes(site, &query.context("the tutorial does not query Prometheus")?.1, hosts)
+    scrapes(site, hosts)
 }
 
 /// Runs the tutorial's commands for a replaced host, with host `first` in the role of h1.
 fn place_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
-    let block = page(TUTORIAL)?.into_iter().find(|it| it.text.contains("--place db="));
-    let mut block = block.context("the tutorial does not place the database")?;
+    follow_from(site, block_with(TUTORIAL, "--place db=")?, first)
+}
+
+/// Like [`place_again`], for the monitoring project.
+fn monitor_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
+    follow_from(site, block_with("reference/monitoring.md", "--place grafana=")?, first)
+}
+
+fn follow_from(site: &Tutorial, mut block: Block, first: u8) -> anyhow::Result<()> {
     block.text = block.text.replace("h1", &format!("h{first}"));
     follow(site, &block)
+}
+
+/// Returns the first block of the page `name` that contains `text`.
+pub(super) fn block_with(name: &str, text: &str) -> anyhow::Result<Block> {
+    let block = page(name)?.into_iter().find(|block| block.text.contains(text));
+    block.with_context(|| format!("{name} has no block with `{text}`"))
 }
 
 pub(super) fn page(name: &str) -> anyhow::Result<Vec<Block>> {
@@ -152,9 +186,16 @@ pub(super) fn page(name: &str) -> anyhow::Result<Vec<Block>> {
 }
 
 /// Runs the commands of `block`, and compares their output with the page.
-fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
+pub(super) fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
     let mut printed = String::new();
+    let mut change_directory = String::new();
     for (index, command) in block.commands() {
+        // Each command gets a new shell, so repeat a `cd` for the rest of the block.
+        if command.starts_with("cd ") {
+            change_directory = format!("{command}; ");
+            continue;
+        }
+        let command = format!("{change_directory}{command}");
         let command = command.replace("192.0.2.12", &site.lab.host(2).address().to_string());
         let output = if REPEATED.iter().any(|it| command.contains(it)) {
             eventually(TIMEOUT, &command, || {
@@ -176,7 +217,8 @@ fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
 
 /// Runs a Compose command in the project's directory, and any other in /root.
 pub(super) fn run(site: &Tutorial, index: u8, command: &str) -> anyhow::Result<String> {
-    let directory = if command.contains(" compose ") { "news" } else { "." };
+    let is_for_news = command.contains(" compose ") && !command.starts_with("cd ");
+    let directory = if is_for_news { "news" } else { "." };
     site.sh(index, &format!("exec 2>&1; cd {directory}; {command}"))
 }
 
@@ -208,17 +250,16 @@ fn denies_other_connections(site: &Tutorial) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until Prometheus on the first of `hosts` scrapes exactly their agents.
-fn scrapes(site: &Tutorial, query: &str, hosts: [u8; 3]) -> anyhow::Result<()> {
-    let expected = BTreeMap::from(hosts.map(|index| (format!("h{index}"), "1".to_owned())));
-    eventually(TIMEOUT, &format!("Prometheus scrapes {expected:?}"), || {
-        pace(Duration::from_secs(1));
-        let response: Value = serde_json::from_str(&site.sh(hosts[0], query)?)?;
-        let series = response["data"]["result"].as_array().context("no result")?;
-        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-        let up = series.iter().map(|it| (text(&it["metric"]["instance"]), text(&it["value"][1])));
-        let up: BTreeMap<_, _> = up.collect();
-        ensure!(up == expected, "{up:?}");
-        Ok(())
-    })
+/// Waits until Prometheus on the first of `hosts` scrapes exactly their agents and node-exporters.
+pub(super) fn scrapes(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> {
+    let prometheus = Prometheus::of_grafana(site, hosts[0])?;
+    let mut expected = hosts.map(|index| format!("h{index} h{index} 1"));
+    expected.sort();
+
+    for job in ["weft", "node"] {
+        // Ignore older samples, which may be from before a reboot.
+        let query = format!(r#"last_over_time(up{{job="{job}"}}[20s])"#);
+        prometheus.wait_for(&query, &["instance", "host"], &expected.join(", "))?;
+    }
+    Ok(())
 }

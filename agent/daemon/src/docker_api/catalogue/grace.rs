@@ -33,6 +33,12 @@ pub(super) fn lost_containers(before: &Catalogue, cluster: &Cluster) -> Vec<Cont
         let Some(listing) = latest_listing(cluster, &placed, &before.prefixes) else { continue };
 
         for details in listing.containers.iter().filter(|details| details.state.is_ready()) {
+            // The engine's result describes the owner of the network namespace, and not its sidecars.
+            let is_owner = details.id == placed.endpoint.id;
+            if is_owner && cluster.condition(&placed).and_then(engine_result).is_some() {
+                continue;
+            }
+
             if let Some(listed) = before.containers.get(&details.id)
                 && listed.node == placed.node
                 && listed.state.is_ready()
@@ -58,7 +64,7 @@ fn is_out_of_service(cluster: &Cluster, network: NetworkId, condition: &Conditio
     let fails_service_check = cluster.services(network).any(|service| {
         matches!(condition.verdicts.get(service.name), Some(CheckResult::Unhealthy(_)))
     });
-    is_drained || fails_service_check || engine_result(condition).is_some()
+    is_drained || fails_service_check
 }
 
 fn latest_listing(

@@ -13,7 +13,8 @@ use std::{
 
 use weft_desired::{NetworkBalance, OverlayNetwork};
 use weft_model::{
-    CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId,
+    CheckResult, CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NetworkId,
+    NodeId, SandboxId,
 };
 use weft_zone::{
     AddressRank, Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
@@ -394,21 +395,30 @@ impl DnsBuilder<'_> {
             let marks = self.cluster.condition(&placed).map(Marks::of).unwrap_or_default();
             let tier = if marks.is_paused { Tier::Paused } else { Tier::Regular };
             let reach = self.cluster.reach(network, placed.node);
-            by_precedence
-                .entry(Precedence::new(tier, reach))
-                .or_default()
-                .push((placed.endpoint, reach));
+            by_precedence.entry(Precedence::new(tier, reach)).or_default().push((placed, reach));
         }
 
         let mut ranks = BTreeMap::new();
         for (rank, endpoints) in by_precedence.into_values().enumerate() {
-            for (endpoint, reach) in endpoints {
+            for (placed, reach) in endpoints {
                 let is_impaired = reach == Reach::PathFailed || reach.is_in_grace();
-                let address = AddressRank { rank, weight: weight(endpoint), is_impaired };
-                ranks.extend(endpoint.ips().map(|ip| (ip, address)));
+                // With weight 0, a container that cannot serve displaces no other.
+                let weight =
+                    if self.is_out_of_service(&placed) { 0 } else { weight(placed.endpoint) };
+                let address = AddressRank { rank, weight, is_impaired };
+                ranks.extend(placed.endpoint.ips().map(|ip| (ip, address)));
             }
         }
         ranks
+    }
+
+    /// Returns whether a container is drained, has exited or fails a service's check.
+    fn is_out_of_service(&self, placed: &cluster::Placed<'_>) -> bool {
+        let Some(condition) = self.cluster.condition(placed) else { return false };
+        let fails_check = self.cluster.services(placed.endpoint.network).any(|service| {
+            matches!(condition.verdicts.get(service.name), Some(CheckResult::Unhealthy(_)))
+        });
+        condition.draining || fails_check
     }
 
     /// Returns a test for the backends that the service's own name may resolve to. A service from

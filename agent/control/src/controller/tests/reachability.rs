@@ -79,6 +79,15 @@ fn paused_replica_does_not_take_an_alias_from_a_failed_path() {
 }
 
 #[test]
+fn drained_replica_does_not_take_an_alias_from_a_failed_path() {
+    let mut site = Site::new(&[2, 3], Prefer::None);
+    site.change_condition(3, |condition| condition.draining = true);
+
+    site.set_path(PLAIN, 2, PathState::Failed);
+    assert!(site.resolve(PLAIN, "alias").contains(&2));
+}
+
+#[test]
 fn replica_of_weight_0_displaces_no_backend() {
     let mut site = Site::new(&[2, 3], Prefer::None);
     site.change_endpoint(3, |endpoint| {

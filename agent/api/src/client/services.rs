@@ -37,6 +37,15 @@ impl Client {
         self.get(&route).await
     }
 
+    /// Reads a service without parsing it, which keeps the fields of a newer agent.
+    pub async fn service_json(
+        &self,
+        name: &str,
+        network: Option<&str>,
+    ) -> Result<serde_json::Value, ClientError> {
+        self.get(&Route::new("services").join(name).optional("network", network)).await
+    }
+
     pub async fn create_service(
         &self,
         request: &Extended<CreateService>,

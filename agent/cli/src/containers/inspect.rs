@@ -57,9 +57,9 @@ impl Inspect {
 
             // Request `SERVICE.PROJECT` by name, because the list has no entry for it.
             if entries.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
-                entries = match agent.service(name, self.network.as_deref()).await {
+                entries = match agent.service_json(name, self.network.as_deref()).await {
                     Err(error) if error.is_conflict() => return Err(error.into()),
-                    service => service.ok().map(|service| vec![json!(service)]),
+                    service => service.ok().map(|service| vec![service]),
                 };
             }
 

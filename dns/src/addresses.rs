@@ -9,20 +9,23 @@ use domain::{
 
 use crate::gate::Answer;
 
-/// The maximum number of CNAME records that are followed. It also ends a loop.
+/// The maximum number of CNAME records that are followed. The limit also stops a CNAME loop.
 const MAX_ALIASES: usize = 16;
 const MAX_NAME_BYTES: usize = 254;
 
 /// Returns the records in the answer section that belong to the queried name or its CNAME chain.
+/// The result is empty if the reply is malformed or reports an error.
 ///
 /// A client connects to an IPv4-mapped address over IPv4, so those are converted.
 pub(crate) fn answer_of(reply: &[u8]) -> Answer {
-    let message = Message::from_slice(reply).ok();
-    let message = message.filter(|message| message.header().rcode() == Rcode::NOERROR);
-    let parts =
-        message.and_then(|message| Some((message.sole_question().ok()?, message.answer().ok()?)));
-    let Some((question, answer)) = parts else { return Answer::default() };
+    let Ok(message) = Message::from_slice(reply) else { return Answer::default() };
+    if message.header().rcode() != Rcode::NOERROR {
+        return Answer::default();
+    }
+    let Ok(question) = message.sole_question() else { return Answer::default() };
+    let Ok(answer) = message.answer() else { return Answer::default() };
 
+    // The chain is the queried name, followed by the target of each CNAME.
     let mut chain = vec![*question.qname()];
     while chain.len() <= MAX_ALIASES {
         let mut aliases = answer.limit_to_in::<Cname<_>>().flatten();
@@ -35,21 +38,22 @@ pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let v4 = v4.map(|record| IpAddr::V4(record.data().addr()));
     let addresses = v4.chain(v6.map(|record| record.data().addr().to_canonical())).collect();
 
-    let text = |name: &ParsedName<_>| {
+    let normalise = |name: &ParsedName<_>| {
         name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
     };
     let exchangers =
-        answer.limit_to_in::<Mx<_>>().flatten().map(|record| text(record.data().exchange()));
-    let texts = answer.limit_to_in::<Txt<_>>().flatten();
-    let senders = texts.flat_map(|record| spf_hosts(&record.data().text::<Vec<u8>>()));
+        answer.limit_to_in::<Mx<_>>().flatten().map(|record| normalise(record.data().exchange()));
+    let txt_records = answer.limit_to_in::<Txt<_>>().flatten();
+    let senders = txt_records.flat_map(|record| spf_hosts(&record.data().text::<Vec<u8>>()));
     Answer {
         addresses,
-        aliases: chain[1..].iter().map(text).collect(),
+        aliases: chain[1..].iter().map(normalise).collect(),
         mail_hosts: exchangers.chain(senders).collect(),
     }
 }
 
-/// Returns the hosts whose addresses a check of an SPF record looks up (RFC 7208 §5.3, §5.7).
+/// Returns the hosts in the `a:` and `exists:` terms of an SPF record. A mail server resolves them
+/// when it checks a sender (RFC 7208 §5.3, §5.7).
 fn spf_hosts(record: &[u8]) -> Vec<String> {
     let record = String::from_utf8_lossy(record).to_ascii_lowercase();
     let terms = record.strip_prefix("v=spf1 ").unwrap_or_default().split(' ');

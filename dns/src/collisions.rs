@@ -12,16 +12,18 @@ use weft_zone::Collision;
 
 use crate::limiter::ClientKey;
 
-/// The maximum number of names of one client.
+/// The maximum number of names that are remembered for one client.
 const MAX_NAMES: usize = 64;
 
-/// The times of the first and the last query of a series.
+/// One client's series of repeated queries. Each has the times of its first and last query.
 type Queries = BTreeMap<(Collision, Label), (Instant, Instant)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Collisions(Mutex<BTreeMap<ClientKey, Queries>>);
 
 impl Collisions {
+    /// Starts or extends the client's series of queries for a colliding name. A new name is ignored
+    /// if the client already has `MAX_NAMES`.
     pub(crate) fn record(&self, client: ClientKey, collision: (Collision, Label), now: Instant) {
         let mut clients = self.clients();
         if !clients.contains_key(&client) {
@@ -30,10 +32,12 @@ impl Collisions {
         let queries = clients.entry(client).or_default();
         expire(queries, now);
         if queries.len() < MAX_NAMES || queries.contains_key(&collision) {
-            queries.entry(collision).or_insert((now, now)).1 = now;
+            let (_, last) = queries.entry(collision).or_insert((now, now));
+            *last = now;
         }
     }
 
+    /// Returns the ongoing collisions that have lasted long enough to be reported.
     pub(crate) fn current(&self, now: Instant) -> Vec<(ClientKey, Collision, Label)> {
         let mut clients = self.clients();
         clients.retain(|_, queries| expire(queries, now));

@@ -87,13 +87,19 @@ impl<'a> Exchange<'a> {
     /// Only error replies may omit the question section, as some servers do.
     fn accept(&self, reply: &[u8]) -> Option<Vec<u8>> {
         let message = Message::from_slice(reply).ok()?;
-        let same_id = reply[..ID_LEN] == self.sent[..ID_LEN];
+        let is_response = message.header().qr();
+        if !is_response || reply[..ID_LEN] != self.sent[..ID_LEN] {
+            return None;
+        }
+
         let question = question_bytes(&self.sent)?;
-        match message.header_counts().qdcount() {
-            _ if !same_id || !message.header().qr() => return None,
-            1 if question_bytes(message.as_slice())?.eq_ignore_ascii_case(question) => {}
-            0 if message.header().rcode() != Rcode::NOERROR => {}
-            _ => return None,
+        let matches_question = match message.header_counts().qdcount() {
+            0 => message.header().rcode() != Rcode::NOERROR,
+            1 => question_bytes(message.as_slice())?.eq_ignore_ascii_case(question),
+            _ => false,
+        };
+        if !matches_question {
+            return None;
         }
         Some(rewrite_for_client(reply.to_vec(), self.original))
     }
@@ -103,7 +109,7 @@ impl<'a> Exchange<'a> {
 pub(crate) fn rewrite_for_client(mut reply: Vec<u8>, query: &[u8]) -> Vec<u8> {
     reply[..ID_LEN].copy_from_slice(&query[..ID_LEN]);
     let has_question = question_bytes(&reply).is_some_and(|question| !question.is_empty());
-    if let Some(question) = question_bytes(query).filter(|_| has_question) {
+    if has_question && let Some(question) = question_bytes(query) {
         reply[HEADER_LEN..HEADER_LEN + question.len()].copy_from_slice(question);
     }
     reply

@@ -28,7 +28,7 @@ pub type ExpectedNames = BTreeMap<NetworkId, BTreeSet<String>>;
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     names: watch::Sender<ExpectedNames>,
-    /// Saves every other query from locking `names`.
+    /// Whether `names` has entries. While it has none, queries do not need to lock it.
     has_names: Arc<AtomicBool>,
 }
 
@@ -38,12 +38,13 @@ impl Expected {
         self.names.send_replace(names);
     }
 
+    /// Returns whether `query` must wait, because it names a container that is about to start.
     pub(crate) fn delays(&self, query: &[u8], asker: &Asker, directory: &Directory) -> bool {
         self.has_names.load(Ordering::Relaxed)
             && contains(&self.names.borrow(), &name_of(query), asker, directory)
     }
 
-    /// Waits until the queried name is no longer expected.
+    /// Waits until the queried name is no longer expected, for at most `MAX_DELAY`.
     pub(crate) async fn wait(&self, query: &[u8], asker: &Asker, directory: &Directory) {
         let name = name_of(query);
         let mut names = self.names.subscribe();
@@ -52,7 +53,8 @@ impl Expected {
     }
 }
 
-/// Returns whether `name` is a form of a name that is expected on one of the client's networks.
+/// Returns whether `name` refers to a container that is expected on one of the client's networks.
+/// The name may end in the network's name and the cluster's domain.
 fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Directory) -> bool {
     let name = without_suffix(name, directory.domain().as_str());
     let client = directory.client(asker.network, asker.address).map(|client| &**client);

@@ -17,13 +17,14 @@ use crate::limiter::ClientKey;
 
 /// The time for which a failure is reported after its last occurrence.
 const WINDOW: Duration = Duration::from_secs(120);
-/// The time for which upstream servers must fail. It is longer than the retries of one lookup.
+/// The time for which upstream servers must keep failing before that is reported as an outage. It
+/// is longer than the retries of one lookup.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
 /// The minimum time from the first failure to a probe, and between two probes.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The duration from which a failed query counts as a timeout. A forwarder such as Docker's
-/// reports the timeout of its own upstream server as SERVFAIL.
+/// An error response that takes at least this long counts as a timeout, because a forwarder such as
+/// Docker's reports the timeout of its own upstream server as SERVFAIL.
 const SLOW: Duration = Duration::from_secs(2);
 
 /// A reason why clients' queries fail. `name` is the first name that failed.
@@ -54,8 +55,9 @@ struct Streak {
     first: Instant,
     last: Instant,
     name: String,
-    /// Whether the servers may be to blame. They are not if they fail quickly and for one domain.
-    is_general: bool,
+    /// Whether the servers themselves may be down: a query has timed out, or queries for several
+    /// domains have failed.
+    suspects_servers: bool,
     next_probe: Instant,
     has_probe_failed: bool,
 }
@@ -70,12 +72,13 @@ impl Failures {
         error_after: Option<Duration>,
         now: Instant,
     ) {
-        let is_general = error_after.is_none_or(|delay| delay >= SLOW);
+        let timed_out = error_after.is_none_or(|delay| delay >= SLOW);
         let mut streaks = self.streaks();
         match streaks.get_mut(&cause) {
             Some(streak) if now - streak.last < WINDOW => {
                 streak.last = now;
-                streak.is_general |= is_general || domain(name).ne(domain(&streak.name));
+                let is_other_domain = domain(name).ne(domain(&streak.name));
+                streak.suspects_servers |= timed_out || is_other_domain;
             }
             _ => {
                 streaks.retain(|_, streak| now - streak.last < WINDOW);
@@ -83,7 +86,7 @@ impl Failures {
                     first: now,
                     last: now,
                     name: name.to_owned(),
-                    is_general,
+                    suspects_servers: timed_out,
                     next_probe: now + PROBE_INTERVAL,
                     has_probe_failed: false,
                 };
@@ -97,7 +100,7 @@ impl Failures {
     pub(crate) fn start_probe(&self, cause: &Cause, now: Instant) -> bool {
         let mut streaks = self.streaks();
         match streaks.get_mut(cause) {
-            Some(streak) if streak.is_general && streak.next_probe <= now => {
+            Some(streak) if streak.suspects_servers && streak.next_probe <= now => {
                 streak.next_probe = now + PROBE_INTERVAL;
                 true
             }
@@ -105,14 +108,16 @@ impl Failures {
         }
     }
 
-    /// Records the failure of a probe that was sent at `started`.
+    /// Records the failure of a probe that was sent at `started`. A probe from before the current
+    /// streak is ignored.
     pub(crate) fn confirm(&self, cause: &Cause, started: Instant) {
         if let Some(streak) = self.streaks().get_mut(cause) {
             streak.has_probe_failed |= streak.first <= started;
         }
     }
 
-    /// Records an answer, and drops the failures of servers that are no longer configured.
+    /// Ends the streak of `cause` after a successful query. Also drops the streaks of servers that
+    /// are no longer configured.
     pub(crate) fn clear(&self, cause: &Cause, is_configured: impl Fn(&SocketAddr) -> bool) {
         self.streaks().retain(|known, _| match known {
             _ if known == cause => false,
@@ -121,19 +126,25 @@ impl Failures {
         });
     }
 
+    /// Returns the recent failures to report. Servers are reported only if they have failed for
+    /// `MIN_OUTAGE` and a probe has confirmed it.
     pub(crate) fn current(&self, now: Instant) -> Vec<QueryFailure> {
-        let failure = |(cause, streak): (&Cause, &Streak)| {
-            let name = streak.name.clone();
-            let is_outage = streak.last - streak.first >= MIN_OUTAGE;
-            match cause.clone() {
-                _ if now - streak.last >= WINDOW => None,
-                Cause::Limit(client) => Some(QueryFailure::Limit { client }),
-                _ if !(is_outage && streak.has_probe_failed) => None,
-                Cause::HostServers(servers) => Some(QueryFailure::HostServers { servers, name }),
-                Cause::OwnServers(client) => Some(QueryFailure::OwnServers { client, name }),
+        let mut failures = Vec::new();
+        for (cause, streak) in self.streaks().iter() {
+            if now - streak.last >= WINDOW {
+                continue;
             }
-        };
-        self.streaks().iter().filter_map(failure).collect()
+
+            let name = streak.name.clone();
+            let is_outage = streak.has_probe_failed && streak.last - streak.first >= MIN_OUTAGE;
+            failures.push(match cause.clone() {
+                Cause::Limit(client) => QueryFailure::Limit { client },
+                Cause::HostServers(_) | Cause::OwnServers(_) if !is_outage => continue,
+                Cause::HostServers(servers) => QueryFailure::HostServers { servers, name },
+                Cause::OwnServers(client) => QueryFailure::OwnServers { client, name },
+            });
+        }
+        failures
     }
 
     fn streaks(&self) -> MutexGuard<'_, BTreeMap<Cause, Streak>> {

@@ -11,7 +11,8 @@ use weft_model::{EndpointId, NetworkId};
 #[doc(hidden)]
 pub type GateFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// Decides each forwarded query, and sees its answer before the client does.
+/// Decides whether and where each query is forwarded, and inspects its answer before the client
+/// receives it.
 ///
 /// The server calls these methods for every query, also if several share one upstream reply. A client
 /// is a network and an address in it. Names are in lower case and have no trailing dot.
@@ -33,7 +34,8 @@ pub trait Gate: fmt::Debug + Send + Sync {
         answer: &'a Answer,
     ) -> GateFuture<'a, bool>;
 
-    /// Returns whether one of the client's answers has had `name` among its [mail hosts](Answer::mail_hosts).
+    /// Returns whether an earlier answer to the client listed `name` as a [mail
+    /// host](Answer::mail_hosts).
     fn is_mail_host(&self, client: (NetworkId, IpAddr), name: &str) -> bool;
 
     /// Returns whether the client may resolve an SRV name of `domain`, such as `_ldap._tcp.DOMAIN`.
@@ -74,6 +76,7 @@ pub struct Route {
     /// The servers to query from the host's namespace, in place of the sandbox's resolvers. An empty
     /// list selects the host's resolvers.
     pub servers: Option<Vec<SocketAddr>>,
-    /// Whether the answer opens egress, and so must not come from inside the sandbox.
+    /// Whether the client will be allowed to connect to the addresses in the answer. Such an answer
+    /// must not come from a resolver inside the sandbox.
     pub admits: bool,
 }

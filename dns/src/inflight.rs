@@ -26,17 +26,17 @@ impl<T: Clone> Inflight<T> {
     pub(crate) async fn share(&self, query: Vec<u8>, ask: impl Future<Output = T>) -> T {
         loop {
             match self.join(&query) {
-                Ok(reply) => {
+                Role::Leader(sender) => {
                     let _entry = Entry { inflight: self, query: &query };
-                    let found = ask.await;
-                    reply.send_replace(Some(found.clone()));
-                    return found;
+                    let reply = ask.await;
+                    sender.send_replace(Some(reply.clone()));
+                    return reply;
                 }
-                Err(mut reply) => {
+                Role::Follower(mut receiver) => {
                     // If the first caller was cancelled, the channel closes without a reply and a
                     // waiting caller takes over.
-                    if let Ok(found) = reply.wait_for(Option::is_some).await {
-                        return found.clone().expect("wait_for returned a value that is Some");
+                    if let Ok(reply) = receiver.wait_for(Option::is_some).await {
+                        return reply.clone().expect("wait_for returned a value that is Some");
                     }
                 }
             }
@@ -45,17 +45,27 @@ impl<T: Clone> Inflight<T> {
 
     /// Registers `query` and returns the sender for its reply, or returns a receiver if the query
     /// is already in flight.
-    fn join(&self, query: &[u8]) -> Result<watch::Sender<Option<T>>, watch::Receiver<Option<T>>> {
+    fn join(&self, query: &[u8]) -> Role<T> {
         let mut queries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        match queries.get(query).filter(|reply| reply.has_changed().is_ok()) {
-            Some(reply) => Err(reply.clone()),
-            None => {
-                let (sender, reply) = watch::channel(None);
-                queries.insert(query.to_vec(), reply);
-                Ok(sender)
-            }
+        // `has_changed` fails if the leader has dropped its sender.
+        if let Some(receiver) = queries.get(query)
+            && receiver.has_changed().is_ok()
+        {
+            return Role::Follower(receiver.clone());
         }
+
+        let (sender, receiver) = watch::channel(None);
+        queries.insert(query.to_vec(), receiver);
+        Role::Leader(sender)
     }
+}
+
+/// A caller's part in a shared query.
+enum Role<T> {
+    /// The caller sends the query upstream and publishes the reply.
+    Leader(watch::Sender<Option<T>>),
+    /// The caller waits for the leader's reply.
+    Follower(watch::Receiver<Option<T>>),
 }
 
 /// A guard that unregisters a query when it completes or is cancelled.

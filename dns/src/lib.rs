@@ -2,7 +2,7 @@
 //! upstream.
 //!
 //! The agent publishes the cluster's names as a [`Directory`] snapshot. [`Server`] receives queries
-//! on the listeners of all networks and passes each to [`answer()`], which decides on the response
+//! on the listeners of all networks and passes each to `weft_zone`, which decides on the response
 //! without I/O. Queries for external names go to the host's [`Resolvers`]. [`Counters`] records the
 //! outcomes for the agent's metrics.
 

@@ -84,6 +84,7 @@ impl Slot {
     }
 }
 
+/// Acquires a permit. Also returns whether the call had to wait for it.
 async fn acquire_permit(permits: &Arc<Semaphore>) -> (OwnedSemaphorePermit, bool) {
     match Arc::clone(permits).try_acquire_owned() {
         Ok(permit) => (permit, false),

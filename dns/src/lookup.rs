@@ -11,7 +11,7 @@ use domain::{
     rdata::{A, Aaaa},
 };
 use weft_model::NetworkId;
-use weft_zone::{Asker, Directory, Reply, Transport, answer};
+use weft_zone::{Asker, Directory, EngineView, Reply, Transport, answer_with_collision};
 
 /// The result of an address lookup.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -37,12 +37,16 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
         socket.send(query)?;
         let mut buffer = [0; 4096];
         loop {
-            let left = patience.checked_sub(started.elapsed()).filter(|left| !left.is_zero());
-            socket.set_read_timeout(Some(left.ok_or(ErrorKind::TimedOut)?))?;
+            let left = patience.saturating_sub(started.elapsed());
+            if left.is_zero() {
+                return Err(ErrorKind::TimedOut.into());
+            }
+            socket.set_read_timeout(Some(left))?;
+
             let length = socket.recv(&mut buffer)?;
             // Skip replies to other queries, whose id in the first two bytes differs.
             if buffer[..length].starts_with(&query[..2]) {
-                return Ok(Ok(buffer[..length].to_vec()));
+                return Ok(Response::Message(buffer[..length].to_vec()));
             }
         }
     })
@@ -61,20 +65,33 @@ pub fn would_answer(
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let asker = Asker { network, address, transport: Transport::Tcp, falls_through: false };
     query_both_families(name, |query| {
-        let reply = answer(query, &asker, directory, Duration::ZERO, &mut rand::rng());
+        let (reply, _) = answer_with_collision(
+            query,
+            &asker,
+            directory,
+            EngineView::default(),
+            Duration::ZERO,
+            &mut rand::rng(),
+        );
         Ok(match reply {
-            Reply::Answer { message, .. } => Ok(message),
-            Reply::Forward(_) => Err("forwarded"),
-            Reply::Wait | Reply::Drop => Err("waits"),
+            Reply::Answer { message, .. } => Response::Message(message),
+            Reply::Forward(_) => Response::Status("forwarded"),
+            Reply::Wait | Reply::Drop => Response::Status("waits"),
         })
     })
 }
 
-/// Looks up the A and AAAA records of `name`. `ask` returns either the reply or a status word for
-/// [`Resolution::code`].
+/// The outcome of one query.
+enum Response {
+    Message(Vec<u8>),
+    /// There is no DNS message, and this word becomes the [`Resolution::code`].
+    Status(&'static str),
+}
+
+/// Looks up the A and AAAA records of `name`, by passing each query to `ask`.
 fn query_both_families(
     name: &str,
-    mut ask: impl FnMut(&[u8]) -> io::Result<Result<Vec<u8>, &'static str>>,
+    mut ask: impl FnMut(&[u8]) -> io::Result<Response>,
 ) -> io::Result<Resolution> {
     let name = Name::<Vec<u8>>::vec_from_str(name)
         .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error.to_string()))?;
@@ -88,8 +105,8 @@ fn query_both_families(
         query.push((&name, rtype)).map_err(io::Error::other)?;
 
         let reply = match ask(&query.finish())? {
-            Ok(reply) => reply,
-            Err(word) => {
+            Response::Message(reply) => reply,
+            Response::Status(word) => {
                 result.code = word.to_owned();
                 continue;
             }

@@ -27,6 +27,7 @@ pub(crate) struct Race {
     open: BTreeMap<usize, usize>,
     /// The timeout and rank of each outstanding attempt, earliest first.
     expected: VecDeque<(Instant, usize)>,
+    /// Whether each server has replied or failed, by rank.
     settled: Vec<bool>,
     answer: Option<Vec<u8>>,
     /// The negative answer from the lowest-ranked server so far, with that rank.
@@ -64,6 +65,7 @@ impl Race {
     /// The next attempt is due after `interval`, or immediately if this server was recently
     /// unresponsive.
     pub(crate) fn next(&mut self, now: Instant, interval: Duration) -> Option<usize> {
+        // Skip the servers that have already replied or failed.
         let settled = &self.settled;
         while self.upcoming.pop_if(|rank| settled[*rank]).is_some() {}
         if now < self.next_start || self.is_over(now) {
@@ -82,8 +84,12 @@ impl Race {
 
     /// Returns the rank of a server whose attempt has timed out. Each attempt is reported once.
     pub(crate) fn overdue(&mut self, now: Instant) -> Option<usize> {
-        self.expected.front().filter(|(by, _)| *by <= now)?;
-        self.expected.pop_front().map(|(_, rank)| rank)
+        let &(timeout, rank) = self.expected.front()?;
+        if now < timeout {
+            return None;
+        }
+        self.expected.pop_front();
+        Some(rank)
     }
 
     /// Records a server's reply, or `None` if the attempt failed with an I/O error.
@@ -110,16 +116,22 @@ impl Race {
 
     /// Returns the time of the next timer event, or `None` if no server is left to reply.
     pub(crate) fn wake(&self) -> Option<Instant> {
-        let more = !self.upcoming.is_empty();
-        if self.open.is_empty() && !more {
+        let has_upcoming = !self.upcoming.is_empty();
+        if self.open.is_empty() && !has_upcoming {
             return None;
         }
 
-        let start = more.then_some(self.next_start);
-        let grace =
-            (self.denial.is_some() && self.only_unresponsive_remain()).then_some(self.grace);
-        let overdue = self.expected.front().map(|(by, _)| *by);
-        [Some(self.deadline), start, grace, overdue].into_iter().flatten().min()
+        let mut earliest = self.deadline;
+        if has_upcoming {
+            earliest = earliest.min(self.next_start);
+        }
+        if self.denial.is_some() && self.only_unresponsive_remain() {
+            earliest = earliest.min(self.grace);
+        }
+        if let Some((timeout, _)) = self.expected.front() {
+            earliest = earliest.min(*timeout);
+        }
+        Some(earliest)
     }
 
     /// Returns whether the result is final, so that no outstanding reply can change it.
@@ -134,6 +146,8 @@ impl Race {
         preferred.all(|(rank, _)| self.unresponsive[*rank] && now >= self.grace)
     }
 
+    /// Returns the best reply: an answer, otherwise a negative answer, otherwise an error response.
+    /// Returns `None` if no server has replied.
     pub(crate) fn into_reply(self) -> Option<Vec<u8>> {
         self.answer.or_else(|| self.denial.map(|(_, reply)| reply)).or(self.failure)
     }

@@ -109,10 +109,17 @@ fn inet_aton(text: &str) -> Option<Ipv4Addr> {
             [b'0', ..] => (part, 8),
             _ => (part, 10),
         };
-        u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'))
+        // Reject the sign, which `from_str_radix` would accept.
+        if digits.starts_with('+') {
+            return None;
+        }
+        u32::from_str_radix(digits, radix).ok()
     };
     let numbers: Vec<u32> = text.split('.').map(number).collect::<Option<_>>()?;
-    let (last, leading) = numbers.split_last().filter(|(_, leading)| leading.len() < 4)?;
+    let (last, leading) = numbers.split_last()?;
+    if leading.len() > 3 {
+        return None;
+    }
 
     // Each leading number takes one byte, which the last number must have left empty.
     let mut octets = last.to_be_bytes();

@@ -111,7 +111,8 @@ impl ExternalQuery<'_> {
         (self.asker.network, self.asker.address)
     }
 
-    /// Returns the route that the policies choose. If they refuse the name, records that instead.
+    /// Returns the route that the policies choose. If they refuse the name, records the refusal and
+    /// returns `None`.
     async fn route(&self) -> Option<Route> {
         let Some(gate) = self.gate else { return Some(Route::default()) };
         let route = gate.route(self.client(), self.name).await;
@@ -125,8 +126,8 @@ impl ExternalQuery<'_> {
         route
     }
 
-    /// Shows `reply` to the gate, which opens egress to its addresses. Returns whether the client
-    /// may receive it.
+    /// Passes `reply` to the gate, which allows the client to connect to its addresses. Returns
+    /// whether the client may receive the reply.
     async fn admit(&self, reply: &[u8], route: &Route, servers: Servers<'_>) -> bool {
         let Some(gate) = self.gate else { return true };
         if is_success(reply) {
@@ -137,8 +138,8 @@ impl ExternalQuery<'_> {
             );
         }
 
-        // Open nothing for a reply from a restricted container's own sandbox, where the container
-        // could have forged it.
+        // If the reply comes from inside a restricted container's sandbox, deliver it without
+        // admitting its addresses, because the container could have forged it.
         if route.servers.is_some() && matches!(servers, Servers::Sandbox(_)) {
             return true;
         }
@@ -270,12 +271,15 @@ impl Responder {
         }
     }
 
-    /// Returns the end of the wait for the engine's networks, unless it has passed.
+    /// Returns the time until which queries wait for the engine's networks. Returns `None` if it
+    /// has passed, or if the sandbox has no engine.
     fn networks_deadline(&self) -> Option<Instant> {
         let deadline = self.engine.as_ref()?.since + NETWORKS_TIMEOUT;
         (Instant::now() < deadline).then_some(deadline)
     }
 
+    /// Decides from local state whether to answer, forward or delay a query. Records any collision
+    /// with another project's name.
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
         let engine = self.engine.as_ref();
         let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
@@ -319,7 +323,11 @@ impl Responder {
         if forward.scope == Scope::Single && self.shared.gate.get().is_some() {
             self.await_engine_networks().await;
         }
-        let gate = self.shared.gate.get().filter(|_| !self.is_engine_name(&name));
+        let gate = match self.shared.gate.get() {
+            // Egress policies do not apply to the containers on the engine's own networks.
+            Some(_) if self.is_engine_name(&name) => None,
+            gate => gate,
+        };
         let query = ExternalQuery { forward, asker, name: &name, gate };
 
         match query.route().await {
@@ -347,7 +355,8 @@ impl Responder {
         let started = Instant::now();
         let resolved = self.shared.upstream.resolve(forward, asker.transport, servers).await;
 
-        // Single labels and reverse names show no outage, because working servers fail on them too.
+        // Do not track outages for single labels and reverse names, because working servers often
+        // fail to resolve them too.
         if !is_single_label && !name.ends_with(".arpa") {
             self.track_outage(forward, servers, client, name, &resolved, started.elapsed());
         }
@@ -389,8 +398,9 @@ impl Responder {
 
     /// Returns the reply to a query that a policy refuses.
     ///
-    /// After NXDOMAIN, a mail server bounces a message or fails its SPF and DKIM checks. After SERVFAIL
-    /// it tries again, but musl abandons its search list, so other queries get NXDOMAIN.
+    /// Mail lookups get SERVFAIL, so that the mail server tries again later. After NXDOMAIN it
+    /// would bounce the message or fail its SPF and DKIM checks. Other queries get NXDOMAIN,
+    /// because musl abandons its search list after SERVFAIL.
     ///
     /// A client that finds its servers through SRV may query an optional TXT record of the same
     /// domain, and gives up after SERVFAIL. That query therefore gets an empty answer.
@@ -409,7 +419,7 @@ impl Responder {
             _ => false,
         };
 
-        // An intended refusal must not count as a failure of DNS.
+        // Count this SERVFAIL as `refused` instead of `failed`, because it is intended.
         if is_for_mail {
             self.counters.refused.increment();
             return servfail(query);
@@ -436,16 +446,20 @@ impl Responder {
         self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().iter().any(test))
     }
 
+    /// Chooses the upstream servers for a query: those that `route` names, otherwise the sandbox's
+    /// own resolvers, otherwise the host's.
     fn servers<'a>(&'a self, route: &'a Route, scope: Scope, name: &str) -> Servers<'a> {
         // Leave single labels and reverse names to the engine if it may have networks of its own,
         // because only it knows their addresses and Swarm services.
-        let may_have_own = self
-            .has_engine_network(|network| matches!(network, EngineNetwork::Own(_)))
+        let has_own_network =
+            self.has_engine_network(|network| matches!(network, EngineNetwork::Own(_)));
+        let may_have_own_network = has_own_network
             || self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().is_empty());
-        let may_be_local =
-            may_have_own && !route.admits && (scope == Scope::Single || name.ends_with(".arpa"));
+        let may_be_local_name = scope == Scope::Single || name.ends_with(".arpa");
+        let is_left_to_engine = may_have_own_network && may_be_local_name && !route.admits;
 
-        match route.servers.as_deref().filter(|_| !may_be_local) {
+        let routed_servers = if is_left_to_engine { None } else { route.servers.as_deref() };
+        match routed_servers {
             Some([]) => Servers::Host,
             Some(chosen) => Servers::Chosen(chosen),
             None if self.resolvers.is_empty() => Servers::Host,
@@ -490,7 +504,8 @@ impl Responder {
         }
     }
 
-    /// Queues work of `client` in `limiter`, and records an overflow.
+    /// Reserves a slot for `client` in `limiter`. If the client's queue is full, records the
+    /// overflow and returns `None`.
     fn queue(&self, limiter: &Limiter, client: ClientKey) -> Option<Slot> {
         let slot = limiter.queue(client);
         if slot.is_none() {
@@ -543,8 +558,8 @@ impl Responder {
 
 /// Time after a container's start for which its queries wait for its aliases.
 const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a listener's start for which queries wait for the engine's networks: all queries after
-/// a restart, and otherwise those for a single label.
+/// Time after a listener's start for which queries wait for the engine to report its networks.
+/// After a restart of the agent, all queries wait. Otherwise, only single-label queries do.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum TTL of a negative answer for a name that a container could take.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

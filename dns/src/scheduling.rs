@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 /// shortening the time slice would cost 20% of the throughput.
 const PRIORITY: i32 = -10;
 const INTERVAL: Duration = Duration::from_millis(10);
-/// The mean time between queries at which the thread stops preempting: 20,000 per second.
+/// The thread stops preempting when the mean time between queries falls to this value, which is
+/// 20,000 queries per second.
 const BUSY_GAP: Duration = Duration::from_micros(50);
 
 /// The calling thread's recent rate of queries.
@@ -49,7 +50,10 @@ impl Scheduling {
         self.queries = 0;
 
         // Leave the policy alone if it is not the one that we set, because the operator chose it.
-        if wanted != self.policy && policy() == self.policy && set_policy(wanted) {
+        if wanted == self.policy || policy() != self.policy {
+            return;
+        }
+        if set_policy(wanted) {
             self.policy = wanted;
         }
     }

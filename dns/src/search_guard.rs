@@ -49,6 +49,8 @@ impl SearchGuard {
         })
     }
 
+    /// Expires old names, then calls `act`. Every `MIN_LIFETIME`, `recent` replaces `older`, so
+    /// that names need no timestamps of their own.
     fn with_names<T>(&self, now: Instant, act: impl FnOnce(&mut Names) -> T) -> T {
         let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let age = now.saturating_duration_since(names.since);

@@ -142,6 +142,8 @@ impl Server {
         self.serve(network, Some(address), vec![resolver], Some(engine), sockets)
     }
 
+    /// Starts the tasks of one listener and returns its address. `sandbox` is `None` for a gateway
+    /// listener.
     fn serve(
         &mut self,
         network: NetworkId,
@@ -196,12 +198,14 @@ impl Server {
         self.stop(network, |key| key.sandbox == Some(address)).await;
     }
 
-    async fn stop(&mut self, network: NetworkId, ended: impl Fn(&ListenerKey) -> bool) {
+    /// Stops the selected listeners of `network`. Removes the network's counters with its last
+    /// listener.
+    async fn stop(&mut self, network: NetworkId, should_stop: impl Fn(&ListenerKey) -> bool) {
         let Some(listeners) = self.listeners.get_mut(&network) else {
             return;
         };
-        let gone: Vec<_> = listeners.keys().copied().filter(ended).collect();
-        for listener in gone.into_iter().filter_map(|key| listeners.remove(&key)) {
+        let selected: Vec<_> = listeners.keys().copied().filter(should_stop).collect();
+        for listener in selected.into_iter().filter_map(|key| listeners.remove(&key)) {
             listener.stop().await;
         }
         if listeners.is_empty() {

@@ -14,7 +14,7 @@ use weft_zone::Transport;
 use crate::{
     limiter::Slot,
     message::frame,
-    responder::{Responder, Step},
+    responder::{Pending, Responder, Step},
 };
 
 /// Accepts connections on `listener` until the service is cancelled.
@@ -106,9 +106,11 @@ impl Connection {
         }
     }
 
+    /// Serves the connection until the client has finished sending and has all its answers, or
+    /// until an error or a timeout.
     async fn run(mut self) {
-        while !(self.ended && self.pending == 0) {
-            let more = match self.wake().await {
+        while !self.ended || self.pending > 0 {
+            let keep_open = match self.wake().await {
                 Wake::Stop => false,
                 Wake::Read(read) => self.read(read).await,
                 Wake::Reply(reply) => {
@@ -117,7 +119,7 @@ impl Connection {
                     self.send(&reply).await && self.take_queries().await
                 }
             };
-            if !more {
+            if !keep_open {
                 return;
             }
         }
@@ -144,37 +146,43 @@ impl Connection {
         self.take_queries().await
     }
 
+    /// Processes the complete queries in the input buffer, up to the pipelining limit. Returns
+    /// whether to keep the connection open.
     async fn take_queries(&mut self) -> bool {
         while self.pending < self.responder.tcp_limits().pipelined {
             let Some(query) = next_frame(&mut self.input) else {
                 return true;
             };
 
-            let sent = match self.responder.respond(&query, self.from, Transport::Tcp) {
+            let keep_open = match self.responder.respond(&query, self.from, Transport::Tcp) {
                 Step::Send(message) => self.send(&message).await,
                 // Close the connection if the message is not a DNS query.
                 Step::Nothing => false,
                 Step::Wait(pending) => {
-                    self.pending += 1;
-                    let responder = self.responder.clone();
-                    let reply = self.reply.clone();
-                    self.responder.tasks.spawn(async move {
-                        let stop = responder.cancel.clone();
-                        tokio::select! {
-                            () = stop.cancelled() => {}
-                            // Ignore the send error: the connection may have closed in the
-                            // meantime.
-                            message = responder.finish(pending) => drop(reply.send(message).await),
-                        }
-                    });
+                    self.answer_later(pending);
                     true
                 }
             };
-            if !sent {
+            if !keep_open {
                 return false;
             }
         }
         true
+    }
+
+    /// Completes a query in its own task, which passes the answer back through `replies`.
+    fn answer_later(&mut self, pending: Pending) {
+        self.pending += 1;
+        let responder = self.responder.clone();
+        let reply = self.reply.clone();
+        self.responder.tasks.spawn(async move {
+            let stop = responder.cancel.clone();
+            tokio::select! {
+                () = stop.cancelled() => {}
+                // Ignore the send error: the connection may have closed in the meantime.
+                message = responder.finish(pending) => drop(reply.send(message).await),
+            }
+        });
     }
 
     /// Sends one answer. Returns whether the write completed within the idle timeout.

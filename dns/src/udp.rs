@@ -111,6 +111,7 @@ pub(crate) async fn serve(socket: UdpSocket, responder: Responder, sockets: Arc<
 }
 
 impl Sockets {
+    /// Runs the UDP thread: answers the queries on every readable socket until the shutdown event.
     fn answer_all(&self) {
         let mut scheduling = Scheduling::start();
         let mut batch = Batch::new();
@@ -177,6 +178,7 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<usize> {
     Ok(received)
 }
 
+/// Completes a pending query on the async runtime, and sends the answer from there.
 fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
     let tasks = served.responder.tasks.clone();
     let runtime = served.runtime.clone();

@@ -13,7 +13,7 @@ use crate::limiter::ClientKey;
 
 /// The time for which a query is remembered.
 const WINDOW: Duration = Duration::from_secs(60);
-/// The maximum number of names of one client.
+/// The maximum number of names that are remembered for one client.
 const MAX_NAMES: usize = 64;
 
 /// The time of each client's last query for each name.
@@ -21,6 +21,7 @@ const MAX_NAMES: usize = 64;
 pub(crate) struct Unresolved(Mutex<BTreeMap<ClientKey, BTreeMap<String, Instant>>>);
 
 impl Unresolved {
+    /// Remembers a query for `name`. A new name is ignored if the client already has `MAX_NAMES`.
     pub(crate) fn record(&self, client: ClientKey, name: &str, now: Instant) {
         let mut clients = self.clients();
         if !clients.contains_key(&client) {

@@ -133,24 +133,7 @@ impl Upstream {
         self.counters.queries.increment();
         let own = servers.own();
         let resolved = if own.is_empty() {
-            let (servers, is_implied) = self.servers(forward);
-            if servers.is_empty() {
-                self.counters.without_server.increment();
-                return Resolved::NoServer;
-            }
-
-            // All clients use the same host servers, so identical queries can share one reply.
-            let targets = servers.into_iter().map(Target::Host).collect();
-            let key =
-                [vec![u8::from(transport == Transport::Tcp)], normalised(&forward.query)].concat();
-            let asked = self.ask(forward, transport, targets);
-            match self.inflight.share(key, asked).await {
-                Resolved::TimedOut if is_implied => Resolved::NoServer,
-                Resolved::Reply(reply) => {
-                    Resolved::Reply(rewrite_for_client(reply, &forward.query))
-                }
-                other => other,
-            }
+            self.ask_host_servers(forward, transport).await
         } else {
             self.ask(forward, transport, own).await
         };
@@ -165,6 +148,28 @@ impl Upstream {
         }
     }
 
+    /// Queries the host's servers. All clients use the same ones, so identical queries share one
+    /// reply.
+    async fn ask_host_servers(&self, forward: &Forward, transport: Transport) -> Resolved {
+        let (servers, is_implied) = self.servers(forward);
+        if servers.is_empty() {
+            self.counters.without_server.increment();
+            return Resolved::NoServer;
+        }
+
+        // Include the transport in the key, because a UDP reply may be truncated.
+        let key =
+            [vec![u8::from(transport == Transport::Tcp)], normalised(&forward.query)].concat();
+        let targets = servers.into_iter().map(Target::Host).collect();
+        let asked = self.ask(forward, transport, targets);
+        match self.inflight.share(key, asked).await {
+            // No server was configured, so assume that none runs at libc's default address.
+            Resolved::TimedOut if is_implied => Resolved::NoServer,
+            Resolved::Reply(reply) => Resolved::Reply(rewrite_for_client(reply, &forward.query)),
+            other => other,
+        }
+    }
+
     /// Returns the servers that [`resolve`](Self::resolve) queries.
     pub(crate) fn targets(&self, forward: &Forward, servers: Servers<'_>) -> Vec<Target> {
         let own = servers.own();
@@ -175,7 +180,8 @@ impl Upstream {
         }
     }
 
-    /// Returns whether any of `targets` answers a query that needs recursion. NXDOMAIN counts.
+    /// Returns whether any of `targets` answers a query that needs recursion. NXDOMAIN counts as an
+    /// answer.
     pub(crate) async fn probe(&self, targets: Vec<Target>) -> bool {
         let query = probe_query();
         let scope = Scope::Public;

@@ -143,8 +143,8 @@ impl Gossip {
         self.call(|replicator, _| replicator.set_forwarding(peers)).await
     }
 
-    /// Subscribes to the nodes whose host is probed because their agent is silent. A node repeats
-    /// every gossip interval until there is a sign of life.
+    /// Subscribes to the nodes whose host is probed because their agent does not respond. Each node
+    /// is reported again every gossip interval, until there is a sign of life.
     #[doc(hidden)]
     pub fn probed_hosts(&self) -> broadcast::Receiver<NodeId> {
         self.probed_hosts.subscribe()
@@ -273,9 +273,10 @@ pub enum ForgetError {
     Stopped(#[from] Stopped),
 }
 
-/// A request from a [`Gossip`] handle to the gossip task.
+/// A closure that the gossip task runs with the replicator and the current time.
 type Call = Box<dyn FnOnce(&mut Replicator, std::time::Instant) + Send>;
 
+/// A request from a [`Gossip`] handle to the gossip task.
 enum Command {
     /// A call that needs only the replicator and the time.
     Call(Call),
@@ -322,6 +323,7 @@ struct Probes {
 }
 
 impl Probes {
+    /// Starts a probe, unless one for `node` is already pending or `MAX_PROBES` are.
     fn start(&mut self, node: NodeId, address: SocketAddr) {
         if self.pending.len() < MAX_PROBES && self.pending.insert(node) {
             self.results.push(Box::pin(async move { (node, host_probe::is_up(address).await) }));
@@ -406,7 +408,8 @@ impl<C: Carrier> Task<C> {
             match command {
                 Command::Call(call) => call(&mut self.replicator, now),
                 Command::Publish { records, reply } => {
-                    publishers.push((reply, records.iter().map(|(key, _)| *key).collect()));
+                    let keys: Vec<Key> = records.iter().map(|(key, _)| *key).collect();
+                    publishers.push((reply, keys));
                     changes.extend(records);
                 }
                 Command::Leave { reply } => {
@@ -427,12 +430,13 @@ impl<C: Carrier> Task<C> {
         let mut refused = self.replicator.publish(now, changes);
         self.apply_effects();
         for (reply, keys) in publishers {
-            let keys: Vec<Key> = keys;
+            // Give each caller only the errors for its own records.
             let errors = refused.extract_if(.., |refusal| keys.contains(&refusal.key())).collect();
             let _ = reply.send(errors);
         }
     }
 
+    /// Performs the replicator's queued effects, then publishes its state to the watch channels.
     fn apply_effects(&mut self) {
         while let Some(effect) = self.replicator.poll() {
             match effect {
@@ -481,7 +485,8 @@ fn publish_if_changed<T>(current: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
 
 /// Capacity of the command channel. Callers wait when the channel is full.
 const COMMANDS: usize = 256;
-/// Capacity of the channel of probed hosts, which holds one round of the largest cluster.
+/// Capacity of the `probed_hosts` channel, enough to probe every node of the largest cluster in one
+/// round.
 const PROBED_HOSTS: usize = 1024;
 const PACKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PROBES: usize = 64;

@@ -33,6 +33,7 @@ pub(crate) async fn is_up(address: SocketAddr) -> bool {
     time::timeout(TRIES * PAUSE, responded).await.unwrap_or(false)
 }
 
+/// Returns whether the host rejects a datagram with an ICMP port unreachable error.
 async fn probe_udp(address: SocketAddr) -> bool {
     let any = match address {
         SocketAddr::V4(_) => SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)),
@@ -52,6 +53,7 @@ async fn probe_udp(address: SocketAddr) -> bool {
     probe.await.is_err_and(|error: io::Error| error.kind() == ErrorKind::ConnectionRefused)
 }
 
+/// Returns whether the host accepts or resets a TCP connection.
 async fn probe_tcp(address: SocketAddr) -> bool {
     match TcpStream::connect(address).await {
         Ok(_) => true,

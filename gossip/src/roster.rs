@@ -11,8 +11,8 @@ use crate::{Gossip, Statement, Statements, Stopped};
 
 /// A handle to the statements and rules, shared by the transport and the record verifier.
 ///
-/// Both are created before the gossip task, which holds the statements. The transport accepts no
-/// member until [`Self::attach`] has been called.
+/// The transport and the verifier are created before the gossip task, which holds the statements.
+/// The transport therefore accepts no member until [`Self::attach`] has been called.
 #[derive(Clone, Debug)]
 pub struct Roster {
     gossip: watch::Sender<Option<Gossip>>,
@@ -21,7 +21,7 @@ pub struct Roster {
 }
 
 impl Roster {
-    /// Creates a roster that accepts no member during the first `hold`.
+    /// Creates a roster that accepts no member until `hold` has elapsed.
     ///
     /// Statements are already exchanged during that time. A returning node therefore learns of a
     /// removal from any reachable member, even if the removed node connects first.

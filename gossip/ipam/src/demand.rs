@@ -42,7 +42,8 @@ impl Requests {
         self.0.values().any(|(ask, _)| *ask == Ask::Fixed(ip))
     }
 
-    /// Returns the single addresses that `own` has requested for the waiting dynamic requests.
+    /// Returns the single addresses that this node has requested on behalf of waiting dynamic
+    /// requests, and has not leased yet. The result is empty if no dynamic request is waiting.
     pub(crate) fn singles(&self, own: &State, family: Family) -> impl Iterator<Item = IpAddr> {
         let is_waiting = self.any(family) > 0;
         own.wants.addresses.iter().copied().filter(move |ip| {
@@ -60,6 +61,7 @@ impl Requests {
         })
     }
 
+    /// Counts the requests that wait for a dynamic address of `family`.
     fn any(&self, family: Family) -> usize {
         self.0.values().filter(|(ask, _)| *ask == Ask::Any(family)).count()
     }
@@ -182,36 +184,40 @@ pub(crate) fn wants(
         let Some(blocks) = local.layout.blocks(family) else { continue };
         let demand = Demand::of(local, own, requests, clock, family);
         let per_block = blocks.size() as usize;
-        let missing = |addresses: usize| addresses.saturating_sub(demand.free).div_ceil(per_block);
-        let needed = missing(demand.pending);
-        let desired = missing(demand.pending + demand.reserve);
+        let blocks_missing_for =
+            |addresses: usize| addresses.saturating_sub(demand.free).div_ceil(per_block);
+        let needed = blocks_missing_for(demand.pending);
+        let desired = blocks_missing_for(demand.pending + demand.reserve);
 
         if needed > 0 {
             wants.urgent.insert(family);
-            let earlier = requests.singles(own, family);
+            let requested = requests.singles(own, family);
             let shortfall = demand.pending - demand.free;
-            wants.addresses.extend(singles::wanted(local, own, clock, family, earlier, shortfall));
+            wants
+                .addresses
+                .extend(singles::wanted(local, own, clock, family, requested, shortfall));
         }
 
         for (index, hold) in own.blocks(family) {
             let unit = Unit::Block(family, index);
-            // Omit a block whose delegation the owner's successor has missed. The successor would
-            // keep treating that block as a new request.
+            // Omit an inherited block if its new owner never learnt of the delegation. That owner
+            // would otherwise keep counting the block as an unmet request.
             let is_missed = local.layout.is_inherited(unit)
                 && local.loan(unit).is_none_or(|loan| loan.seq < hold.seq);
-            if !is_missed && let Some(lender) = local.layout.lender(unit) {
-                *wants.blocks.entry((lender, family)).or_default() += 1;
+            if !is_missed && let Some(owner) = local.layout.lender(unit) {
+                *wants.blocks.entry((owner, family)).or_default() += 1;
             }
         }
 
-        for lender in choose(local, own, family, needed, desired) {
-            *wants.blocks.entry((lender, family)).or_default() += 1;
+        for owner in choose(local, own, family, needed, desired) {
+            *wants.blocks.entry((owner, family)).or_default() += 1;
         }
     }
     wants
 }
 
-/// Chooses a block owner for each additional block, in this node's order of preference.
+/// Chooses a block owner for each additional block, in this node's order of preference. `needed` is
+/// the number of blocks for waiting endpoints, and `desired` also includes the reserve.
 ///
 /// The first choice is a reachable owner with a spare block. A block that an endpoint needs falls
 /// back to an owner with any free block, then to any reachable owner, then to the first owner,
@@ -227,29 +233,25 @@ fn choose(
         return Vec::new();
     }
 
-    let order = local.layout.lenders_for(own.node);
-    let revoked = |lender: &NodeId| local.view.revoked.contains(lender);
-    let order: Vec<NodeId> = order.into_iter().filter(|lender| !revoked(lender)).collect();
+    let mut order = local.layout.lenders_for(own.node);
+    order.retain(|owner| !local.view.revoked.contains(owner));
     let mut supply: Vec<OwnerSupply> = order
         .iter()
-        .filter(|&&lender| local.is_reachable(lender))
-        .map(|&lender| {
-            let free = local.free_blocks(lender, family);
-            let unmet = if free == 0 { 0 } else { local.unmet(lender, family, Need::Any) };
-            let spare = free.saturating_sub(unmet);
-            OwnerSupply { lender, free, spare }
-        })
+        .filter(|&&owner| local.is_reachable(owner))
+        .map(|&owner| OwnerSupply::of(local, owner, family))
         .collect();
 
     // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
     // blocks for them.
     let spare: usize = supply.iter().map(|supply| supply.spare).sum();
-    let shortage = if desired.min(spare) > needed { local.urgent_shortage(family) } else { 0 };
-    let desired = desired.min(needed.max(spare.saturating_sub(shortage)));
-    let fallback = supply.first().map(|supply| supply.lender).or_else(|| order.first().copied());
+    let may_get_reserve = desired > needed && spare > needed;
+    let left_for_peers = if may_get_reserve { local.urgent_shortage(family) } else { 0 };
+    let available = spare.saturating_sub(left_for_peers);
+    let count = desired.min(available.max(needed));
+    let fallback = supply.first().map(|supply| supply.owner).or_else(|| order.first().copied());
 
     let mut chosen = Vec::new();
-    for number in 0..desired {
+    for number in 0..count {
         let is_needed = number < needed;
         let mut place = supply.iter().position(|owner| owner.spare > 0);
         if place.is_none() && is_needed {
@@ -259,7 +261,7 @@ fn choose(
             Some(place) => {
                 supply[place].free -= 1;
                 supply[place].spare = supply[place].spare.saturating_sub(1);
-                chosen.push(supply[place].lender);
+                chosen.push(supply[place].owner);
             }
             None if is_needed => chosen.extend(fallback),
             None => break,
@@ -268,11 +270,20 @@ fn choose(
     chosen
 }
 
+/// The blocks that one reachable owner can still delegate.
 struct OwnerSupply {
-    lender: NodeId,
+    owner: NodeId,
     free: usize,
     /// The free blocks that remain after the other nodes' requests.
     spare: usize,
+}
+
+impl OwnerSupply {
+    fn of(local: &LocalView<'_>, owner: NodeId, family: Family) -> Self {
+        let free = local.free_blocks(owner, family);
+        let unmet = if free == 0 { 0 } else { local.unmet(owner, family, Need::Any) };
+        Self { owner, free, spare: free.saturating_sub(unmet) }
+    }
 }
 
 #[cfg(test)]

@@ -27,11 +27,11 @@ pub(crate) fn fenced(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
 /// Starts a hold for each delegation to this node that it has neither accepted nor released yet.
 pub(crate) fn starts(local: &LocalView<'_>, own: &State) -> Vec<Transition> {
     let mut starts = Vec::new();
-    for lender in local.layout.lenders_for(own.node) {
-        for (&unit, loan) in local.loans(lender).into_iter().flat_map(|record| &record.loans) {
-            let ended = own.holds.released.get(&unit).copied().unwrap_or(0);
-            let new = loan.seq > ended && !own.holds.held.contains_key(&unit);
-            if loan.to == own.node && new && local.layout.lender(unit) == Some(lender) {
+    for owner in local.layout.lenders_for(own.node) {
+        for (&unit, loan) in local.loans(owner).into_iter().flat_map(|record| &record.loans) {
+            let released_seq = own.holds.released.get(&unit).copied().unwrap_or(0);
+            let is_new = loan.seq > released_seq && !own.holds.held.contains_key(&unit);
+            if loan.to == own.node && is_new && local.layout.lender(unit) == Some(owner) {
                 starts.push(Transition::Start { unit, seq: loan.seq, except: loan.except.clone() });
             }
         }
@@ -57,8 +57,8 @@ pub(crate) fn transfers(
         let Some(block) = local.layout.block_of(ip) else { continue };
         let ours = own.holder_of(local.layout.network(), ip).is_some_and(|(unit, _)| unit == block);
         let idle = !own.leases.contains_key(&ip) && !requests.contains_fixed(ip);
-        let lender = local.layout.lender(block);
-        if ours && idle && lender.is_some_and(|lender| local.is_reachable(lender)) {
+        let owner = local.layout.lender(block);
+        if ours && idle && owner.is_some_and(|owner| local.is_reachable(owner)) {
             transfers.push(Transition::Transfer { block, ip });
         }
     }
@@ -81,6 +81,8 @@ pub(crate) fn returns(
     returns
 }
 
+/// Gives back the single addresses that are neither leased nor awaited on this node. A quarantined
+/// address is given back only if another node has requested it.
 fn single_returns(
     local: &LocalView<'_>,
     own: &State,
@@ -88,18 +90,22 @@ fn single_returns(
     clock: &Clock<'_>,
 ) -> Vec<Transition> {
     let wanted = LazyCell::new(|| wanted_elsewhere(local, own));
-    let is_unneeded = |ip: &IpAddr| {
-        let quarantined = own.is_quarantined(*ip, clock);
-        !own.leases.contains_key(ip)
-            && !requests.contains_fixed(*ip)
-            && requests.singles(own, Family::of(*ip)).all(|awaited| awaited != *ip)
-            && (!quarantined || wanted.contains(ip))
-    };
-    let singles = own.holds.held.keys().filter_map(|unit| match unit {
-        Unit::Address(ip) => Some(*ip),
-        Unit::Block(..) => None,
-    });
-    singles.filter(is_unneeded).map(|ip| Transition::End { unit: Unit::Address(ip) }).collect()
+
+    let mut returns = Vec::new();
+    for &unit in own.holds.held.keys() {
+        let Unit::Address(ip) = unit else { continue };
+        let is_needed_here = own.leases.contains_key(&ip)
+            || requests.contains_fixed(ip)
+            || requests.singles(own, Family::of(ip)).any(|awaited| awaited == ip);
+        if is_needed_here {
+            continue;
+        }
+
+        if !own.is_quarantined(ip, clock) || wanted.contains(&ip) {
+            returns.push(Transition::End { unit });
+        }
+    }
+    returns
 }
 
 /// Gives back the empty blocks that another node needs urgently, or that this node can spare.
@@ -126,9 +132,8 @@ fn block_returns(
         let is_spare = block.is_idle && !is_in_reserve;
 
         // Keep a spare block for its remembered addresses, unless the owners are short of blocks.
-        if is_needed_elsewhere
-            || (is_spare && (!block.has_predecessor || returns.len() < *scarcity))
-        {
+        let is_worth_keeping = || block.has_predecessor && returns.len() >= *scarcity;
+        if is_needed_elsewhere || (is_spare && !is_worth_keeping()) {
             demand.free = free_without;
             returns.push(Transition::End { unit: block.unit });
         }
@@ -159,7 +164,7 @@ fn empty_blocks(
     for (index, hold) in own.blocks(family) {
         // Keep the block of an unreachable owner, or it would be unusable until that owner is back.
         let unit = Unit::Block(family, index);
-        if !local.layout.lender(unit).is_some_and(|lender| local.is_reachable(lender)) {
+        if !local.layout.lender(unit).is_some_and(|owner| local.is_reachable(owner)) {
             continue;
         }
 
@@ -183,6 +188,8 @@ fn empty_blocks(
         });
     }
 
+    // Blocks without a quarantine come first, then those whose quarantine ends soonest. On a tie,
+    // a block with remembered addresses comes last.
     blocks.sort_by_key(|block| (block.last_release, block.has_predecessor));
     blocks
 }

@@ -62,30 +62,37 @@ impl<'a> Layout<'a> {
     /// Returns the owner of `unit`, or `None` if the network has no such unit. The owner changes
     /// only when it is removed from the cluster.
     pub fn lender(self, unit: Unit) -> Option<NodeId> {
-        self.first_lender(unit).map(|lender| self.successor(lender))
+        self.first_lender(unit).map(|owner| self.successor(owner))
     }
 
     /// Returns whether `unit` was inherited from a removed node. The removed node's last
     /// delegations may be known only to their holders.
     pub(crate) fn is_inherited(self, unit: Unit) -> bool {
-        self.first_lender(unit).is_some_and(|lender| self.successors.contains_key(&lender))
+        self.first_lender(unit).is_some_and(|owner| self.successors.contains_key(&owner))
     }
 
     /// Returns the block owners in the order in which blocks are assigned to them.
     pub(crate) fn lenders(self) -> Vec<NodeId> {
-        self.network.lenders.iter().map(|lender| self.successor(*lender)).collect()
+        self.network.lenders.iter().map(|owner| self.successor(*owner)).collect()
     }
 
-    fn successor(self, lender: NodeId) -> NodeId {
+    /// Returns the node that now owns the units of `owner`, which is `owner` itself unless it has
+    /// been removed.
+    fn successor(self, owner: NodeId) -> NodeId {
         let next = |node: &NodeId| self.successors.get(node).copied();
         // Bound the chain, because issuers may have declared a cycle of successors.
-        let chain = std::iter::successors(Some(lender), next).take(self.successors.len() + 1);
+        let chain = std::iter::successors(Some(owner), next).take(self.successors.len() + 1);
         chain.last().expect("the chain starts with the original owner")
     }
 
+    /// Returns the owner of `unit` before any node removal, or `None` if the network has no such
+    /// unit.
+    ///
+    /// Blocks are assigned to the owners in turn. An address has the owner of its block. Outside
+    /// the dynamic range, a hash of the address selects the owner.
     fn first_lender(self, unit: Unit) -> Option<NodeId> {
-        let lenders = &self.network.lenders;
-        let at = |number: u64| lenders[(number % lenders.len() as u64) as usize];
+        let owners = &self.network.lenders;
+        let at = |number: u64| owners[(number % owners.len() as u64) as usize];
         match unit {
             Unit::Block(family, index) => {
                 (index < self.blocks(family)?.count).then(|| at(index.into()))
@@ -105,13 +112,13 @@ impl<'a> Layout<'a> {
     /// `node` comes first if it is an owner. The other owners are rotated by an offset derived from
     /// the node id, which spreads requests across them.
     pub fn lenders_for(self, node: NodeId) -> Vec<NodeId> {
-        let lenders = self.lenders();
-        let first = leading_u64(node.as_bytes()) % lenders.len() as u64;
-        let mut order = Vec::with_capacity(lenders.len());
-        let round = lenders.iter().cycle().skip(first as usize).take(lenders.len());
-        for &lender in lenders.iter().filter(|&&lender| lender == node).chain(round) {
-            if !order.contains(&lender) {
-                order.push(lender);
+        let owners = self.lenders();
+        let first = leading_u64(node.as_bytes()) % owners.len() as u64;
+        let mut order = Vec::with_capacity(owners.len());
+        let round = owners.iter().cycle().skip(first as usize).take(owners.len());
+        for &owner in owners.iter().filter(|&&owner| owner == node).chain(round) {
+            if !order.contains(&owner) {
+                order.push(owner);
             }
         }
         order
@@ -139,29 +146,29 @@ impl<'a> Layout<'a> {
         unusable(pool).filter(|ip| blocks.index_of(*ip) == Some(index)).collect_tree()
     }
 
-    /// Returns the blocks owned by `lender`, in ascending order.
+    /// Returns the blocks owned by `owner`, in ascending order.
     pub(crate) fn share(
         self,
-        lender: NodeId,
+        owner: NodeId,
         family: Family,
     ) -> impl Iterator<Item = BlockIndex> + use<'a> {
         let count = self.blocks(family).map_or(0, |blocks| blocks.count);
-        let lenders = self.lenders();
-        (0..count).filter(move |&index| lenders[index as usize % lenders.len()] == lender)
+        let owners = self.lenders();
+        (0..count).filter(move |&index| owners[index as usize % owners.len()] == owner)
     }
 
-    /// Counts the blocks owned by `lender` that have at least one assignable address.
-    pub(crate) fn share_size(self, lender: NodeId, family: Family) -> usize {
+    /// Counts the blocks owned by `owner` that have at least one assignable address.
+    pub(crate) fn share_size(self, owner: NodeId, family: Family) -> usize {
         let Some(blocks) = self.blocks(family) else { return 0 };
-        let lenders = self.lenders();
+        let owners = self.lenders();
         let count = blocks.count as usize;
 
         // Blocks are dealt to the owners in turn. A successor has several places in that order.
-        let places = lenders.iter().enumerate().filter(|(_, other)| **other == lender);
+        let places = owners.iter().enumerate().filter(|(_, other)| **other == owner);
         let owned: usize =
-            places.map(|(place, _)| count.saturating_sub(place).div_ceil(lenders.len())).sum();
+            places.map(|(place, _)| count.saturating_sub(place).div_ceil(owners.len())).sum();
         let unusable = self.unusable_blocks(family).into_iter();
-        owned - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(lender)).count()
+        owned - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(owner)).count()
     }
 
     /// Returns the number of addresses in the subnet of `family`, or 0 if there is no such subnet.
@@ -225,11 +232,12 @@ impl<'a> Blocks<'a> {
     fn of(pool: &'a Pool) -> Self {
         let range = pool.range.unwrap_or_else(|| pool.subnet.net());
         let range_log2 = u32::from(range.max_prefix_len() - range.prefix_len());
-        let thirty_second = range_log2.saturating_sub(5);
+        // The size that divides the range into 2^5 blocks.
+        let size_log2_for_32_blocks = range_log2.saturating_sub(5);
         let (size_log2, max_count_log2) = match pool.subnet.family() {
-            Family::V4 if range_log2 < 8 => (thirty_second, 32),
+            Family::V4 if range_log2 < 8 => (size_log2_for_32_blocks, 32),
             Family::V4 => (3 + (range_log2.min(14) - 8) / 2, 32),
-            Family::V6 => (thirty_second.min(8), 16),
+            Family::V6 => (size_log2_for_32_blocks.min(8), 16),
         };
         let count = 1 << (range_log2 - size_log2).min(max_count_log2);
         Self { pool, base: number(range.network()), size_log2, count }
@@ -272,6 +280,7 @@ fn unusable(pool: &Pool) -> impl Iterator<Item = IpAddr> {
     ends.chain([pool.gateway]).chain(pool.aux.values().copied())
 }
 
+/// Returns whether `ip` is the pool's gateway or one of its auxiliary addresses.
 pub(crate) fn reserved(pool: &Pool, ip: IpAddr) -> bool {
     pool.gateway == ip || pool.aux.values().any(|&aux| aux == ip)
 }

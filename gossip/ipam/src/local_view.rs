@@ -38,11 +38,11 @@ impl<'a> LocalView<'a> {
     /// Returns the node known to be entitled to allocate `ip`. An address may be delegated only if
     /// this is `None`.
     pub(crate) fn borrower_of(&self, ip: IpAddr) -> Option<NodeId> {
-        let claimant = || {
-            let inherited = self.layout.is_inherited(Unit::Address(ip));
-            if inherited { self.holders_of(ip).next() } else { None }
-        };
-        self.lent_to(ip).or_else(claimant)
+        match self.lent_to(ip) {
+            // A successor may have missed the delegation, so also check the holders' own records.
+            None if self.layout.is_inherited(Unit::Address(ip)) => self.holders_of(ip).next(),
+            holder => holder,
+        }
     }
 
     /// Returns the holder of `ip` according to the owner's records.
@@ -92,17 +92,17 @@ impl<'a> LocalView<'a> {
         let is_taken = |&ip: &IpAddr| {
             self.outstanding(Unit::Address(ip)).is_some()
                 || self.view.kept.contains(&ip)
-                || inherited && self.holders_of(ip).next().is_some()
+                || (inherited && self.holders_of(ip).next().is_some())
         };
         let (except, remaining): (BTreeSet<_>, BTreeSet<_>) =
             self.layout.usable_in(family, index).partition(is_taken);
         (!remaining.is_empty()).then_some(except)
     }
 
-    /// Counts the blocks of `lender` that are known to be available for delegation.
-    pub(crate) fn free_blocks(&self, lender: NodeId, family: Family) -> usize {
-        let share = self.layout.share_size(lender, family);
-        let Some(record) = self.loans(lender) else { return share };
+    /// Counts the blocks of `owner` that are known to be available for delegation.
+    pub(crate) fn free_blocks(&self, owner: NodeId, family: Family) -> usize {
+        let share = self.layout.share_size(owner, family);
+        let Some(record) = self.loans(owner) else { return share };
 
         // A block also counts as taken if all its addresses are delegated individually.
         let mut touched = BTreeSet::new();
@@ -113,7 +113,7 @@ impl<'a> LocalView<'a> {
             };
             if let Some(Unit::Block(block_family, index)) = block
                 && block_family == family
-                && self.layout.lender(Unit::Block(family, index)) == Some(lender)
+                && self.layout.lender(Unit::Block(family, index)) == Some(owner)
             {
                 touched.insert(index);
             }
@@ -121,33 +121,34 @@ impl<'a> LocalView<'a> {
         share - touched.into_iter().filter(|&index| self.is_taken(family, index)).count()
     }
 
-    /// Counts the blocks that `lender` has delegated to each node.
-    pub(crate) fn borrowed(&self, lender: NodeId, family: Family) -> BTreeMap<NodeId, usize> {
-        count_by_node(self.lent_blocks(lender, family))
+    /// Counts the blocks that `owner` has delegated to each node.
+    pub(crate) fn borrowed(&self, owner: NodeId, family: Family) -> BTreeMap<NodeId, usize> {
+        count_by_node(self.lent_blocks(owner, family))
     }
 
+    /// Returns the blocks that `owner` has currently delegated, each with its holder.
     fn lent_blocks(
         &self,
-        lender: NodeId,
+        owner: NodeId,
         family: Family,
     ) -> impl Iterator<Item = (BlockIndex, NodeId)> {
-        let loans = self.loans(lender).into_iter().flat_map(|record| &record.loans);
+        let loans = self.loans(owner).into_iter().flat_map(|record| &record.loans);
         loans.filter_map(move |(&unit, loan)| match unit {
             Unit::Block(of, index) if of == family => {
-                let lends = self.layout.lender(unit) == Some(lender) && self.is_active(unit, loan);
+                let lends = self.layout.lender(unit) == Some(owner) && self.is_active(unit, loan);
                 lends.then_some((index, loan.to))
             }
             _ => None,
         })
     }
 
-    /// Returns the unmet block requests to `lender` from all live nodes, including this one.
-    pub(crate) fn claims(&self, lender: NodeId, family: Family) -> impl Iterator<Item = Claim> {
-        let borrowed = self.borrowed(lender, family);
+    /// Returns the unmet block requests to `owner` from all live nodes, including this one.
+    pub(crate) fn claims(&self, owner: NodeId, family: Family) -> impl Iterator<Item = Claim> {
+        let borrowed = self.borrowed(owner, family);
         let allowance = self.allowance(family);
 
         self.wants().filter_map(move |(node, want)| {
-            let wanted = *want.blocks.get(&(lender, family))? as usize;
+            let wanted = *want.blocks.get(&(owner, family))? as usize;
             let has = borrowed.get(&node).copied().unwrap_or(0);
             let claimed = wanted.saturating_sub(has);
             let missing = if claimed == 0 { 0 } else { claimed.min(allowance(node)) };
@@ -166,15 +167,18 @@ impl<'a> LocalView<'a> {
             let is_unused = |&(index, to): &(BlockIndex, NodeId)| {
                 !self.layout.usable_in(family, index).any(|ip| self.is_endpoint_of(to, ip))
             };
-            let lenders = BTreeSet::from_iter(self.layout.lenders());
-            let blocks = lenders.into_iter().flat_map(|lender| self.lent_blocks(lender, family));
+            let owners = BTreeSet::from_iter(self.layout.lenders());
+            let blocks = owners.into_iter().flat_map(|owner| self.lent_blocks(owner, family));
             let unused = count_by_node(blocks.filter(is_unused));
             ((self.layout.usable_blocks(family) / 4).max(1), unused)
         })
     }
 
-    /// Returns a function that subtracts a peer's unused units from their limit. `count` returns
-    /// both. It reads every delegation, so it runs at most once for all peers.
+    /// Returns a function that gives the number of further units that a node may receive. This node
+    /// itself has no limit.
+    ///
+    /// `count` returns the limit on unused units, and each peer's number of unused units. It reads
+    /// every delegation, so it is called lazily and at most once.
     fn remainder(
         &self,
         count: impl FnOnce() -> (usize, BTreeMap<NodeId, usize>),
@@ -203,6 +207,7 @@ impl<'a> LocalView<'a> {
         })
     }
 
+    /// Returns the single addresses that `node` has requested but not yet received.
     fn missing_addresses(
         &self,
         node: NodeId,
@@ -233,8 +238,8 @@ impl<'a> LocalView<'a> {
         move |node, want| {
             let blocks =
                 want.blocks.iter().filter(|((_, block_family), _)| *block_family == family);
-            let blocks = blocks.map(|(&(lender, _), &wanted)| {
-                let has = self.borrowed(lender, family).get(&node).copied().unwrap_or(0);
+            let blocks = blocks.map(|(&(owner, _), &wanted)| {
+                let has = self.borrowed(owner, family).get(&node).copied().unwrap_or(0);
                 u64::from(wanted).saturating_sub(has as u64)
             });
 
@@ -253,8 +258,8 @@ impl<'a> LocalView<'a> {
 
     /// Returns the addresses that are individually delegated, each with its holder.
     fn lent_addresses(&self, family: Family) -> BTreeSet<(IpAddr, NodeId)> {
-        let lenders = BTreeSet::from_iter(self.layout.lenders());
-        let loans = lenders.into_iter().filter_map(|lender| self.loans(lender));
+        let owners = BTreeSet::from_iter(self.layout.lenders());
+        let loans = owners.into_iter().filter_map(|owner| self.loans(owner));
         let loans = loans.flat_map(|record| &record.loans);
         let addresses = loans.filter_map(|(&unit, loan)| match unit {
             Unit::Address(ip) if Family::of(ip) == family && self.is_active(unit, loan) => {
@@ -269,10 +274,10 @@ impl<'a> LocalView<'a> {
         self.view.endpoints.get(&ip).is_some_and(|&(of, _)| of == node)
     }
 
-    /// Counts the blocks that live peers have requested from `lender` but not yet received.
-    pub(crate) fn unmet(&self, lender: NodeId, family: Family, need: Need) -> usize {
+    /// Counts the blocks that live peers have requested from `owner` but not yet received.
+    pub(crate) fn unmet(&self, owner: NodeId, family: Family, need: Need) -> usize {
         let counts = |claim: &Claim| need == Need::Any || claim.urgent;
-        let others = self.claims(lender, family).filter(|claim| Some(claim.node) != self.me());
+        let others = self.claims(owner, family).filter(|claim| Some(claim.node) != self.me());
         others.filter(counts).map(|claim| claim.missing).sum()
     }
 
@@ -284,19 +289,19 @@ impl<'a> LocalView<'a> {
         if !self.wants().any(is_urgent) {
             return 0;
         }
-        let lenders = BTreeSet::from_iter(self.layout.lenders());
-        let short = |lender| {
-            let free = self.free_blocks(lender, family);
-            self.unmet(lender, family, Need::Urgent).saturating_sub(free)
+        let owners = BTreeSet::from_iter(self.layout.lenders());
+        let short = |owner| {
+            let free = self.free_blocks(owner, family);
+            self.unmet(owner, family, Need::Urgent).saturating_sub(free)
         };
-        lenders.into_iter().map(short).sum()
+        owners.into_iter().map(short).sum()
     }
 
-    /// Counts the blocks that the owners lack to delegate one more to each live peer.
+    /// Returns how many more free blocks the owners would need to delegate one to each live peer.
     pub(crate) fn scarcity(&self, family: Family) -> usize {
         let peers = self.view.live.iter().filter(|node| Some(**node) != self.me()).count();
-        let lenders = BTreeSet::from_iter(self.layout.lenders()).into_iter();
-        peers.saturating_sub(lenders.map(|lender| self.free_blocks(lender, family)).sum())
+        let owners = BTreeSet::from_iter(self.layout.lenders()).into_iter();
+        peers.saturating_sub(owners.map(|owner| self.free_blocks(owner, family)).sum())
     }
 
     /// Returns the request records of all live nodes, including this one.
@@ -310,10 +315,10 @@ impl<'a> LocalView<'a> {
             .filter(|(node, _)| !self.view.revoked.contains(node))
     }
 
-    pub(crate) fn loans(&self, lender: NodeId) -> Option<&'a LoanRecord> {
+    pub(crate) fn loans(&self, owner: NodeId) -> Option<&'a LoanRecord> {
         match self.own {
-            Some(own) if own.node == lender => Some(&own.loans),
-            _ => self.view.loans.get(&lender).copied(),
+            Some(own) if own.node == owner => Some(&own.loans),
+            _ => self.view.loans.get(&owner).copied(),
         }
     }
 
@@ -334,19 +339,25 @@ impl<'a> LocalView<'a> {
         self.own.map(|own| own.node)
     }
 
+    /// Returns whether a delegation still applies: its holder has neither released it nor been
+    /// removed from the cluster.
     fn is_active(&self, unit: Unit, loan: &Loan) -> bool {
+        if self.view.revoked.contains(&loan.to) {
+            return false;
+        }
         let released = self.holds(loan.to).and_then(|holds| holds.released.get(&unit));
+        let Some(&released_seq) = released else { return true };
+
         // The owner knows its latest `seq` and accepts only a release of exactly that delegation. A
         // bogus higher `seq` would otherwise make it delegate the unit in an endless loop.
-        let lends = || self.me().is_some() && self.layout.lender(unit) == self.me();
-        let released =
-            released.is_some_and(|&seq| if lends() { seq == loan.seq } else { seq >= loan.seq });
-        !released && !self.view.revoked.contains(&loan.to)
+        let is_owner = self.me().is_some_and(|me| self.layout.lender(unit) == Some(me));
+        if is_owner { released_seq != loan.seq } else { released_seq < loan.seq }
     }
 
+    /// Returns whether a block has assignable addresses, but none of them is left to delegate.
     fn is_taken(&self, family: Family, index: BlockIndex) -> bool {
-        let rest_is_empty = || self.exceptions(family, index).is_none();
-        self.layout.usable_in(family, index).next().is_some() && rest_is_empty()
+        let is_usable = self.layout.usable_in(family, index).next().is_some();
+        is_usable && self.exceptions(family, index).is_none()
     }
 }
 

@@ -193,8 +193,8 @@ impl Ipam {
         self.state.grants_of(endpoint).any(|grant| self.state.memory.contains_key(&grant.ip))
     }
 
-    /// Treats the released addresses that `is_named` selects like earlier fixed addresses, which
-    /// are allocated last.
+    /// Marks the remembered, unleased addresses that `is_named` selects as formerly fixed, so that
+    /// dynamic requests get them last.
     #[doc(hidden)]
     pub fn set_aside(&mut self, is_named: impl Fn(IpAddr) -> bool) {
         let State { memory, leases, .. } = &mut self.state;
@@ -283,6 +283,8 @@ impl Ipam {
         &self.network
     }
 
+    /// Leases an address to `endpoint`, or returns its existing lease. If no address is available
+    /// yet, the request stays registered and the error explains why.
     fn lease(
         &mut self,
         endpoint: EndpointId,
@@ -326,31 +328,34 @@ impl Ipam {
         self.apply(view, now, |local, own, _, _| holder::starts(local, own));
         self.apply(view, now, |local, own, requests, _| holder::transfers(local, own, requests));
         self.apply(view, now, holder::returns);
-        self.ask(view, now);
-        while self.lend(view, now) {}
+        self.update_wants(view, now);
+        while self.delegate_next(view, now) {}
 
         // Accept delegations from this node to itself immediately.
         self.apply(view, now, |local, own, _, _| holder::starts(local, own));
         self.age(now);
-        self.ask(view, now);
+        self.update_wants(view, now);
     }
 
+    /// Runs one rule and applies its transitions to the state.
     fn apply(&mut self, view: &View<'_>, now: u64, rule: Rule) {
         let clock = clock(&self.timing, &self.idle_since, now);
         let local = local_view(&self.network, view, &self.state);
-        let moves = rule(&local, &self.state, &self.requests, &clock);
-        for step in moves {
-            self.state.apply(&self.network, step, now);
+        let transitions = rule(&local, &self.state, &self.requests, &clock);
+        for transition in transitions {
+            self.state.apply(&self.network, transition, now);
         }
     }
 
-    fn ask(&mut self, view: &View<'_>, now: u64) {
+    /// Recomputes this node's request to the block owners.
+    fn update_wants(&mut self, view: &View<'_>, now: u64) {
         self.apply(view, now, |local, own, requests, clock| {
             vec![Transition::Want(demand::wants(local, own, requests, clock))]
         });
     }
 
-    fn lend(&mut self, view: &View<'_>, now: u64) -> bool {
+    /// Delegates one unit that this node owns. Returns `false` if no request can be met.
+    fn delegate_next(&mut self, view: &View<'_>, now: u64) -> bool {
         let local = local_view(&self.network, view, &self.state);
         let Some(loan) = owner::next_delegation(&local, &self.state) else { return false };
         self.state.apply(&self.network, loan, now);
@@ -411,9 +416,9 @@ impl Ipam {
             self.state.leases.keys().filter_map(|&ip| layout.block_of(ip)).collect();
         busy.dedup();
         let held = &self.state.holds.held;
-        let quiet = |unit: &Unit| held.contains_key(unit) && !busy.contains(unit);
-        self.idle_since.retain(|unit, _| quiet(unit));
-        for unit in held.keys().filter(|unit| quiet(unit)) {
+        let is_idle = |unit: &Unit| held.contains_key(unit) && !busy.contains(unit);
+        self.idle_since.retain(|unit, _| is_idle(unit));
+        for unit in held.keys().filter(|unit| is_idle(unit)) {
             let since = self.idle_since.entry(*unit).or_insert(now);
             *since = now.min(*since);
         }

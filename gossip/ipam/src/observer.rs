@@ -22,15 +22,15 @@ use crate::{Layout, View, local_view::LocalView};
 pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &View<'_>) -> bool {
     let layout = Layout::after(network, &view.successors);
     let local = LocalView { layout, view, own: None };
-    let Some(lender) = layout.lender(grant.unit) else { return false };
+    let Some(owner) = layout.lender(grant.unit) else { return false };
     if !layout.covers(grant.unit, grant.ip) {
         return false;
     }
-    if lender_agrees(&local, node, grant) {
+    if owner_agrees(&local, node, grant) {
         return true;
     }
 
-    let has_owner_record = view.loans.contains_key(&lender) && !layout.is_inherited(grant.unit);
+    let has_owner_record = view.loans.contains_key(&owner) && !layout.is_inherited(grant.unit);
     !has_owner_record && local.lent_to(grant.ip).is_none() && is_only_holder(&local, node, grant)
 }
 
@@ -53,19 +53,23 @@ pub fn refused(network: &Network, view: &View<'_>) -> BTreeMap<NodeId, u64> {
     refused.filter(|(_, refused)| *refused > 0).collect_tree()
 }
 
-fn lender_agrees(local: &LocalView<'_>, node: NodeId, grant: &AddressGrant) -> bool {
+/// Returns whether the block owner's active delegation gives the granted address to `node`.
+fn owner_agrees(local: &LocalView<'_>, node: NodeId, grant: &AddressGrant) -> bool {
     let Some(loan) = local.outstanding(grant.unit) else { return false };
-    loan.to == node
-        && loan.seq == grant.seq
-        && match grant.unit {
-            Unit::Address(_) => true,
-            Unit::Block(..) => {
-                !loan.except.contains(&grant.ip)
-                    && local.outstanding(Unit::Address(grant.ip)).is_none()
-            }
+    if loan.to != node || loan.seq != grant.seq {
+        return false;
+    }
+
+    match grant.unit {
+        Unit::Address(_) => true,
+        Unit::Block(..) => {
+            !loan.except.contains(&grant.ip) && local.outstanding(Unit::Address(grant.ip)).is_none()
         }
+    }
 }
 
+/// Returns whether `node` publishes the hold that `grant` refers to, and no other node claims to
+/// hold the address.
 fn is_only_holder(local: &LocalView<'_>, node: NodeId, grant: &AddressGrant) -> bool {
     let own = local.holds(node).and_then(|record| record.held.get(&grant.unit));
     own.is_some_and(|hold| hold.seq == grant.seq) && local.holders_of(grant.ip).eq([node])

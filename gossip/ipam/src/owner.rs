@@ -22,17 +22,21 @@ pub(crate) fn next_delegation(local: &LocalView<'_>, own: &State) -> Option<Tran
     single().or_else(|| block(Family::V4)).or_else(|| block(Family::V6))
 }
 
+/// Delegates the first requested single address that this node owns and that is still free. Returns
+/// `None` if there is no such request.
 fn address_delegation(local: &LocalView<'_>, own: &State) -> Option<Transition> {
-    let mut lendable = local.wanted_addresses().filter(|&(_, ip)| {
+    let mut grantable = local.wanted_addresses().filter(|&(_, ip)| {
         local.layout.lender(Unit::Address(ip)) == Some(own.node)
             && local.layout.is_usable(ip)
             && local.borrower_of(ip).is_none()
             && !local.view.kept.contains(&ip)
     });
-    let (to, ip) = lendable.next()?;
+    let (to, ip) = grantable.next()?;
     Some(Transition::Delegate { unit: Unit::Address(ip), to, except: BTreeSet::new() })
 }
 
+/// Delegates one of this node's free blocks to the requester that needs it most. Returns `None` if
+/// there is no request, or no block to spare for it.
 fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Option<Transition> {
     // Serve urgent requests first, then the node with the fewest blocks.
     let order = |claim: &Claim| (!claim.urgent, claim.has, claim.node);
@@ -55,8 +59,9 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
     Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
 }
 
-/// Returns whether to delegate a block last: it has only addresses that users often fix, or it
-/// comes from a removed node, which could not quarantine them.
+/// Returns whether a block should be delegated only when no other is free. That applies if it
+/// contains only addresses that users often choose as fixed ones, or if its last holder was removed
+/// and so could not quarantine its addresses.
 fn is_last_resort(local: &LocalView<'_>, family: Family, index: BlockIndex) -> bool {
     let popular = Popular::of(local.layout, family);
     let last_loan = local.loan(Unit::Block(family, index));

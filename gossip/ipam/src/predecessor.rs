@@ -1,4 +1,4 @@
-//! The earlier uses of a node's addresses, from which a container gets its address back.
+//! Records which container last used each address, so that the container can get it back.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -11,7 +11,8 @@ use weft_model::EndpointId;
 pub struct Predecessor {
     /// The container's name, which is unique among the node's predecessors in one address family.
     pub name: String,
-    /// An identity that a replacement with another name shares, such as `PROJECT/SERVICE/NUMBER`.
+    /// An identity that stays the same if the container is replaced under another name, such as
+    /// `PROJECT/SERVICE/NUMBER`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<String>,
     /// A digest of the container's description. Only the caller interprets it.

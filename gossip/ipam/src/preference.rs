@@ -26,7 +26,8 @@ pub(crate) enum Rank {
     Fixed,
 }
 
-/// A node's free addresses of one family that it avoids.
+/// Counts of the free addresses of one family that a node allocates last: the popular and the
+/// remembered ones.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Avoided {
     popular: Popular,
@@ -34,14 +35,16 @@ pub(crate) struct Avoided {
     remembered: usize,
     /// The number of remembered addresses that have a predecessor.
     predecessors: usize,
-    /// The number of remembered addresses for which the node requests substitutes.
+    /// The maximum number of remembered addresses that the node makes up for with a larger reserve.
     ///
-    /// Short-lived containers with unique names never return. The shares of all nodes therefore add
-    /// up to only a quarter of the pool.
+    /// The limit is needed because short-lived containers with unique names never reclaim their
+    /// addresses. The shares of all nodes add up to at most a quarter of the pool.
     share: usize,
 }
 
 impl Avoided {
+    /// Counts the avoided addresses in this node's blocks. An address that is both popular and
+    /// remembered counts only as remembered.
     pub(crate) fn of(
         local: &LocalView<'_>,
         own: &State,
@@ -52,15 +55,17 @@ impl Avoided {
         let is_free = |ip: &IpAddr| !own.leases.contains_key(ip) && !own.is_quarantined(*ip, clock);
 
         let popular = Popular::of(layout, family);
-        let free_popular = own.blocks(family).map(|(index, hold)| {
+        let mut free_popular = 0;
+        for (index, hold) in own.blocks(family) {
+            let Some(ends) = layout.ends(family, index) else { continue };
             let unusable = layout.unusable_in(family, index);
-            let is_ours = |ip: &IpAddr| !unusable.contains(ip) && !hold.transferred.contains(ip);
-            let addresses =
-                layout.ends(family, index).into_iter().flat_map(|ends| popular.within(ends));
-            addresses
-                .filter(|ip| is_ours(ip) && is_free(ip) && !own.memory.contains_key(ip))
-                .count()
-        });
+            for ip in popular.within(ends) {
+                let is_ours = !unusable.contains(&ip) && !hold.transferred.contains(&ip);
+                if is_ours && is_free(&ip) && !own.memory.contains_key(&ip) {
+                    free_popular += 1;
+                }
+            }
+        }
 
         let remembered = own.memory.keys().filter(|ip| Family::of(**ip) == family && is_free(ip));
         let block_size = layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
@@ -68,7 +73,7 @@ impl Avoided {
 
         Self {
             popular,
-            free_popular: free_popular.sum(),
+            free_popular,
             remembered: remembered.clone().count(),
             predecessors: remembered.filter(|ip| own.has_predecessor(**ip)).count(),
             share: share.min(MAX_SHARE),
@@ -93,7 +98,8 @@ impl Avoided {
     }
 }
 
-/// The addresses of a pool that Compose files often fix: the low ones and round numbers.
+/// The addresses of a pool that Compose files often use as fixed addresses: the lowest ones, and
+/// those that end in a round number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Popular {
     family: Family,
@@ -126,6 +132,7 @@ impl Popular {
     }
 }
 
-/// The number of low addresses in a subnet. A small subnet has an eighth of its size.
+/// The number of addresses at the start of a subnet that count as low. In a small subnet, only the
+/// first eighth does.
 const LOW_ADDRESSES: usize = 16;
 const MAX_SHARE: usize = 256;

@@ -201,17 +201,19 @@ pub(crate) fn explain(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, ask
     }
 }
 
+/// Explains why no dynamic address is available: every owner is unreachable, a delegation is still
+/// expected, or the pool is exhausted.
 fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Family) -> Refusal {
     let layout = local.layout;
     let network = layout.network().name.clone();
     let usage = usage::of(layout.network(), own, clock, family);
     let lenders = layout.lenders_for(own.node);
     let (reachable, unreachable): (Vec<NodeId>, Vec<NodeId>) =
-        lenders.iter().partition(|&&lender| local.is_reachable(lender));
+        lenders.iter().partition(|&&owner| local.is_reachable(owner));
     if reachable.is_empty() {
         return Refusal::LendersUnreachable { network, family, lenders, usage };
     }
-    let has_free = |lender: &&NodeId| local.free_blocks(**lender, family) > 0;
+    let has_free = |owner: &&NodeId| local.free_blocks(**owner, family) > 0;
     if let Some(&asked) = reachable.iter().find(has_free) {
         return Refusal::Waiting { network, asked };
     }
@@ -219,12 +221,14 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
     // A large cluster is not exhausted yet while this node awaits a single address.
     let singles = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
     let mut owners = singles.filter_map(|ip| layout.lender(layout.block_of(*ip)?));
-    if let Some(asked) = owners.next().filter(|_| local.view.nodes > MAX_SMALL_CLUSTER) {
+    if local.view.nodes > MAX_SMALL_CLUSTER
+        && let Some(asked) = owners.next()
+    {
         return Refusal::Waiting { network, asked };
     }
 
     let mut holders = BTreeMap::new();
-    for (node, count) in lenders.iter().flat_map(|&lender| local.borrowed(lender, family)) {
+    for (node, count) in lenders.iter().flat_map(|&owner| local.borrowed(owner, family)) {
         if node != own.node {
             *holders.entry(node).or_default() += count;
         }
@@ -241,18 +245,20 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
     }))
 }
 
+/// Explains why the fixed address `ip` is not available, by naming the owner or holder that this
+/// node is waiting for.
 fn explain_fixed(local: &LocalView<'_>, own: &State, ip: IpAddr) -> Refusal {
     let layout = local.layout;
     let network = layout.network().name.clone();
-    let lender =
+    let owner =
         layout.lender(Unit::Address(ip)).expect("check verified that the address is in a pool");
-    if !local.is_reachable(lender) {
-        return Refusal::LenderUnreachable { network, ip, node: lender };
+    if !local.is_reachable(owner) {
+        return Refusal::LenderUnreachable { network, ip, node: owner };
     }
     match local.borrower_of(ip).filter(|&node| node != own.node) {
         Some(node) if !local.is_reachable(node) => Refusal::HolderUnreachable { network, ip, node },
         Some(node) => Refusal::Kept { network, ip, node },
-        None => Refusal::Waiting { network, asked: lender },
+        None => Refusal::Waiting { network, asked: owner },
     }
 }
 

@@ -1,7 +1,8 @@
 //! Gives a node single addresses from its peers' blocks once no block is free.
 //!
 //! A large cluster may have more nodes than a subnet has blocks. A node then chooses an unused
-//! address and requests it like a fixed one, so every release can act as its owner or holder.
+//! address and requests it like a fixed one. Owners and holders that run an older release can serve
+//! that request too.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -23,25 +24,27 @@ pub(crate) const MAX_SMALL_CLUSTER: usize = 16;
 pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'_>) -> bool {
     let local = LocalView { layout: Layout::after(network, &view.successors), view, own: None };
     let Some(blocks) = local.layout.blocks(family) else { return false };
-    let is_closed = |index| {
+    let is_unavailable = |index| {
         let holder = local.outstanding(Unit::Block(family, index)).map(|loan| loan.to);
         let mut users = local.layout.usable_in(family, index).map(|ip| view.endpoints.get(&ip));
         match holder.filter(|holder| *holder != node) {
+            // A peer does not give back a block that it is using.
             Some(holder) => users.flatten().any(|(user, _)| *user == holder),
+            // The node's own block, or a free one, is of no use only if it is full.
             None => users.all(|user| user.is_some()),
         }
     };
-    view.nodes <= MAX_SMALL_CLUSTER && (0..blocks.count()).all(is_closed)
+    view.nodes <= MAX_SMALL_CLUSTER && (0..blocks.count()).all(is_unavailable)
 }
 
-/// Returns the single addresses to request for `count` waiting endpoints. `earlier` are those of the
-/// last request. An address stays in the request until an endpoint has it.
+/// Returns the single addresses to request for `count` waiting endpoints. `requested` are those of
+/// the last request. An address stays in the request until an endpoint has it.
 pub(crate) fn wanted(
     local: &LocalView<'_>,
     own: &State,
     clock: &Clock<'_>,
     family: Family,
-    earlier: impl Iterator<Item = IpAddr>,
+    requested: impl Iterator<Item = IpAddr>,
     count: usize,
 ) -> BTreeSet<IpAddr> {
     let Some(blocks) = local.layout.blocks(family) else { return BTreeSet::new() };
@@ -49,12 +52,15 @@ pub(crate) fn wanted(
         return BTreeSet::new();
     }
 
+    // Keep the addresses that have arrived, and those that only await their owner's delegation.
     let is_still_wanted = |ip: &IpAddr| match local.borrower_of(*ip) {
         _ if local.layout.block_of(*ip).is_none() => false,
         Some(holder) => holder == own.node,
         None => is_obtainable(local, own, *ip),
     };
-    let mut wanted: BTreeSet<_> = earlier.filter(is_still_wanted).take(count).collect_tree();
+    let mut wanted: BTreeSet<_> = requested.filter(is_still_wanted).take(count).collect_tree();
+
+    // Request no further addresses if there are enough, or if a whole block is available.
     let mut owners = local.layout.lenders().into_iter().filter(|owner| local.is_reachable(*owner));
     if wanted.len() == count || owners.any(|owner| local.free_blocks(owner, family) > 0) {
         return wanted;
@@ -120,15 +126,24 @@ pub(crate) fn received(
 /// Returns whether `ip` is a dynamic address that appears unused, and that can be transferred.
 fn is_obtainable(local: &LocalView<'_>, own: &State, ip: IpAddr) -> bool {
     let LocalView { layout, view, .. } = *local;
-    let owner = layout.block_of(ip).and_then(|block| layout.lender(block));
-    !view.endpoints.contains_key(&ip)
-        && !view.kept.contains(&ip)
-        && local.outstanding(Unit::Address(ip)).is_none()
-        && layout.is_usable(ip)
-        && owner.is_some_and(|owner| local.is_reachable(owner))
-        && local
-            .borrower_of(ip)
-            .is_none_or(|holder| holder != own.node && local.is_reachable(holder))
+    let is_taken = view.endpoints.contains_key(&ip)
+        || view.kept.contains(&ip)
+        || local.outstanding(Unit::Address(ip)).is_some();
+    if is_taken || !layout.is_usable(ip) {
+        return false;
+    }
+
+    // The transfer needs both the block's owner and its holder, if it has one.
+    let Some(owner) = layout.block_of(ip).and_then(|block| layout.lender(block)) else {
+        return false;
+    };
+    if !local.is_reachable(owner) {
+        return false;
+    }
+    match local.borrower_of(ip) {
+        Some(holder) => holder != own.node && local.is_reachable(holder),
+        None => true,
+    }
 }
 
 /// The time after which a node gives up an address that its holder has not transferred.

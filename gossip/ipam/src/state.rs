@@ -128,34 +128,35 @@ impl State {
         self.memory.get(&ip).is_some_and(|memory| memory.predecessor().is_some())
     }
 
-    /// Returns the addresses that are remembered for the container `name` or for `replica`, the
-    /// best first: that of the name, then the most recently released.
+    /// Returns the addresses that are remembered for the container `name` or for `replica`, with
+    /// the best match first.
     #[doc(hidden)]
     pub fn previous(&self, family: Family, name: &str, replica: Option<&str>) -> Vec<Previous<'_>> {
-        let matching = self.memory.iter().filter_map(|(&ip, memory)| {
-            let predecessor = memory.predecessor().filter(|_| Family::of(ip) == family)?;
-            let is_own = predecessor.name == name
-                || replica.is_some() && predecessor.replica.as_deref() == replica;
-            is_own.then(|| Previous {
-                ip,
-                predecessor,
-                holder: self.leases.get(&ip).map(|lease| lease.endpoint),
-            })
-        });
+        let mut candidates = Vec::new();
+        for (&ip, memory) in self.memory.iter().filter(|(ip, _)| Family::of(**ip) == family) {
+            let Some(predecessor) = memory.predecessor() else { continue };
+            let is_same_replica = replica.is_some() && predecessor.replica.as_deref() == replica;
+            if predecessor.name == name || is_same_replica {
+                let holder = self.leases.get(&ip).map(|lease| lease.endpoint);
+                candidates.push(Previous { ip, predecessor, holder });
+            }
+        }
 
         // Prefer an address that had the same name, and then the most recently used one.
-        let mut candidates: Vec<_> = matching.collect();
         candidates.sort_by_key(|previous| {
             (previous.predecessor.name != name, Reverse(self.last_used.get(&previous.ip)))
         });
         candidates
     }
 
-    /// Remembers the leased address `ip` for `predecessor`, instead of any earlier one.
+    /// Remembers the leased address `ip` for `predecessor`, and forgets any other address of that
+    /// family for the same name. Above `MAX_REMEMBERED`, also forgets the address that was released
+    /// first.
     pub(crate) fn remember(&mut self, ip: IpAddr, predecessor: &Arc<Predecessor>) {
-        self.memory.retain(|other, memory| {
-            Family::of(*other) != Family::of(ip)
-                || memory.predecessor().is_none_or(|other| other.name != predecessor.name)
+        self.memory.retain(|other_ip, memory| {
+            let is_replaced = Family::of(*other_ip) == Family::of(ip)
+                && memory.predecessor().is_some_and(|other| other.name == predecessor.name);
+            !is_replaced
         });
         self.memory.insert(ip, Memory::Predecessor(Arc::clone(predecessor)));
         if self.memory.len() > MAX_REMEMBERED {
@@ -205,6 +206,7 @@ impl State {
                     self.holds.released.insert(unit, hold.seq);
                 }
 
+                // Drop the history of the addresses that this node no longer holds.
                 let held = |ip| self.holder_of(network, ip).is_some();
                 let forgotten: Vec<_> =
                     self.last_used.keys().copied().filter(|&ip| !held(ip)).collect();

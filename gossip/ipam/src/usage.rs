@@ -21,6 +21,7 @@ pub struct Usage {
     pub set_aside: usize,
 }
 
+/// Counts the addresses of `family` that this node holds, by their state.
 pub(crate) fn of(network: &Network, own: &State, clock: &Clock<'_>, family: Family) -> Usage {
     let layout = Layout::of(network);
     let view = View::default();
@@ -32,13 +33,13 @@ pub(crate) fn of(network: &Network, own: &State, clock: &Clock<'_>, family: Fami
         Unit::Address(ip) => (Family::of(*ip) == family).then_some(*ip),
         Unit::Block(..) => None,
     });
-    let all: std::collections::BTreeSet<_> = of_blocks.chain(singles).collect_tree();
+    let held: std::collections::BTreeSet<_> = of_blocks.chain(singles).collect_tree();
 
-    let leased = all.iter().filter(|ip| own.leases.contains_key(ip)).count();
-    let waits = |ip| own.is_quarantined(ip, clock) && !own.leases.contains_key(&ip);
-    let quarantined = all.iter().filter(|&&ip| waits(ip)).count();
+    let leased = held.iter().filter(|ip| own.leases.contains_key(ip)).count();
+    let is_quarantined = |ip| own.is_quarantined(ip, clock) && !own.leases.contains_key(&ip);
+    let quarantined = held.iter().filter(|&&ip| is_quarantined(ip)).count();
     let free = demand::free(&local, own, clock, family).count();
-    let owned = all.len();
+    let owned = held.len();
     let set_aside = owned - leased - quarantined - free;
     Usage { blocks: own.blocks(family).count(), owned, leased, quarantined, free, set_aside }
 }

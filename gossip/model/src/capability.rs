@@ -79,9 +79,10 @@ capabilities! {
     PortRanges = "port-ranges", "published port ranges";
     /// Applies deny policies to the containers that share another container's network namespace.
     SharedIdentity = "shared-identity", "deny policies for containers that share a network namespace";
-    /// Chooses a /20 for a new network once every node does.
+    /// Chooses a /20 for a new network, provided that every node has this capability.
     LargeSubnets = "large-subnets", "automatic /20 subnets";
-    /// Derives the subnet of a new network from its name once every node does.
+    /// Derives the subnet of a new network from its name, provided that every node has this
+    /// capability.
     SpreadSubnets = "spread-subnets", "automatic subnets that follow from the name";
     /// Applies the setting that adds an existing network to Docker.
     DockerSetting = "docker-setting", "adding an existing network to Docker";
@@ -91,7 +92,8 @@ capabilities! {
     DomainPolicies = "domain-policies", "policies with --to-domain";
     /// Answers the queries that lookup policies allow, and lists domains with `_` labels.
     LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
-    /// Keeps a project's short names inside it, and serves services that are declared for one project.
+    /// Resolves a project's short names only within that project, and serves services that are
+    /// declared for one project.
     Projects = "projects", "services of one project";
     /// Allows the port ranges of policies, which are stored apart from their ports.
     PolicyRanges = "policy-ranges", "policies that allow more than 64 ports";
@@ -111,7 +113,8 @@ capabilities! {
     OverriddenPorts = "overridden-ports", "keeping a label's port closed after a rollback";
     /// Keeps the file from which Compose learns its node ID, and lists its part of a project.
     ComposePlacement = "compose-placement", "`weft compose check --place`";
-    /// Keeps a replaced backend of a drained host withdrawn, and uses a stopping one as the last.
+    /// Keeps a backend on a drained host withdrawn once it has been replaced, and uses a stopping
+    /// backend if its service has no other.
     LastingDrain = "lasting-drain", "lasting drains, and serving from a stopping container";
     /// Reassembles an encrypted frame that arrives in several tunnel packets.
     FramePieces = "frame-pieces", "large datagrams on a narrow encrypted path";

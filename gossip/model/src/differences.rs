@@ -20,8 +20,8 @@ pub fn differences<'a, K: Ord, V: PartialEq>(
             };
 
             // Advance the map with the lower key, or both maps if their keys are equal.
-            let old = before.next_if(|_| order.is_le());
-            let new = after.next_if(|_| order.is_ge());
+            let old = if order.is_le() { before.next() } else { None };
+            let new = if order.is_ge() { after.next() } else { None };
             let (key, _) = old.or(new)?;
             let old = old.map(|(_, value)| value);
             let new = new.map(|(_, value)| value);

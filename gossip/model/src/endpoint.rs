@@ -30,8 +30,8 @@ pub struct Endpoint {
     pub addresses: Vec<AddressGrant>,
     pub sandbox: SandboxId,
     /// The attach order: Unix seconds, raised to exceed the value of every endpoint that the host
-    /// knew. The lower value wins a port from a label, and the active role of a standby service.
-    /// Version 0.1 agents write 0.
+    /// knew. If endpoints compete for a port published by a label, or for the active role of a
+    /// standby service, the lowest value wins. Version 0.1 agents write 0.
     #[serde(default)]
     pub seq: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -57,12 +57,12 @@ impl Endpoint {
     /// Fails if the endpoint has no address, or two addresses of one IP family.
     pub fn checked(self) -> Result<Self, InvalidEndpoint> {
         let families: BTreeSet<_> = self.ips().map(Family::of).collect_tree();
-        let why = match () {
-            () if self.addresses.is_empty() => "it has no IP address",
-            () if families.len() < self.addresses.len() => {
-                "it has two addresses of the same IP family"
-            }
-            () => return Ok(self),
+        let why = if self.addresses.is_empty() {
+            "it has no IP address"
+        } else if families.len() < self.addresses.len() {
+            "it has two addresses of the same IP family"
+        } else {
+            return Ok(self);
         };
         Err(InvalidEndpoint { name: self.name, why })
     }
@@ -80,8 +80,8 @@ impl Endpoint {
     /// Returns the floating addresses that the endpoint may claim: those in its `weft.floating`
     /// label that are auxiliary addresses of `network`.
     pub fn may_take<'a>(&'a self, network: &'a Network) -> impl Iterator<Item = IpAddr> + 'a {
-        let is_free = |ip: &IpAddr| network.pools.iter().any(|pool| pool.is_auxiliary(*ip));
-        floating_addresses(&self.labels).filter(is_free)
+        let is_auxiliary = |ip: &IpAddr| network.pools.iter().any(|pool| pool.is_auxiliary(*ip));
+        floating_addresses(&self.labels).filter(is_auxiliary)
     }
 }
 

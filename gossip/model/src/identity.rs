@@ -81,11 +81,13 @@ impl Pending {
     }
 }
 
-/// Looks up the services that were created explicitly. Endpoints can back those by name or alias.
+/// Looks up the services that were created explicitly. An endpoint can be a backend of such a
+/// service through its name or an alias.
 pub trait DeclaredServices: fmt::Debug + Sync {
     fn is_declared(&self, network: NetworkId, name: &Label) -> bool;
 
-    /// Returns whether `name` is declared for all projects, or for that of `endpoint`.
+    /// Returns whether the service `name` is declared for all projects, or for the project of
+    /// `endpoint`.
     #[doc(hidden)]
     fn is_declared_for(&self, endpoint: &Endpoint, name: &Label) -> bool {
         if self.is_declared(endpoint.network, name) {
@@ -139,6 +141,7 @@ impl<'a> Identity<'a> {
             return Match::Yes;
         }
 
+        // No known name matches, but the engine may still report one that does.
         match Pending::of(&endpoint.labels) {
             Some(Pending::All) => Match::Unknown,
             Some(Pending::Aliases) if is_joinable() => Match::Unknown,
@@ -177,8 +180,8 @@ impl Endpoint {
         name.chain(self.aliases.iter().cloned()).chain(self.id.short().parse::<DnsName>())
     }
 
-    /// Returns the names by which the endpoint backs declared services: its name and aliases,
-    /// unless it names a service itself.
+    /// Returns the names that make the endpoint a backend of a declared service: its aliases and
+    /// its name. The result is empty if the endpoint has an explicit `service`.
     pub fn service_names(&self) -> impl Iterator<Item = &str> {
         let names = self.aliases.iter().map(DnsName::as_str).chain([self.name.as_str()]);
         names.filter(|_| self.service.is_none())

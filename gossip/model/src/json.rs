@@ -18,9 +18,11 @@ pub fn indent_json(compact: &str) -> String {
         text.push(character);
         match character {
             '"' => is_in_string = !is_in_string,
+            // Copy the escaped character, so that an escaped quote does not end the string.
             '\\' => text.extend(characters.next()),
             _ if is_in_string => {}
             '{' | '[' => match characters.next_if(|next| matches!(next, '}' | ']')) {
+                // An empty object or array stays on one line.
                 Some(end) => text.push(end),
                 None => {
                     depth += 1;

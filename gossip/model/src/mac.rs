@@ -68,7 +68,8 @@ impl TryFrom<[u8; 6]> for MacAddr {
     type Error = InvalidMac;
 
     fn try_from(octets: [u8; 6]) -> Result<Self, InvalidMac> {
-        if octets[0] & 1 == 1 || octets == [0; 6] {
+        let is_multicast = octets[0] & 1 == 1;
+        if is_multicast || octets == [0; 6] {
             return Err(InvalidMac(hex::encode(octets)));
         }
         Ok(Self(octets))

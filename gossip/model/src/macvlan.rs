@@ -28,7 +28,10 @@ impl InterfaceName {
     pub fn vlan(&self) -> Option<(Self, u16)> {
         let (lower, id) = self.as_str().rsplit_once('.')?;
         let is_number = id.bytes().all(|byte| byte.is_ascii_digit()) && !id.starts_with('0');
-        let id = id.parse().ok().filter(|id| is_number && (1..=4094).contains(id))?;
+        let id: u16 = id.parse().ok()?;
+        if !is_number || !(1..=4094).contains(&id) {
+            return None;
+        }
         Some((lower.parse().ok()?, id))
     }
 }

@@ -61,20 +61,23 @@ impl Network {
     pub fn checked(self) -> Result<Self, InvalidNetwork> {
         let families: BTreeSet<_> =
             self.pools.iter().map(|pool| pool.subnet.family()).collect_tree();
-        let why = match () {
-            () if self.pools.is_empty() => "it has no subnet",
-            () if families.len() < self.pools.len() => "it has two subnets of the same IP family",
-            () if self.lenders.is_empty() => "it has no address block owner",
-            () if self.driver.is_local() && self.lenders != [self.creator] => {
-                "a host-local network must have its creator as the only address block owner"
-            }
-            () if self.driver.is_local() && self.encrypted => {
-                "a host-local network cannot be encrypted"
-            }
-            () if (self.driver == Driver::Macvlan) != self.options.macvlan.is_some() => {
-                "the macvlan driver and macvlan options must be used together"
-            }
-            () => return Ok(self),
+        let is_macvlan = self.driver == Driver::Macvlan;
+        let has_macvlan_options = self.options.macvlan.is_some();
+
+        let why = if self.pools.is_empty() {
+            "it has no subnet"
+        } else if families.len() < self.pools.len() {
+            "it has two subnets of the same IP family"
+        } else if self.lenders.is_empty() {
+            "it has no address block owner"
+        } else if self.driver.is_local() && self.lenders != [self.creator] {
+            "a host-local network must have its creator as the only address block owner"
+        } else if self.driver.is_local() && self.encrypted {
+            "a host-local network cannot be encrypted"
+        } else if is_macvlan != has_macvlan_options {
+            "the macvlan driver and macvlan options must be used together"
+        } else {
+            return Ok(self);
         };
         Err(InvalidNetwork { name: self.name, why })
     }

@@ -60,7 +60,8 @@ pub struct Node {
     /// the one that peers observe. Read them with [`Self::public_ips`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
-    /// The interface that the operator chose for the underlay, which VXLAN packets must not leave.
+    /// The interface that the operator chose for the underlay. VXLAN packets must not be sent
+    /// through any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pinned_interface: Option<InterfaceName>,
     /// The settings that must match between hosts. `None` before version 0.2.0.

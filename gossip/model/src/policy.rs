@@ -53,7 +53,9 @@ impl Policy {
     /// Returns the Unix time in a learning policy's name, which has the form `learn-HASH-until-TIME`.
     #[doc(hidden)]
     pub fn expiry(name: &Label) -> Option<u64> {
-        name.as_str().strip_prefix("learn-")?.split_once("-until-")?.1.parse().ok()
+        let rest = name.as_str().strip_prefix("learn-")?;
+        let (_hash, time) = rest.split_once("-until-")?;
+        time.parse().ok()
     }
 
     /// Returns the owner in a policy's name, which has the form `ACTION-HASH[-OWNER]`.

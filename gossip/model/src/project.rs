@@ -24,10 +24,11 @@ impl Endpoint {
     #[doc(hidden)]
     pub fn has_compose_service_from_plugin(&self) -> bool {
         let service_in = |key| self.labels.get(key)?.parse::<Label>().ok();
-        self.labels.contains_key("weft.engine")
-            && service_in("weft.service").is_none()
-            && self.service.is_some()
-            && self.service == service_in("com.docker.compose.service")
+        let is_from_plugin = self.labels.contains_key("weft.engine");
+        if !is_from_plugin || service_in("weft.service").is_some() {
+            return false;
+        }
+        self.service.is_some() && self.service == service_in("com.docker.compose.service")
     }
 
     /// Returns whether `docker compose run` started the container. Policies treat it as part of its

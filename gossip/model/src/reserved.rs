@@ -1,4 +1,4 @@
-//! Every reserved name, and every value that a record stores in disguise.
+//! Every reserved name, and every value that a record stores in a field meant for something else.
 //!
 //! Older agents drop unknown JSON fields when they republish a record, and released structs cannot
 //! gain fields. Newer data therefore travels in places that all releases preserve. Only this module

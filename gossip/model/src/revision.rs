@@ -16,7 +16,8 @@ pub struct Revised<T> {
     /// The node that wrote this revision. Other nodes replicate the record unchanged.
     pub writer: NodeId,
     pub state: Revision<T>,
-    /// Releases before 0.3.0 write no history, and drop it when they copy a record.
+    /// The writes that this revision includes. Releases before 0.3.0 write no history, and drop it
+    /// when they copy a record.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub history: Option<Arc<History>>,
@@ -35,7 +36,7 @@ pub struct History {
     pub floor: u64,
     /// The latest included revision of each writer.
     pub seen: BTreeMap<NodeId, u64>,
-    /// The writes that no later write has replaced in all of their fields.
+    /// The writes that still have at least one field that no later write has replaced.
     pub writes: Vec<FieldWrite>,
 }
 
@@ -45,16 +46,17 @@ pub struct History {
 #[serde(default)]
 pub struct FieldWrite {
     pub revision: u64,
-    /// `None` for the fields of a record that had no history.
+    /// The node that wrote the fields, or `None` if they come from a record without a history.
     #[serde(skip_serializing_if = "is_default")]
     pub writer: Option<NodeId>,
     /// Whether the request let weft choose the VIPs.
     #[serde(skip_serializing_if = "is_default")]
     pub auto_vip: bool,
-    /// The fields that were set to the value that the record has.
+    /// The fields in which the record has the value of this write.
     #[serde(skip_serializing_if = "is_default")]
     pub applied: Vec<String>,
-    /// The other fields, with their JSON values. `None` unsets a field.
+    /// The fields in which the record has another value, each with the JSON value of this write.
+    /// `None` means that the write unset the field.
     #[serde(skip_serializing_if = "is_default")]
     pub lost: BTreeMap<String, Option<String>>,
 }

@@ -295,7 +295,8 @@ impl Service {
     /// host, or `None` if resets are disabled.
     pub fn patience(&self) -> Option<Duration> {
         let configured = self.reset_after.map(|seconds| Duration::from_secs(seconds.into()));
-        Some(configured.unwrap_or(RESET_AFTER)).filter(|time| !time.is_zero())
+        let timeout = configured.unwrap_or(RESET_AFTER);
+        if timeout.is_zero() { None } else { Some(timeout) }
     }
 
     /// Creates a service with no VIP, health check or published port.

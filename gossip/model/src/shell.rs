@@ -38,7 +38,8 @@ pub trait Argument {
 }
 
 impl ShellCommand {
-    /// Use [`command!`](crate::command) instead.
+    /// Replaces each `{}` in `template` with the next argument, quoted. Call this through
+    /// [`command!`](crate::command), which checks the number of arguments.
     pub fn new(template: &str, arguments: &[&dyn Argument]) -> Self {
         let mut line = String::new();
         let mut arguments = arguments.iter();

@@ -91,8 +91,8 @@ pub enum Liveness {
     Left,
 }
 
-/// The state of a member's agent, as seen by this node. The delivery of records and the responses
-/// to requests depend on it.
+/// The state of a member's agent, as seen by this node. Only a running agent receives records and
+/// responds to requests.
 #[doc(hidden)]
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum AgentLiveness {
@@ -212,6 +212,7 @@ fn extend<K: Ord, T>(
     }
 }
 
+/// Merges `part` into the table of the key's network, or stores it if it is the first part.
 fn merge<T: Clone>(
     map: &mut BTreeMap<NetworkId, Arc<T>>,
     key: Key,

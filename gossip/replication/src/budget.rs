@@ -44,12 +44,15 @@ impl Usage {
 
     /// Returns the first resource whose quota is exceeded, if any.
     pub(crate) fn exceeded(&self) -> Option<Resource> {
-        let limits = [
-            (self.records > BUDGET.records, Resource::Records),
-            (self.bytes > BUDGET.bytes, Resource::Bytes),
-            (self.endpoints > BUDGET.endpoints, Resource::Endpoints),
-        ];
-        limits.into_iter().find_map(|(exceeded, resource)| exceeded.then_some(resource))
+        if self.records > BUDGET.records {
+            Some(Resource::Records)
+        } else if self.bytes > BUDGET.bytes {
+            Some(Resource::Bytes)
+        } else if self.endpoints > BUDGET.endpoints {
+            Some(Resource::Endpoints)
+        } else {
+            None
+        }
     }
 }
 

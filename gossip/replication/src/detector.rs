@@ -104,8 +104,41 @@ impl Peer {
         mem::replace(&mut self.state, State::Running) != State::Running
     }
 
-    /// Returns the start of the next timeout, or `None` for a suspect. Probe responses postpone
-    /// the timeout of a running agent by at most `grace`.
+    /// Postpones the timeout of a running peer whose heartbeat has advanced from `old` to `new`.
+    ///
+    /// Reports can arrive late, so this estimates when the heartbeat was generated.
+    fn credit_beats(&mut self, old: Beat, new: Beat, interval: Duration, now: Instant) {
+        let (old_incarnation, old_count) = old;
+        let (new_incarnation, new_count) = new;
+        let beats =
+            if new_incarnation == old_incarnation { new_count - old_count } else { u64::MAX };
+        let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MAX_CREDITED_BEATS);
+
+        // The factor 3/2 allows for a busy agent whose heartbeats are slower than the interval.
+        let credit = beats * interval * 3 / 2;
+        self.last_seen = now.min(self.last_seen + credit);
+        self.last_heard = now.min(self.last_heard + credit);
+    }
+
+    /// Marks a timed-out agent as running once its heartbeat has advanced by [`REVIVING_BEATS`]
+    /// within one incarnation. Returns whether it did.
+    ///
+    /// One increase is not enough, because members may hold different final heartbeats for a
+    /// long-dead node.
+    fn revive_if_beating(&mut self, beat: Beat, now: Instant) -> bool {
+        let (incarnation, count) = beat;
+        let (baseline_incarnation, baseline_count) = *self.baseline.get_or_insert(beat);
+        if incarnation > baseline_incarnation {
+            self.baseline = Some(beat);
+        }
+        if incarnation != baseline_incarnation || count < baseline_count + REVIVING_BEATS {
+            return false;
+        }
+        self.hear(now)
+    }
+
+    /// Returns the time from which the peer's timeout is measured, or `None` for a suspect. Probe
+    /// responses postpone the timeout of a running agent by at most `grace`.
     fn quiet_since(&self, grace: Duration) -> Option<Instant> {
         match self.state {
             State::Running => Some(self.last_seen.min(self.last_heard + grace)),
@@ -119,7 +152,10 @@ impl Peer {
 #[derive(Debug, Default)]
 struct Reports {
     highest: Beat,
+    /// The member that reported `highest`, or `None` if the node itself did.
     by: Option<NodeId>,
+    /// The highest heartbeat that two members have reached in their reports, or that the node
+    /// itself has reported.
     confirmed: Beat,
     /// Time at which `confirmed` last advanced.
     renewed: Option<Instant>,
@@ -151,6 +187,7 @@ impl Detector {
         let was_alive = peer.is_alive();
         match peer.state {
             State::Running | State::Stopped => {}
+            // `forwards` may still describe the host before it failed, so do not trust it yet.
             State::Suspect if now < peer.last_seen + FORWARDING_LAG => return false,
             State::Forwarding | State::Suspect | State::Unseen if forwards => {
                 peer.state = State::Forwarding;
@@ -182,34 +219,16 @@ impl Detector {
         let before = peer.reports.newest(has_quorum);
         peer.reports.add(by, beat, now);
         let newest = peer.reports.newest(has_quorum);
+        // Only an increase is a sign of life, so the first report does not count.
         if newest <= before || before == Beat::default() {
             return false;
         }
 
-        let (incarnation, count) = newest;
         if peer.is_running() {
-            // Reports can arrive late, so estimate when the heartbeat was generated. The factor 3/2
-            // allows for a busy agent whose heartbeats are slower than the interval.
-            let (earlier_incarnation, earlier_count) = before;
-            let beats =
-                if incarnation == earlier_incarnation { count - earlier_count } else { u64::MAX };
-            let beats = u32::try_from(beats).unwrap_or(u32::MAX).min(MAX_CREDITED_BEATS);
-            let credit = beats * self.timing.beat * 3 / 2;
-            peer.last_seen = now.min(peer.last_seen + credit);
-            peer.last_heard = now.min(peer.last_heard + credit);
+            peer.credit_beats(before, newest, self.timing.beat, now);
             return false;
         }
-
-        // Members may hold different final heartbeats for a long-dead node, so require several new
-        // heartbeats before reviving the node.
-        let (baseline_incarnation, baseline_count) = *peer.baseline.get_or_insert(newest);
-        if incarnation > baseline_incarnation {
-            peer.baseline = Some(newest);
-        }
-        if incarnation != baseline_incarnation || count < baseline_count + REVIVING_BEATS {
-            return false;
-        }
-        peer.hear(now)
+        peer.revive_if_beating(newest, now)
     }
 
     /// Returns the highest confirmed heartbeat of `node` in incarnation `number`, or zero.
@@ -338,6 +357,7 @@ impl Detector {
 }
 
 impl Reports {
+    /// Records that the member `by` has reported `beat`. A member cannot confirm its own report.
     fn add(&mut self, by: NodeId, beat: Beat, now: Instant) {
         let before = self.confirmed;
         if self.by == Some(by) {
@@ -354,10 +374,10 @@ impl Reports {
         }
     }
 
-    /// Returns the highest reported heartbeat. If `several` is set, only heartbeats confirmed by a
+    /// Returns the highest reported heartbeat. With `has_quorum`, only heartbeats confirmed by a
     /// second member count.
-    fn newest(&self, several: bool) -> Beat {
-        if several { self.confirmed } else { self.highest }
+    fn newest(&self, has_quorum: bool) -> Beat {
+        if has_quorum { self.confirmed } else { self.highest }
     }
 }
 

@@ -97,7 +97,8 @@ fn stored(frame: &[u8]) -> Option<&[u8]> {
     let (block, body) = rest.split_first_chunk::<3>()?;
     let length = u32::from_le_bytes(*length);
     let block = u32::from_le_bytes([block[0], block[1], block[2], 0]);
-    (block == length.checked_shl(3)? | 1 && body.len() == length as usize).then_some(body)
+    let is_sole_raw_block = block == (length << 3 | 1);
+    (is_sole_raw_block && body.len() == length as usize).then_some(body)
 }
 
 /// An error decoding a frame.

@@ -39,10 +39,11 @@ impl LeaveAnnouncement {
     /// Returns the members that have not acked and the pushes to resend, if a retransmission is
     /// due.
     pub(crate) fn repeat(&mut self, now: Instant) -> Option<(Vec<NodeId>, Vec<Push>)> {
-        (self.repeat_at <= now).then(|| {
-            self.repeat_at = now + REPEAT;
-            (self.waiting.iter().copied().collect(), self.pushes.clone())
-        })
+        if now < self.repeat_at {
+            return None;
+        }
+        self.repeat_at = now + REPEAT;
+        Some((self.waiting.iter().copied().collect(), self.pushes.clone()))
     }
 
     /// Returns the number of missing acks, or `None` while the announcement is still pending.

@@ -75,6 +75,7 @@ impl Rules {
 
         let signers = peer.signers.filter(|signers| !known.is_retired(signers.authority));
         let signers = signers.ok_or(Denial::UntrustedAuthority)?;
+        // A dismissed issuer's certificates stay valid only for the nodes that the dismissal lists.
         if let Some(issuer) = signers.issuer
             && known.dismissed().get(&issuer).is_some_and(|kept| !kept.contains(&peer.node))
         {
@@ -102,44 +103,50 @@ impl Rules {
         seen: impl IntoIterator<Item = (Credential, Label)>,
         is_outgoing: impl Fn(Option<NodeId>) -> bool,
     ) -> Vec<Entry> {
+        // Start with all members and CA replacements. The loop removes those that are listed.
         let admitted = seen.into_iter().filter(|(peer, _)| self.admit(known, peer).is_ok());
-        let mut names: BTreeMap<_, _> =
+        let mut unlisted_members: BTreeMap<_, _> =
             admitted.map(|(peer, name)| (peer.node, name)).collect_tree();
 
-        let replaces = known
+        let mut unlisted_replacements: Vec<_> = known
             .iter()
-            .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
-        let mut replaces: Vec<_> = replaces.collect();
+            .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })))
+            .collect();
 
         // Sign a listed entry again if its node was renamed, or if all of its signers are outgoing.
         let mut due = Vec::new();
         for (entry, mut signers) in known.list().current() {
             match entry {
                 Entry::Member { node, name, revision } => {
-                    if let Some(name) = names.remove(node).filter(|seen| seen != name) {
+                    if let Some(published_name) = unlisted_members.remove(node)
+                        && published_name != *name
+                    {
                         let revision = revision.saturating_add(1);
-                        due.push(Entry::Member { node: *node, name, revision });
+                        due.push(Entry::Member { node: *node, name: published_name, revision });
                         continue;
                     }
                 }
-                Entry::Succession { replace } => replaces.retain(|other| *other != replace),
+                Entry::Succession { replace } => {
+                    unlisted_replacements.retain(|other| *other != replace)
+                }
             }
             if signers.all(&is_outgoing) {
                 due.push(entry.clone());
             }
         }
 
-        // The remaining members and CA replacements are not listed yet.
-        due.extend(names.into_iter().map(|(node, name)| Entry::Member { node, name, revision: 0 }));
-        due.extend(
-            replaces.into_iter().map(|replace| Entry::Succession { replace: replace.clone() }),
-        );
+        for (node, name) in unlisted_members {
+            due.push(Entry::Member { node, name, revision: 0 });
+        }
+        for replace in unlisted_replacements {
+            due.push(Entry::Succession { replace: replace.clone() });
+        }
         due
     }
 }
 
-/// Returns whether a certificate that is valid `from` one Unix time `until` another should be
-/// renewed at `now`: after two thirds of its lifetime, or if a wrong clock dated it in the future.
+/// Returns whether a certificate should be renewed: after two thirds of its lifetime, or if a wrong
+/// clock dated it in the future. `from` and `until` are its validity period, in Unix time.
 ///
 /// A certificate from a replaced CA should be renewed whatever its age.
 pub fn is_renewal_due(from: i64, until: i64, now: i64) -> bool {

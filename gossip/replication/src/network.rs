@@ -111,7 +111,8 @@ impl<M> Network<M> {
     /// Removes and returns the next message that has arrived by `now`.
     pub fn receive(&mut self, now: Instant) -> Option<Parcel<M>> {
         let first = self.in_flight.first_entry()?;
-        (first.key().0 <= now).then(|| first.remove())
+        let (arrival, _) = *first.key();
+        if arrival <= now { Some(first.remove()) } else { None }
     }
 
     /// Returns the message counters since the network was created.

@@ -76,12 +76,13 @@ impl OwnRecords {
 
     /// Makes the first writes of an incarnation: the certificate, the marker and `records`.
     ///
-    /// Each carries the total of them all. With a running total, a peer that has received only the
-    /// first few would take them for the whole state, and drop the records of the previous run.
+    /// Each write carries the `Total` of all these writes. With a running total, a peer that has
+    /// received only the first few would mistake them for the whole state, and drop the records of
+    /// the previous run.
     fn begin(&mut self, records: BTreeMap<Key, Record>) -> Vec<EncodeError> {
         self.total = Total::default();
-        let certificate = self.count_write();
-        let mark = (self.mark.number > 0).then(|| self.count_write());
+        let certificate_ver = self.count_write();
+        let mark_ver = if self.mark.number > 0 { Some(self.count_write()) } else { None };
 
         let mut encoded = Vec::new();
         let mut refused = Vec::new();
@@ -92,8 +93,9 @@ impl OwnRecords {
             }
         }
 
-        self.sign_certificate(certificate);
-        if let Some(ver) = mark {
+        // Sign only now that the total is final.
+        self.sign_certificate(certificate_ver);
+        if let Some(ver) = mark_ver {
             drop(self.sign_mark(ver));
         }
         for (key, record, ver, value) in encoded {
@@ -203,6 +205,7 @@ impl OwnRecords {
         written.clone()
     }
 
+    /// Numbers, signs and stores one write. If `record` is `None`, the write is a tombstone.
     fn set(&mut self, key: Key, record: Option<Record>) -> Result<Written, EncodeError> {
         let ver = self.clock.next();
         let value = match &record {

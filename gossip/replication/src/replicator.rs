@@ -296,10 +296,10 @@ impl Replicator {
     /// Processes a message from the member `from`, which the transport has authenticated. Responses
     /// go to `address`.
     pub fn receive(&mut self, now: Instant, from: NodeId, address: SocketAddr, message: &Bytes) {
-        let read =
+        let decoded =
             if from == self.config.node { Err(MessageError::Echo) } else { Message::read(message) };
-        let read = match read {
-            Ok(read) => read,
+        let decoded = match decoded {
+            Ok(decoded) => decoded,
             Err(error) => {
                 self.counters.rejected += 1;
                 tracing::debug!(%from, %address, %error, "failed to decode gossip message");
@@ -311,24 +311,13 @@ impl Replicator {
             return;
         }
 
-        self.counters.received(read.kind(), message.len());
+        self.counters.received(decoded.kind(), message.len());
         self.addresses.insert(from, address);
         self.mark_alive(from, now);
 
-        match read {
+        match decoded {
             Message::Sync(sync) => self.exchange(from, sync, now),
-            Message::Push(push) => {
-                let before = self.replica.address(from);
-                for (key, text) in push.records {
-                    let value = Value { key: key.into(), text, version: 0, tombstone: false };
-                    let applied = self.replica.take(from, value, now);
-                    self.count(from, from, applied);
-                }
-                self.introduce(from, before);
-                if push.ack != 0 {
-                    self.send(from, Kind::PushAck, &push.ack.to_be_bytes());
-                }
-            }
+            Message::Push(push) => self.receive_push(from, push, now),
             Message::PushAck(number) => {
                 if let Some(leaving) = &mut self.leaving {
                     leaving.confirm(from, number);
@@ -337,6 +326,21 @@ impl Replicator {
             Message::Statements(exchange) => self.compare_statements(from, exchange),
         }
         self.refresh_view(now);
+    }
+
+    /// Stores the records that their writer `from` has pushed, and sends an ack if it requests one.
+    fn receive_push(&mut self, from: NodeId, push: Push, now: Instant) {
+        let old_address = self.replica.address(from);
+        for (key, text) in push.records {
+            let value = Value { key: key.into(), text, version: 0, tombstone: false };
+            let applied = self.replica.take(from, value, now);
+            self.count(from, from, applied);
+        }
+        self.introduce(from, old_address);
+
+        if push.ack != 0 {
+            self.send(from, Kind::PushAck, &push.ack.to_be_bytes());
+        }
     }
 
     /// Returns the time at which to call [`tick`](Self::tick) next.
@@ -471,19 +475,28 @@ impl Replicator {
 
         let is_blocked = blocked.contains(&node);
         let differs = current.members.get(&node).map(Arc::as_ref) != member.as_ref();
-        if differs || is_blocked && member.is_some() {
-            let shown = member.filter(|_| !is_blocked);
-            replace_member(Arc::make_mut(current), &mut self.counters, node, shown);
+        if is_blocked {
+            // Keep a blocked member out of the view, even if its records have not changed.
+            if differs || member.is_some() {
+                replace_member(Arc::make_mut(current), &mut self.counters, node, None);
+            }
+        } else if differs {
+            replace_member(Arc::make_mut(current), &mut self.counters, node, member);
         }
 
-        // Updating `stopped` here is enough, because a peer is dirty whenever it enters or leaves
-        // it.
+        // It is enough to update `stopped` here, because a peer is marked dirty whenever it enters
+        // or leaves that state.
         let is_stopped = is_alive && !self.detector.is_running(node);
         if is_stopped == current.stopped.contains(&node) {
             return differs;
         }
         let stopped = Arc::make_mut(&mut Arc::make_mut(current).stopped);
-        if is_stopped { stopped.insert(node) } else { stopped.remove(&node) }
+        if is_stopped {
+            stopped.insert(node);
+        } else {
+            stopped.remove(&node);
+        }
+        true
     }
 }
 
@@ -505,6 +518,7 @@ impl Replicator {
         self.push_all(node);
     }
 
+    /// Records the peers that have timed out, and pings those that are about to.
     fn check_liveness(&mut self, now: Instant) {
         let detected = self.detector.tick(now);
         self.counters.frozen += u64::from(detected.stalled);
@@ -522,9 +536,9 @@ impl Replicator {
         // Ping unresponsive peers before they time out. After another half interval without a
         // response, send two pings per tick.
         let Timing { gossip_interval, .. } = self.config.timing;
-        let silence = self.config.timing.ping_after();
+        let ping_after = self.config.timing.ping_after();
         let ping = Push { ack: PING, records: Vec::new() }.encode();
-        for silence in [silence, silence + gossip_interval / 2] {
+        for silence in [ping_after, ping_after + gossip_interval / 2] {
             let silent: Vec<_> = self.detector.silent(silence, now).collect();
             let targets: Vec<_> =
                 silent.choose_multiple(&mut self.rng, MAX_PINGS).copied().collect();
@@ -542,17 +556,23 @@ impl Replicator {
         self.effects.extend(suspects.map(|(&node, &address)| Effect::ProbeHost { node, address }));
     }
 
+    /// Forgets the members that have been unreachable for `forget_after`.
     fn forget_expired_members(&mut self, now: Instant) {
         let limit = self.config.timing.forget_after;
-        let silent = |node: &NodeId| self.detector.silence(*node, now).is_some_and(|s| s >= limit);
+        let is_expired =
+            |node: &NodeId| self.detector.silence(*node, now).is_some_and(|s| s >= limit);
         // Keep dead block owners, because nodes that join later need their delegation records.
-        let lends = |node: &NodeId| {
+        let has_delegations = |node: &NodeId| {
             let mut records = self.replica.records(*node);
-            records.any(|(_, record)| matches!(record, Record::Loan(all) if !all.loans.is_empty()))
+            records
+                .any(|(_, record)| matches!(record, Record::Loan(table) if !table.loans.is_empty()))
         };
-        let silent: Vec<_> =
-            self.detector.suspects().filter(|node| silent(node) && !lends(node)).collect();
-        for node in silent {
+        let expired: Vec<_> = self
+            .detector
+            .suspects()
+            .filter(|node| is_expired(node) && !has_delegations(node))
+            .collect();
+        for node in expired {
             // Cannot fail, because the node is suspect.
             let _ = self.forget(now, node);
         }

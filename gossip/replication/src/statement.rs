@@ -90,7 +90,8 @@ pub struct Statements {
     list: MemberList,
     /// The certificate of every issuer that was ever appointed.
     appointed: BTreeMap<NodeId, String>,
-    /// Removals that are void because their signer is, by node. They are not sent to peers.
+    /// Removals that no longer apply because their signer was revoked, by node. They are not sent
+    /// to peers.
     undone: BTreeMap<NodeId, Statement>,
 }
 
@@ -131,8 +132,9 @@ impl Statements {
             // Do not apply it. The current CA has re-signed the statements that should survive.
             return self.add_void(statement, signer);
         }
-        let signed = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
-        if signed.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
+
+        let list_entry = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
+        if list_entry.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
             return Some(false);
         }
 
@@ -140,7 +142,7 @@ impl Statements {
             return None;
         }
 
-        if let Some(signed) = signed {
+        if let Some(signed) = list_entry {
             self.list.insert(signed);
             self.forget_confirmed();
             return Some(true);
@@ -213,6 +215,8 @@ impl Statements {
         }
     }
 
+    /// Returns whether an entry adds nothing: its node has been removed, or the list has the same
+    /// or a later entry from its signer.
     fn is_obsolete(&self, signed: &Signed) -> bool {
         matches!(signed.entry, Entry::Member { node, .. } if self.removed.contains_key(&node))
             || self.list.covers(signed)
@@ -247,18 +251,18 @@ impl Statements {
         statements: &[Statement],
         signer: &dyn Signer,
     ) -> Vec<Statement> {
-        let unwrap = |entry| match entry {
+        let replacement_in = |entry| match entry {
             Entry::Succession { replace } => Some(replace),
             Entry::Member { .. } => None,
         };
-        let received = statements.iter().filter_map(Statement::entry).filter_map(unwrap);
+        let received = statements.iter().filter_map(Statement::entry).filter_map(replacement_in);
         let mut waiting: Vec<_> = received.take(MAX_SUCCESSIONS).collect();
         let mut new = Vec::new();
         if waiting.is_empty() {
             return new;
         }
 
-        waiting.extend(self.list.current().filter_map(|(entry, _)| unwrap(entry.clone())));
+        waiting.extend(self.list.current().filter_map(|(entry, _)| replacement_in(entry.clone())));
         waiting.retain(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));
 
         // One replacement can introduce the signer of another, so repeat until a pass adds none.
@@ -279,9 +283,12 @@ impl Statements {
 
     /// Returns the position of `authority` in the CA rotation chain. Later CAs rank higher.
     fn rank(&self, authority: Option<NodeId>) -> usize {
-        let before =
-            |authority: &Option<NodeId>| Some(self.authorities.get(&(*authority)?)?.before);
-        std::iter::successors(Some(authority), before).take(self.authorities.len() + 1).count()
+        let predecessor = |authority: &Option<NodeId>| {
+            let key = authority.as_ref()?;
+            self.authorities.get(key).map(|successor| successor.before)
+        };
+        // Bound the walk, in case the replacements form a cycle.
+        std::iter::successors(Some(authority), predecessor).take(self.authorities.len() + 1).count()
     }
 
     /// Returns the key ID and certificate of the CA that replaced `authority`, if any.
@@ -382,6 +389,10 @@ impl Statements {
     }
 
     /// Returns the responses to the peer's message `theirs`.
+    ///
+    /// A digest that differs is answered with this node's IDs. A list of IDs is answered with the
+    /// statements that it lacks. If it names unknown decisions, this node also sends its own IDs to
+    /// request them.
     pub(crate) fn answer(&self, theirs: &Exchange) -> Vec<Exchange> {
         match theirs {
             Exchange::Digest { count, sum, list } => {
@@ -442,8 +453,8 @@ pub(crate) enum Exchange {
     /// The IDs of all the sender's decisions. An ID is the first 8 bytes of the SHA-256 of the
     /// statement text and signer.
     Known(Vec<u64>),
-    /// The IDs of the sender's member list entries, which requests the others. Sent only in
-    /// response to a digest that has a `list`.
+    /// The IDs of the sender's member list entries. The receiver responds with the entries that are
+    /// missing. Sent only in response to a digest that has a `list`.
     Listed(Vec<u64>),
     /// Statements that the receiver may be missing.
     Statements(Vec<Statement>),

@@ -91,8 +91,8 @@ impl Value {
     }
 }
 
-/// Returns whether a delta can carry `text` under `key`. An invalid key makes peers reject the whole
-/// message, and a value that exceeds the byte budget blocks the values behind it.
+/// Returns whether a delta can carry `text` under `key`. Any other value must not be stored: an
+/// invalid key makes peers reject the whole message, and an oversized value blocks all later ones.
 pub(crate) fn is_relayable(key: &str, text: &str) -> bool {
     is_key(key.as_bytes()) && key.len() <= MAX_KEY_BYTES && text.len() <= MAX_VALUE_BYTES
 }
@@ -179,6 +179,8 @@ impl Sync {
 struct Writer(Vec<u8>);
 
 impl Writer {
+    /// Writes the message type, followed by the group bit set if the exchange does not cover all
+    /// groups.
     fn step(&mut self, step: u8, groups: Groups) {
         if groups == Groups::ALL {
             self.0.push(step);
@@ -207,6 +209,8 @@ impl Writer {
         }
     }
 
+    /// Writes a delta as a stream of operations, split into uncompressed blocks. Each node has one
+    /// `NODE` operation, a `VALUE` for each record, and a `LAST_VERSION`.
     fn delta(&mut self, delta: &[NodeDelta]) {
         let mut operations = Self(Vec::new());
         for node in delta {
@@ -289,6 +293,8 @@ impl<'a> Reader<'a> {
         Ok(digest)
     }
 
+    /// Reads a delta's stream of operations. `NODE` starts the next node, and the operations after
+    /// it belong to that node.
     fn delta(&mut self) -> Result<Vec<NodeDelta>, SyncError> {
         let unpacked = self.blocks()?;
         let mut operations = Reader(&unpacked);
@@ -318,7 +324,11 @@ impl<'a> Reader<'a> {
                 LAST_VERSION => operations.version()?,
                 _ => return Err(SyncError::Malformed),
             };
-            if version < node.to || operation == VALUE && version == node.to {
+
+            // The versions of values must increase. `LAST_VERSION` may repeat the last of them.
+            let is_in_order =
+                if operation == VALUE { version > node.to } else { version >= node.to };
+            if !is_in_order {
                 return Err(SyncError::Version(version));
             }
             node.to = version;
@@ -344,6 +354,8 @@ impl<'a> Reader<'a> {
         Ok(Value { key, text, version, tombstone })
     }
 
+    /// Reads the blocks up to the `END` marker, and returns their decompressed, concatenated
+    /// content.
     fn blocks(&mut self) -> Result<Vec<u8>, SyncError> {
         let mut unpacked = Vec::new();
         loop {

@@ -26,7 +26,7 @@ pub(crate) fn replace_member(
     }
 }
 
-/// Returns the counters that include `member`, each with the member's share.
+/// Returns the gauges that count `member`, each with the amount that the member adds to it.
 fn shares<'a>(counters: &'a mut Counters, member: &Member) -> [(&'a mut u64, u64); 3] {
     let Counters { alive, suspect, left, unknown_keys, undecodable, .. } = counters;
     let members = match member.liveness {

@@ -45,6 +45,8 @@ impl Identity {
         self.with_authorities(ca.clone(), former)
     }
 
+    /// Returns this identity with `ca` as the current CA and `former` as the other trusted CAs.
+    /// Reloads the issuer, whose signing key depends on them.
     pub(super) fn with_authorities(
         &self,
         ca: Certificate,
@@ -52,7 +54,8 @@ impl Identity {
     ) -> Result<Self, IdentityError> {
         let cluster = self.metadata.cluster;
         let mut issuer = Issuer::load(&self.directory, cluster, &ca, &former, &self.key)?;
-        // Keep the token store, because a second one would miss a change that is being written.
+        // Reuse the open token store, because a newly opened one would miss a change that is still
+        // being written.
         if let Some((new, old)) = issuer.as_mut().zip(self.issuer.as_ref()) {
             new.tokens = Arc::clone(&old.tokens);
         }

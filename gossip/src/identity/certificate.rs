@@ -48,7 +48,7 @@ impl Certificate {
     /// intermediate certificate.
     pub fn from_chain(der: &[u8]) -> Result<Self, InvalidCertificate> {
         let (certificate, rest) = Self::split(der)?;
-        let issuer = (!rest.is_empty()).then(|| Self::from_der(rest)).transpose()?;
+        let issuer = if rest.is_empty() { None } else { Some(Self::from_der(rest)?) };
         Ok(certificate.issued_by(issuer))
     }
 
@@ -62,6 +62,7 @@ impl Certificate {
         Ok(Self::from_der(leaf)?.issued_by(issuer))
     }
 
+    /// Parses the first certificate in `der`, and returns it with the remaining bytes.
     fn split(der: &[u8]) -> Result<(Self, &[u8]), InvalidCertificate> {
         let (rest, parsed) =
             X509Certificate::from_der(der).map_err(|_| InvalidCertificate::Encoding)?;
@@ -104,8 +105,8 @@ impl Certificate {
     /// Returns the key ID by which statements refer to this CA, or `None` for the cluster's
     /// original CA.
     pub fn authority(&self) -> Option<NodeId> {
-        let is_later = self.name().is_some_and(|name| name.contains(ROTATED_CA_MARKER));
-        is_later.then(|| self.public_key.node_id())
+        let is_rotated_in = self.name().is_some_and(|name| name.contains(ROTATED_CA_MARKER));
+        is_rotated_in.then(|| self.public_key.node_id())
     }
 
     pub(super) fn issued_by(self, issuer: Option<Self>) -> Self {
@@ -187,6 +188,8 @@ pub enum Subject {
 }
 
 impl Subject {
+    /// Determines the role from the CA flag and the subject alternative name. Only the cluster CA
+    /// has no such name.
     fn of(certificate: &X509Certificate<'_>) -> Result<Self, InvalidCertificate> {
         let names = certificate
             .subject_alternative_name()

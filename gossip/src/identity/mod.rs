@@ -94,17 +94,14 @@ impl Identity {
     /// file.
     pub fn load(state_dir: &Path) -> Result<Self, IdentityError> {
         let directory = directory_in(state_dir);
-        let metadata = required(&directory, METADATA)
-            .map_err(|error| match error {
-                IdentityError::Absent { .. } if !directory.exists() => {
-                    IdentityError::NotInitialised { state_dir: state_dir.to_owned() }
-                }
-                other => other,
-            })
-            .and_then(|(path, bytes)| {
-                serde_json::from_slice::<Metadata>(&bytes)
-                    .map_err(|e| IdentityError::content(path, &e))
-            })?;
+        let (path, json) = match required(&directory, METADATA) {
+            Err(IdentityError::Absent { .. }) if !directory.exists() => {
+                return Err(IdentityError::NotInitialised { state_dir: state_dir.to_owned() });
+            }
+            other => other?,
+        };
+        let metadata: Metadata =
+            serde_json::from_slice(&json).map_err(|error| IdentityError::content(path, &error))?;
         if metadata.version != VERSION {
             let what =
                 format!("unsupported format version {}, expected {VERSION}", metadata.version);
@@ -212,6 +209,7 @@ impl Identity {
         self.keep_number(MARK, mark)
     }
 
+    /// Reads the number in the file `name`. Returns `None` if the file does not exist.
     fn number<T: std::str::FromStr>(&self, name: &str) -> Result<Option<T>, IdentityError> {
         let path = self.directory.join(name);
         let Some(bytes) = read(&path)? else { return Ok(None) };
@@ -275,6 +273,8 @@ pub struct Issuer {
 }
 
 impl Issuer {
+    /// Loads the cluster CA if this host has its key, and otherwise the node's intermediate CA.
+    /// Returns `None` if the host has neither, and so is not an issuer.
     fn load(
         directory: &Path,
         cluster: ClusterId,
@@ -399,6 +399,7 @@ pub(crate) struct PendingKey {
 }
 
 impl PendingKey {
+    /// Loads the key of an earlier attempt with `token`, or generates and persists a new one.
     pub(crate) fn obtain(state_dir: &Path, token: TokenId) -> Result<Self, IdentityError> {
         create_directory(state_dir)?;
         let path = state_dir.join(format!(".join-{token}.key"));

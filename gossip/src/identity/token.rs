@@ -33,7 +33,8 @@ impl Token {
     pub const MAX_SEEDS: usize = 16;
 
     fn body(&self) -> Vec<u8> {
-        let mut body = Vec::with_capacity(HEAD_BYTES + 19 * self.seeds.len() + CHECKSUM_BYTES);
+        let mut body =
+            Vec::with_capacity(HEAD_BYTES + IPV6_SEED_BYTES * self.seeds.len() + CHECKSUM_BYTES);
         body.extend(self.cluster.as_bytes());
         body.extend(self.authority);
         body.extend(self.id.0);
@@ -107,12 +108,12 @@ impl FromStr for Token {
             return Err(InvalidToken::Truncated { length: text.len() });
         };
 
-        match checksum(body) == *sum {
-            true => Self::from_body(body).ok_or(InvalidToken::Checksum),
-            false if bytes.len() < expected_bytes(&bytes) => {
-                Err(InvalidToken::Truncated { length: text.len() })
-            }
-            false => Err(InvalidToken::Checksum),
+        if checksum(body) == *sum {
+            Self::from_body(body).ok_or(InvalidToken::Checksum)
+        } else if bytes.len() < expected_bytes(&bytes) {
+            Err(InvalidToken::Truncated { length: text.len() })
+        } else {
+            Err(InvalidToken::Checksum)
         }
     }
 }
@@ -253,7 +254,11 @@ impl fmt::Debug for SecretKey {
 
 const PREFIX: &str = "weft1-";
 const CHECKSUM_BYTES: usize = 4;
+/// The size of the cluster ID, CA fingerprint, token ID, secret and seed count.
 const HEAD_BYTES: usize = 16 + 32 + 8 + 32 + 1;
+/// The size of a seed: its IP version, address and port.
+const IPV4_SEED_BYTES: usize = 1 + 4 + 2;
+const IPV6_SEED_BYTES: usize = 1 + 16 + 2;
 
 fn checksum(body: &[u8]) -> [u8; CHECKSUM_BYTES] {
     let digest = Sha256::new().chain_update(PREFIX).chain_update(body).finalize();
@@ -267,8 +272,8 @@ fn expected_bytes(bytes: &[u8]) -> usize {
     let mut end = HEAD_BYTES;
     for _ in 0..count {
         end += match bytes.get(end) {
-            Some(6) => 19,
-            Some(_) | None => 7,
+            Some(6) => IPV6_SEED_BYTES,
+            Some(_) | None => IPV4_SEED_BYTES,
         };
     }
     end + CHECKSUM_BYTES

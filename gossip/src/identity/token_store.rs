@@ -112,6 +112,7 @@ impl TokenStore {
         Ok(())
     }
 
+    /// Applies `edit` and persists the result. Also deletes the tokens that expired over a day ago.
     fn change<T>(
         &self,
         now: OffsetDateTime,
@@ -173,6 +174,8 @@ impl Tokens {
         }
     }
 
+    /// Checks that the token has not expired and has a use left. A node that it has already
+    /// admitted needs no further use.
     fn usable(
         &self,
         id: TokenId,

@@ -64,14 +64,14 @@ impl Context {
 
         // Read the validity before the handshake. A concurrent renewal then makes the recorded
         // expiry too early, never too late.
-        let own = self.own_validity();
+        let own_validity = self.own_validity();
         let connecting = self
             .endpoint
             .connect_with(client.clone(), address, SERVER_NAME)
             .map_err(|error| Failure::new(FailureReason::Unreachable, error.to_string()))?;
         let connection = connecting.await?;
 
-        let link = Link::new(connection, own, self.clock.now());
+        let link = Link::new(connection, own_validity, self.clock.now());
         let link = link.map_err(|refusal| Failure::from(&refusal))?;
         if link.peer.node == self.own {
             let refusal = PeerRefusal::OwnIdentity(self.own);
@@ -150,13 +150,15 @@ async fn serve_incoming(context: Context, incoming: Incoming, permit: OwnedSemap
     }
 }
 
+/// Completes an incoming handshake. Hands a member's connection to the transport once the gate has
+/// admitted it, or serves a join request. The certificate must match the negotiated protocol.
 async fn admit(
     context: &Context,
     incoming: Incoming,
     address: SocketAddr,
     permit: OwnedSemaphorePermit,
 ) -> Result<(), Failure> {
-    let own = context.own_validity();
+    let own_validity = context.own_validity();
     let handshake = async {
         let connecting = match node_behind(address) {
             Some(_) => incoming.accept_with(context.relayed_server.clone())?,
@@ -172,7 +174,7 @@ async fn admit(
     let joining = protocol(&connection).is_some_and(|alpn| alpn == ALPN_JOIN);
     match (certificate.subject(), joining) {
         (Subject::Node { .. }, false) => {
-            let link = Link::new(connection.clone(), own, context.clock.now())
+            let link = Link::new(connection.clone(), own_validity, context.clock.now())
                 .map_err(|refusal| refuse(&connection, &refusal))?;
             let limit = gate_timeout(&link);
             let link = tokio::time::timeout(limit, context.pass(link))

@@ -52,16 +52,19 @@ impl Dialer {
     /// Starts a dial attempt. If the peer `was_silent` on an earlier attempt and
     /// [`MAX_CONCURRENT_REDIALS`] redials are already in progress, postpones the attempt instead.
     pub(super) fn begin(&mut self, address: SocketAddr, was_silent: bool, context: &Context) {
-        let turn = was_silent.then(|| context.redials.clone().try_acquire_owned());
-        let Ok(turn) = turn.transpose() else {
-            self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
-            return;
-        };
+        let mut redial_permit = None;
+        if was_silent {
+            let Ok(permit) = context.redials.clone().try_acquire_owned() else {
+                self.retry_at = Instant::now() + context.timing.dial.mul_f64(rand::random());
+                return;
+            };
+            redial_permit = Some(permit);
+        }
 
         let context = context.clone();
         let abandon = self.abandon.clone();
         self.dial = Some(Box::pin(async move {
-            let _turn = turn;
+            let _permit = redial_permit;
             dial(address, context, abandon).await
         }));
     }
@@ -119,6 +122,8 @@ impl Dialer {
     }
 }
 
+/// Makes one attempt. If the handshake times out, reports that failure and also returns a future
+/// that keeps waiting for the same handshake.
 async fn dial(
     address: SocketAddr,
     context: Context,

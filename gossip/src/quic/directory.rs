@@ -78,7 +78,7 @@ impl Directory {
     ) -> Option<NodeId> {
         let authenticated = self.authenticated.get(&address).map(|(node, _)| *node);
         let claimants = || {
-            let public = self.public.iter().filter(|(_, all)| all.contains(&address));
+            let public = self.public.iter().filter(|(_, addresses)| addresses.contains(&address));
             let advertising = self.claims.get(&address).into_iter().flatten();
             advertising.chain(public.map(|(node, _)| node)).copied()
         };
@@ -93,13 +93,15 @@ impl Directory {
 /// Evicts the oldest entry if `map` is full, so that unknown peers cannot exhaust memory.
 pub(super) fn evict_if_full<K: Copy + Ord, V, T: Ord>(
     map: &mut BTreeMap<K, V>,
-    age: impl Fn(&V) -> T,
+    timestamp: impl Fn(&V) -> T,
 ) {
     if map.len() < MAX_ENTRIES {
         return;
     }
-    let oldest = map.iter().min_by_key(|(_, value)| age(value)).map(|(key, _)| *key);
-    oldest.and_then(|key| map.remove(&key));
+    let oldest = map.iter().min_by_key(|(_, value)| timestamp(value)).map(|(key, _)| *key);
+    if let Some(key) = oldest {
+        map.remove(&key);
+    }
 }
 
 const MAX_ENTRIES: usize = 1024;

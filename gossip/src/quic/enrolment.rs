@@ -139,24 +139,29 @@ impl Enrolment {
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
         let at = Instant::now();
         let view = self.roster.as_ref().map(Roster::view);
-        let published =
-            |node: NodeId| Some(view.as_ref()?.members.get(&node)?.node.as_ref()?.name.clone());
+        let published_name = |node: NodeId| {
+            let member = view.as_ref()?.members.get(&node)?;
+            member.node.as_ref().map(|record| record.name.clone())
+        };
 
         // A reservation ends when it expires, or its holder is removed or publishes another name.
         reserved.retain(|_, reservation| {
             at.duration_since(reservation.at) < RESERVATION
                 && !self.revoked.borrow().contains(&reservation.holder)
-                && published(reservation.holder) == reservation.published
+                && published_name(reservation.holder) == reservation.published
         });
 
         (self.admission.admit)(name, node)?;
-        if published(node).as_ref() == Some(name) {
+        if published_name(node).as_ref() == Some(name) {
             return Ok(());
         }
         if let Some(other) = reserved.get(name).filter(|one| one.holder != node) {
             return Err(format!("node {} is already taking this name", other.holder));
         }
-        reserved.insert(name.clone(), Reservation { holder: node, published: published(node), at });
+        reserved.insert(
+            name.clone(),
+            Reservation { holder: node, published: published_name(node), at },
+        );
         Ok(())
     }
 
@@ -219,22 +224,18 @@ pub(super) async fn serve(
     address: SocketAddr,
 ) {
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(0));
-    let outcome = tokio::time::timeout(REQUEST_TIMEOUT, async {
+    let exchange = tokio::time::timeout(REQUEST_TIMEOUT, async {
         let (mut send, mut receive) = connection.accept_bi().await?;
-        let outcome = decide_join(context, &mut receive, token, key).await;
-        reply(&mut send, context, &outcome).await?;
-        Ok::<_, Failure>(outcome)
+        let decision = decide_join(context, &mut receive, token, key).await;
+        reply(&mut send, context, &decision).await?;
+        decision.map_err(|refusal| Failure::from(&refusal))
     });
 
-    let failure = match outcome.await {
-        Ok(Ok(Ok((name, _)))) => {
-            tracing::info!(node = %key.node_id(), %name, %address, %token, "node joined the cluster");
-            None
-        }
-        Ok(Ok(Err(refusal))) => Some(Failure::from(&refusal)),
-        Ok(Err(failure)) => Some(failure),
-        Err(_) => Some(Failure::timeout(REQUEST_TIMEOUT)),
-    };
+    let outcome = exchange.await.unwrap_or_else(|_| Err(Failure::timeout(REQUEST_TIMEOUT)));
+    if let Ok((name, _)) = &outcome {
+        tracing::info!(node = %key.node_id(), %name, %address, %token, "node joined the cluster");
+    }
+    let failure = outcome.err();
 
     // Wait for the joining node to close first. Closing now could discard the response before it is
     // delivered.
@@ -246,6 +247,8 @@ pub(super) async fn serve(
     }
 }
 
+/// Reads a join request, issues the certificate and adds the node to the member list. Returns the
+/// node's name and certificate.
 async fn decide_join(
     context: &Context,
     receive: &mut RecvStream,

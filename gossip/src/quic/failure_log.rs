@@ -54,6 +54,8 @@ impl FailureLog {
         }
     }
 
+    /// Decides how to log a failure. Each address and reason gets one warning per minute, up to
+    /// `MAX_LINES_PER_MINUTE` warnings in total.
     fn classify(&mut self, ip: IpAddr, reason: FailureReason, now: Instant) -> Line {
         let is_recent = |at: &Instant| now.duration_since(*at) < MINUTE;
         if self.last.get(&(ip, reason)).is_some_and(is_recent) {

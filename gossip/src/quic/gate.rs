@@ -7,7 +7,7 @@
 use std::{sync::Arc, time::Duration};
 
 use time::OffsetDateTime;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::task::TaskTracker;
 use weft_replication::membership::{Credential, Denial, Grounds, Signers};
 
@@ -45,7 +45,7 @@ pub(super) struct Pass {
     pub(super) expires: OffsetDateTime,
     /// The peer's clock minus the local clock. `None` for a `weft/1` peer.
     pub(super) clock_offset: Option<time::Duration>,
-    /// `None` for a `weft/1` peer.
+    /// The run of the peer's transport. `None` for a `weft/1` peer.
     pub(super) instance: Option<Instance>,
 }
 
@@ -75,31 +75,21 @@ impl Gate {
         };
 
         self.roster.attached().await;
-        let before = self.roster.statements();
-        let mut peer = verify(&before);
+        let known_at_start = self.roster.statements();
+        let mut peer = verify(&known_at_start);
 
         // Exchange signed statements first, because they may admit or remove either side.
         let mut clock_offset = None;
         let mut instance = None;
         if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
-            let may_read = self.roster.rules().may_read_statements(&before, &peer);
-            let permit = if may_read {
-                None
-            } else {
-                let permit = self.strangers.clone().try_acquire_owned();
-                let permit = Arc::new(permit.map_err(|_| refused(self.untrusted()))?);
-                // Hold the permit for a minimum time, which limits the rate of such exchanges.
-                let held = permit.clone();
-                tracker.spawn(async move {
-                    tokio::time::sleep(STRANGER_INTERVAL).await;
-                    drop(held);
-                });
-                Some(permit)
-            };
+            let may_read = self.roster.rules().may_read_statements(&known_at_start, &peer);
+            let permit =
+                if may_read { None } else { Some(self.stranger_permit(tracker).map_err(refused)?) };
 
             let now = self.clock.now().unix_timestamp();
             let received =
-                catch_up::exchange(connection, &before, may_read, now, self.instance).await?;
+                catch_up::exchange(connection, &known_at_start, may_read, now, self.instance)
+                    .await?;
             instance = received.instance;
             clock_offset = Some(time::Duration::seconds(received.clock.saturating_sub(now)));
             if !received.statements.is_empty() {
@@ -111,9 +101,10 @@ impl Gate {
             drop(permit);
         }
 
+        // Decide with the statements known now, which may include a new CA.
         self.roster.opened().await;
         let known = self.roster.statements();
-        if !Arc::ptr_eq(&known, &before) {
+        if !Arc::ptr_eq(&known, &known_at_start) {
             peer = verify(&known);
         }
 
@@ -125,6 +116,24 @@ impl Gate {
         Ok(link.with_pass(Pass { signers: peer.signers, expires, clock_offset, instance }))
     }
 
+    /// Takes a permit for an exchange with a peer that this node cannot verify yet. Refuses the
+    /// peer if none is free.
+    fn stranger_permit(
+        &self,
+        tracker: &TaskTracker,
+    ) -> Result<Arc<OwnedSemaphorePermit>, PeerRefusal> {
+        let permit = self.strangers.clone().try_acquire_owned().map_err(|_| self.untrusted())?;
+        let permit = Arc::new(permit);
+
+        // Hold the permit for a minimum time, which limits the rate of such exchanges.
+        let held = permit.clone();
+        tracker.spawn(async move {
+            tokio::time::sleep(STRANGER_INTERVAL).await;
+            drop(held);
+        });
+        Ok(permit)
+    }
+
     /// Returns the reason to close `link` if its peer is no longer a member.
     pub(super) fn review(&self, link: &Link, now: OffsetDateTime) -> Option<PeerRefusal> {
         let pass = link.pass?;
@@ -134,6 +143,9 @@ impl Gate {
         Some(self.refusal(denial, link, pass.clock_offset))
     }
 
+    /// Converts a denial into the reason that is sent to the peer. An expired certificate is
+    /// reported as a clock problem if the clocks differ by more than `BACKDATING`, or if it is not
+    /// valid yet.
     fn refusal(&self, denial: Denial, link: &Link, offset: Option<time::Duration>) -> PeerRefusal {
         let node = link.peer.node;
         let validity = link.peer.validity;

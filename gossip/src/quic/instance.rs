@@ -17,8 +17,9 @@ impl Instance {
         Self(rand::random())
     }
 
-    /// Starts the initial destination connection ID of each dial with this instance. The other 12
-    /// bytes are unpredictable, as RFC 9000 §7.2 requires.
+    /// Prefixes the initial destination connection ID of each dial with this instance's number, so
+    /// that the agent can recognise its own dials. The other 12 bytes are unpredictable, as RFC
+    /// 9000 §7.2 requires.
     pub(super) fn mark(self, mut client: ClientConfig) -> ClientConfig {
         client.initial_dst_cid_provider(Arc::new(move || {
             let random: [u8; 12] = rand::random();

@@ -76,9 +76,9 @@ impl Join {
                     return Ok(identity);
                 }
                 Some((seed, Err(failure))) => {
-                    let settled = is_final(failure.reason);
+                    let should_stop = is_final(failure.reason);
                     attempts.push(Attempt { seed, failure });
-                    if settled {
+                    if should_stop {
                         break;
                     }
                 }
@@ -112,7 +112,9 @@ impl Join {
         let response =
             tokio::time::timeout(limit, self.request_certificate(&endpoint, seed, pending)).await;
         let outcome = match response {
-            Ok(Ok(admitted)) => self.accept(admitted, seed, pending),
+            Ok(Ok(admitted)) => {
+                self.accept(admitted, seed, pending).map_err(|refusal| Failure::from(&refusal))
+            }
             Ok(Err(failure)) if failure.reason == FailureReason::Timeout => {
                 Err(Failure::timeout(begun.elapsed()))
             }
@@ -155,40 +157,40 @@ impl Join {
         admitted: Admitted,
         seed: SocketAddr,
         pending: &PendingKey,
-    ) -> Result<Membership, Failure> {
-        let checked = || -> Result<Membership, PeerRefusal> {
-            let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
-            let ca = &authorities[0];
-            let certificate = Certificate::from_pem(admitted.certificate.as_bytes())?;
+    ) -> Result<Membership, PeerRefusal> {
+        let authorities = Certificate::all_from_pem(admitted.authority.as_bytes())?;
+        let ca = &authorities[0];
+        let certificate = Certificate::from_pem(admitted.certificate.as_bytes())?;
 
-            let trust = TokenTrust { token: self.token.clone(), now: self.now };
-            if !trust.accepts(ca) {
-                return Err(PeerRefusal::WrongAuthority { ours: self.token.authority });
-            }
-            let node = Anchor::new([ca]).verify(self.token.cluster, &certificate, self.now)?;
-            let own = pending.key.public_key().node_id();
-            if node != own {
-                return Err(PeerRefusal::ForeignKey { claimed: node, actual: own });
-            }
+        let trust = TokenTrust { token: self.token.clone(), now: self.now };
+        if !trust.accepts(ca) {
+            return Err(PeerRefusal::WrongAuthority { ours: self.token.authority });
+        }
+        let node = Anchor::new([ca]).verify(self.token.cluster, &certificate, self.now)?;
+        let own = pending.key.public_key().node_id();
+        if node != own {
+            return Err(PeerRefusal::ForeignKey { claimed: node, actual: own });
+        }
 
-            let mut seeds = admitted.seeds.clone();
-            // Keep only the seed that worked. The token may list several addresses of the issuer, and
-            // version 0.1 would mistake connections to two of them for a cloned identity.
-            if !seeds.contains(&seed) {
-                seeds.push(seed);
-            }
-            Ok(Membership {
-                cluster: self.token.cluster,
-                name: self.name.clone(),
-                key: pending.key.clone(),
-                certificate,
-                authorities,
-                seeds,
-            })
-        };
-        checked().map_err(|refusal| Failure::from(&refusal))
+        let mut seeds = admitted.seeds;
+        // Of the token's seeds, add only the one that worked. The token may list several
+        // addresses of the issuer, and version 0.1 would mistake connections to two of them for
+        // a cloned identity.
+        if !seeds.contains(&seed) {
+            seeds.push(seed);
+        }
+        Ok(Membership {
+            cluster: self.token.cluster,
+            name: self.name.clone(),
+            key: pending.key.clone(),
+            certificate,
+            authorities,
+            seeds,
+        })
     }
 
+    /// Opens a QUIC endpoint from which `seed` can be reached. A wildcard bind address is switched
+    /// to the seed's address family.
     fn endpoint(&self, seed: SocketAddr, pending: &PendingKey) -> std::io::Result<Endpoint> {
         let bind = match (self.bind, seed) {
             (SocketAddr::V4(v4), SocketAddr::V6(_)) if v4.ip().is_unspecified() => {

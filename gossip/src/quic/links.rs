@@ -55,7 +55,7 @@ impl Links {
     /// node dials again only to replace a connection or after losing it. If both ends dialled
     /// simultaneously, both keep the connection dialled by the lower node ID.
     pub(super) fn preferred(&self) -> Option<&Link> {
-        self.used().map(|held| &held.link)
+        self.preferred_entry().map(|held| &held.link)
     }
 
     /// Returns all connections, starting with the preferred connection.
@@ -68,7 +68,7 @@ impl Links {
     /// Returns the time at which to replace the preferred connection, or `None` if the peer dialled
     /// that connection.
     pub(super) fn renew_at(&self) -> Option<Instant> {
-        self.used().filter(|held| held.link.dialled).map(|held| held.renew_at)
+        self.preferred_entry().filter(|held| held.link.dialled).map(|held| held.renew_at)
     }
 
     pub(super) fn next_close(&self) -> Option<Instant> {
@@ -85,7 +85,7 @@ impl Links {
         }
     }
 
-    fn used(&self) -> Option<&LinkEntry> {
+    fn preferred_entry(&self) -> Option<&LinkEntry> {
         let rank = |held: &LinkEntry| LinkRank::of(&held.link, self.own);
         self.held
             .iter()
@@ -95,14 +95,14 @@ impl Links {
     /// Schedules superseded connections to close after a grace period for in-flight data.
     fn settle(&mut self, timing: &Timing) {
         let now = Instant::now();
-        let used = self.preferred().map(Link::id);
+        let preferred = self.preferred().map(Link::id);
         for held in &mut self.held {
-            if Some(held.link.id()) == used {
+            if Some(held.link.id()) == preferred {
                 held.close_at = None;
                 continue;
             }
-            // No data path traffic can have been encrypted with the keys of such a new connection,
-            // so a short grace period is enough.
+            // Give a very young connection only a short grace period, because the data path cannot
+            // have used its keys yet.
             let young = now.duration_since(held.link.since) < SIMULTANEOUS_DIAL_WINDOW;
             let wait = if young { timing.linger } else { timing.overlap };
             // The dialling side closes first, because it knows when both ends have the replacement.
@@ -133,9 +133,10 @@ impl LinkRank {
         if self.relayed != newer.relayed {
             return self.relayed;
         }
-        let crossed = self.dialler != newer.dialler
+        let is_simultaneous = self.dialler != newer.dialler
             && newer.since.duration_since(self.since) < SIMULTANEOUS_DIAL_WINDOW;
-        !crossed || newer.dialler < newer.acceptor
+        let is_dialled_by_lower_id = newer.dialler < newer.acceptor;
+        !is_simultaneous || is_dialled_by_lower_id
     }
 }
 

@@ -144,6 +144,8 @@ impl QuicCarrier {
         Self::start(config, Some(roster), Some(socket))
     }
 
+    /// Opens the QUIC endpoint, and spawns the router and the acceptor. Binds `config.bind` unless
+    /// `socket` is given. Without a `roster`, every peer needs a valid certificate.
     pub(crate) fn start(
         config: QuicConfig,
         roster: Option<Roster>,
@@ -162,9 +164,9 @@ impl QuicCarrier {
             timing,
         } = config;
 
-        let own_identity = watch::Sender::new(identity.clone());
+        let identity_sender = watch::Sender::new(identity.clone());
         let trust = Trust::new(
-            own_identity.subscribe(),
+            identity_sender.subscribe(),
             clock.clone(),
             revoked.clone(),
             dismissed,
@@ -179,19 +181,20 @@ impl QuicCarrier {
             Some(_) => &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER],
             None => &[tls::ALPN_MEMBER],
         };
-        let server = |transport| tls::server_config(trust.clone(), present(), protocols, transport);
+        let server_config =
+            |transport| tls::server_config(trust.clone(), present(), protocols, transport);
         let verifier = Arc::new(trust.clone());
         let instance = Instance::random();
-        let client = |transport| {
+        let client_config = |transport| {
             instance.mark(tls::client_config(verifier.clone(), present(), protocols, transport))
         };
 
         let has_relay = relay.is_some();
-        let direct = server(tls::direct(&timing));
+        let direct_server = server_config(tls::direct(&timing));
         let endpoint_config = tls::endpoint_config(identity.key());
         let endpoint = socket
             .map_or_else(|| UdpSocket::bind(bind), Ok)
-            .and_then(|socket| open_endpoint(endpoint_config, Some(direct), socket, relay))
+            .and_then(|socket| open_endpoint(endpoint_config, Some(direct_server), socket, relay))
             .map_err(|source| BindError { bind, source })?;
         let local = endpoint.local_addr().map_err(|source| BindError { bind, source })?;
 
@@ -203,16 +206,22 @@ impl QuicCarrier {
         let (public, public_updates) = watch::channel(BTreeMap::new());
         let (kept, to_keep) = watch::channel(BTreeSet::new());
 
+        let gate = roster
+            .clone()
+            .map(|roster| Gate::new(roster, identity_sender.subscribe(), clock.clone(), instance));
+        let enrolment = admission.map(|admission| {
+            let updates = identity_sender.subscribe();
+            Arc::new(Enrolment::new(updates, revoked.clone(), roster.clone(), admission))
+        });
+
         // The tasks share `context`, and the carrier and the router hold opposite ends of the
         // channels.
-        let own = identity.node();
-        let identity = own_identity;
         let context = Context {
-            own,
+            own: identity.node(),
             instance,
-            client: client(tls::direct(&timing)),
-            relayed_client: client(tls::relayed(&timing)),
-            relayed_server: Arc::new(server(tls::relayed(&timing))),
+            client: client_config(tls::direct(&timing)),
+            relayed_client: client_config(tls::relayed(&timing)),
+            relayed_server: Arc::new(server_config(tls::relayed(&timing))),
             has_relay,
             redials: Arc::new(Semaphore::new(dialer::MAX_CONCURRENT_REDIALS)),
             endpoint: endpoint.clone(),
@@ -221,21 +230,15 @@ impl QuicCarrier {
             totals: Arc::default(),
             timing,
             clock: clock.clone(),
-            identity: identity.subscribe(),
+            identity: identity_sender.subscribe(),
             local: Own {
-                identity: identity.clone(),
+                identity: identity_sender.clone(),
                 presented: presented.clone(),
                 changing: Arc::default(),
             },
-            gate: roster
-                .clone()
-                .map(|roster| Gate::new(roster, identity.subscribe(), clock.clone(), instance)),
+            gate,
             read,
-            enrolment: admission
-                .map(|admission| {
-                    Enrolment::new(identity.subscribe(), revoked.clone(), roster.clone(), admission)
-                })
-                .map(Arc::new),
+            enrolment,
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
         };
@@ -391,24 +394,25 @@ impl QuicCarrier {
         self.own.identity.borrow().clone()
     }
 
-    /// Persists a renewed node certificate and uses it for all new connections. Blocks.
+    /// Persists a renewed node certificate and uses it for all new connections. Blocks on disk I/O.
     pub fn present(&self, certificate: Certificate) -> Result<(), IdentityError> {
         self.own.change(|own| own.renewed(certificate))
     }
 
     /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
-    /// Blocks.
+    /// Blocks on disk I/O.
     pub fn appoint(&self, certificate: Option<&Certificate>) -> Result<(), IdentityError> {
         self.own.change(|own| own.appointed(certificate))
     }
 
     /// Makes `authority` the current cluster CA. Previous CAs stay trusted until [`Self::settle`]
-    /// is called. Blocks.
+    /// is called. Blocks on disk I/O.
     pub fn succeed(&self, authority: Certificate) -> Result<(), IdentityError> {
         self.own.change(|own| own.succeeded(authority))
     }
 
-    /// Completes a CA rotation by removing all previous CAs from the trust store. Blocks.
+    /// Completes a CA rotation by removing all previous CAs from the trust store. Blocks on disk
+    /// I/O.
     pub fn settle(&self) -> Result<(), IdentityError> {
         self.own.change(Identity::settled)
     }

@@ -51,7 +51,8 @@ pub(super) struct Peer {
     pub(super) addresses: Vec<SocketAddr>,
     /// The peer's public addresses, which are dialled after `addresses`.
     pub(super) public: Vec<SocketAddr>,
-    /// The last connection to a public address for which the advertised address was tried instead.
+    /// The ID of the last connection to a public address that prompted a dial to the advertised
+    /// address. Each connection prompts only one.
     upgraded: Option<usize>,
     /// Round-robin index of the next address to dial.
     turn: usize,
@@ -62,6 +63,7 @@ pub(super) struct Peer {
     /// probed to detect a cloned identity.
     probing: FuturesUnordered<BoxFuture<'static, (Link, Option<SocketAddr>)>>,
     expected: Option<PendingAck>,
+    /// Sends in progress on streams. Each yields its message again if the connection was lost.
     writers: FuturesUnordered<BoxFuture<'static, Option<Bytes>>>,
     direct: Dialer,
     relay: Dialer,
@@ -193,16 +195,22 @@ impl Peer {
         }
     }
 
-    /// Returns an existing direct connection to the same node at a different IP address, unless both
-    /// lead to the same running agent. If that connection still responds, two hosts share one
-    /// identity, because a host that moved would have left its old address.
+    /// Returns an existing direct connection to the same node that may lead to another host: it has
+    /// a different IP address, and is not known to reach the same running agent.
+    ///
+    /// If that connection still responds, two hosts share one identity, because a host that moved
+    /// would have left its old address.
     fn at_other_host(&self, link: &Link) -> Option<Link> {
+        if link.relayed {
+            return None;
+        }
+
         let instance = |link: &Link| link.pass?.instance;
         let is_other = |other: &&Link| {
             let is_same_agent = instance(link).is_some() && instance(link) == instance(other);
             other.address.ip() != link.address.ip() && !is_same_agent
         };
-        let direct = self.links.iter().filter(|other| !other.relayed && !link.relayed);
+        let direct = self.links.iter().filter(|other| !other.relayed);
         direct.filter(is_other).last().cloned()
     }
 
@@ -290,27 +298,36 @@ impl Peer {
     fn upgradable(&self) -> Option<usize> {
         let link = self.links.preferred()?;
         let is_public = link.dialled && self.public.contains(&link.address);
-        let has_other = self.addresses.first() != Some(&link.address);
-        Some(link.id()).filter(|id| is_public && has_other && self.upgraded != Some(*id))
+        let is_advertised = self.addresses.first() == Some(&link.address);
+        let was_tried = self.upgraded == Some(link.id());
+        (is_public && !is_advertised && !was_tried).then_some(link.id())
     }
 
     /// Returns the time of the next direct dial attempt, if one is needed.
     fn direct_due(&self) -> Option<Instant> {
-        let free = self.direct.free_at().filter(|_| !self.addresses.is_empty())?;
+        if self.addresses.is_empty() {
+            return None;
+        }
+
+        let earliest = self.direct.free_at()?;
         match self.links.preferred() {
-            None => self.is_wanted().then_some(free),
-            Some(link) if link.relayed || self.upgradable().is_some() => Some(free),
-            Some(_) => self.links.renew_at().map(|at| at.max(free)),
+            None => self.is_wanted().then_some(earliest),
+            Some(link) if link.relayed || self.upgradable().is_some() => Some(earliest),
+            Some(_) => self.links.renew_at().map(|at| at.max(earliest)),
         }
     }
 
     /// Returns the node and time of the next dial attempt over the relay path, if one is needed.
     fn relay_due(&self) -> Option<(NodeId, Instant)> {
         let Target::Node(node) = self.target else { return None };
-        let free = self.relay.free_at().filter(|_| self.context.has_relay)?;
+        if !self.context.has_relay {
+            return None;
+        }
+
+        let earliest = self.relay.free_at()?;
         let due = match self.links.preferred() {
-            None if self.is_wanted() && self.unanswered >= RELAY_AFTER_FAILURES => Some(free),
-            Some(link) if link.relayed => self.links.renew_at().map(|at| at.max(free)),
+            None if self.is_wanted() && self.unanswered >= RELAY_AFTER_FAILURES => Some(earliest),
+            Some(link) if link.relayed => self.links.renew_at().map(|at| at.max(earliest)),
             None | Some(_) => None,
         };
         due.map(|at| (node, at))
@@ -365,6 +382,8 @@ impl Peer {
         self.meter.not_sent(excess);
     }
 
+    /// Handles the result of a direct dial. A connection to the expected node is adopted, and any
+    /// other goes to the router. After a failure, backs off and moves on to the next address.
     async fn dialled(&mut self, address: SocketAddr, outcome: Result<Link, Failure>) {
         let failure = match (outcome, self.target) {
             (Ok(link), Target::Node(node)) if link.peer.node == node => {
@@ -383,7 +402,8 @@ impl Peer {
             (Err(failure), _) => failure,
         };
 
-        // Another cluster counts as no answer, because a local host may have the peer's private address.
+        // Count a response from another cluster as no response, because an unrelated host on the
+        // local network may have the peer's private address.
         if matches!(
             failure.reason,
             FailureReason::Timeout | FailureReason::Unreachable | FailureReason::WrongCluster
@@ -411,15 +431,20 @@ impl Peer {
         }
     }
 
+    /// Returns the longest delay before the next dial after `failure`.
     fn max_backoff(&self, failure: &Failure) -> Duration {
         let timing = &self.context.timing;
-        match (failure.reason.is_lasting(), self.links.is_empty()) {
-            (true, _) => timing.retry_refused,
-            (false, true) => timing.retry,
-            (false, false) => timing.retry_direct,
+        if failure.reason.is_lasting() {
+            timing.retry_refused
+        } else if self.links.is_empty() {
+            timing.retry
+        } else {
+            timing.retry_direct
         }
     }
 
+    /// Starts using a new connection: spawns its reader, stops the slow dials that it makes
+    /// unnecessary, and schedules its replacement.
     async fn adopt(&mut self, link: Link) {
         for other in self.links.iter() {
             let other = other.clone();
@@ -448,6 +473,8 @@ impl Peer {
         self.publish().await;
     }
 
+    /// Removes the closed connection `id`, reports a lasting failure, and sets the backoff for the
+    /// next dial.
     async fn forget(&mut self, id: usize, error: ConnectionError) {
         let Some(link) = self.links.remove(id, &self.context.timing) else { return };
         // Reconnect after a timeout or a peer restart, but not after a deliberate close.
@@ -542,7 +569,10 @@ impl Peer {
 
         let connected = !self.links.is_empty();
         let sent = async {
-            while connected && !(self.queue.is_empty() && self.writers.is_empty()) {
+            if !connected {
+                return;
+            }
+            while !self.queue.is_empty() || !self.writers.is_empty() {
                 self.pump();
                 if let Some(Some(unsent)) = self.writers.next().await {
                     // The connection was lost, and no redial happens during shutdown.

@@ -113,6 +113,7 @@ impl QuicCarrier {
         }
     }
 
+    /// Waits for a session with `node`, dialling `address` if there is none.
     async fn connected(&self, node: NodeId, address: std::net::SocketAddr) -> Session {
         let mut changes = self.changes();
         if self.session(node).is_none() {

@@ -28,7 +28,8 @@ pub(crate) enum PeerRefusal {
         validity: Validity,
         now: OffsetDateTime,
     },
-    /// The certificate has expired, and its key is not listed or expiry `is_strict`.
+    /// The certificate has expired. Either its key is not on the member list, or `strict_expiry` is
+    /// set, as `is_strict` reports.
     Expired {
         holder: NodeId,
         until: OffsetDateTime,
@@ -242,7 +243,7 @@ reasons! {
     Closed = "closed",
     /// Any other QUIC, TLS or request error.
     Protocol = "protocol",
-    /// The certificate has expired, and the member list does not make up for that.
+    /// The certificate has expired, and either the node is not listed or `strict_expiry` is set.
     Expired = "expired",
     /// One end has blocked the other.
     Blocked = "blocked",
@@ -314,8 +315,10 @@ impl Failure {
     /// Returns the address of the host that already uses this node's identity, if the peer rejected
     /// the connection for that reason.
     pub fn copied_from(&self) -> Option<SocketAddr> {
-        let text =
-            self.text.strip_prefix(BY_PEER).filter(|_| self.reason == FailureReason::Copied)?;
+        if self.reason != FailureReason::Copied {
+            return None;
+        }
+        let text = self.text.strip_prefix(BY_PEER)?;
         let (_, rest) = text.split_once(OTHER_HOST)?;
         rest.split(' ').next()?.parse().ok()
     }

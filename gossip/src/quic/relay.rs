@@ -86,6 +86,8 @@ impl RelaySocket {
         }
     }
 
+    /// Fills `bufs` with relayed datagrams, each from the virtual address of its sender. Drops a
+    /// datagram that does not fit into its buffer.
     fn poll_relay(
         &self,
         cx: &mut Context<'_>,
@@ -106,6 +108,7 @@ impl RelaySocket {
         if count == 0 { Poll::Pending } else { Poll::Ready(Ok(count)) }
     }
 
+    /// Receives from the UDP socket, and converts IPv4 sources to IPv4-mapped addresses.
     fn poll_real(
         &self,
         cx: &mut Context<'_>,

@@ -36,7 +36,7 @@ pub(super) struct Own {
 }
 
 impl Own {
-    /// Replaces the identity with the one that `persist` writes to disk. Blocks.
+    /// Replaces the identity with the one that `persist` writes to disk. Blocks on disk I/O.
     pub(super) fn change(
         &self,
         persist: impl FnOnce(&Identity) -> Result<Identity, IdentityError>,
@@ -52,7 +52,7 @@ impl Own {
 
 impl QuicCarrier {
     /// Persists a new name for this node, with the `certificate` that an issuer signed for it.
-    /// Blocks.
+    /// Blocks on disk I/O.
     pub fn rename(&self, name: Label, certificate: Certificate) -> Result<(), IdentityError> {
         self.own.change(|own| own.renamed(name, certificate))
     }
@@ -98,6 +98,8 @@ pub(super) async fn serve(context: &Context, pem: &str) -> Response {
     renamed.map_or_else(|refusal| Response::refused(&refusal), |()| Response::Told(String::new()))
 }
 
+/// Checks that `pem` is a valid certificate for this node's key, and no older than the current one.
+/// Returns the new name with the certificate.
 fn verify(
     identity: &Identity,
     known: &Statements,

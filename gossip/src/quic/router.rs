@@ -173,6 +173,7 @@ impl Router {
                 }
 
                 self.edit(|view| {
+                    // A direct connection clears the failures of all the peer's addresses.
                     if links.iter().any(|link| !link.relayed) {
                         addresses.iter().for_each(|address| drop(view.last.remove(address)));
                     }
@@ -215,13 +216,15 @@ impl Router {
 
         // Without a connection or an advertised address, the caller's address is the only one to
         // dial.
-        let is_lost = !connected(node) && self.directory.claim(node).is_none();
-        if is_lost && node_behind(address).is_none() {
+        let has_no_address = !connected(node) && self.directory.claim(node).is_none();
+        if has_no_address && node_behind(address).is_none() {
             self.command(Target::Node(node), Command::Introduce(address));
         }
         self.command(Target::Node(node), Command::Send(message));
     }
 
+    /// Passes `command` to the task for `target`, and starts that task if necessary. The command is
+    /// dropped if the channel is full.
     fn command(&mut self, target: Target, command: Command) {
         if self.peers.get(&target).is_none_or(|running| running.commands.is_closed()) {
             let running = self.start(target);
@@ -322,13 +325,14 @@ impl Router {
         }
     }
 
+    /// Counts `failure` and stores it as the last one for `address`.
     fn record_failure(&self, address: SocketAddr, failure: Failure) {
         let at = self.context.clock.now();
         self.edit(|view| {
             *view.failures.entry(failure.reason).or_default() += 1;
 
-            // Keep the report of a clone. The clone exits once it is refused, and the errors of its
-            // aborted connections would otherwise replace that report.
+            // Keep a recent report of a cloned identity. The clone exits once it is refused, and
+            // the errors of its aborted connections would otherwise replace that report.
             let is_aborted =
                 [FailureReason::Closed, FailureReason::Protocol].contains(&failure.reason);
             let is_clone = |last: &LastFailure| {

@@ -99,12 +99,15 @@ impl Trust {
     /// certificate, so that a suspected clone must first prove in the handshake that it holds the
     /// key.
     fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, PeerRefusal> {
+        // With a roster, leave the signature and the expiry to the gate, which first exchanges
+        // statements with the peer.
         if let Some(roster) = &self.roster {
             let node = claimed_node(self.cluster, certificate)?;
             self.refuse_revoked(node)?;
             let is_blocked = roster.rules().blocked.contains(&node);
             return if is_blocked { Err(PeerRefusal::Blocked(node)) } else { Ok(node) };
         }
+
         let anchor = Anchor::new(self.identity.borrow().authorities());
         let node = anchor.verify(self.cluster, certificate, self.clock.now())?;
         refuse_dismissed(certificate, node, &self.dismissed.borrow())?;
@@ -152,6 +155,8 @@ pub(super) struct TokenTrust {
 }
 
 impl TokenTrust {
+    /// Verifies the issuer's certificate against the CA that the token pins, which must be among
+    /// `others`.
     fn verify(
         &self,
         leaf: &CertificateDer<'_>,
@@ -283,7 +288,7 @@ pub fn credential(
     }
 }
 
-/// Maximum number of CA replacements to follow, which ends a cycle of them.
+/// Maximum number of CA replacements to follow. The limit also stops a cycle of replacements.
 const MAX_SUCCESSORS: usize = 64;
 
 /// Returns whether `certificate` chains to the current cluster CA, as opposed to a previous CA.

@@ -31,12 +31,13 @@ pub fn verify_checksum(json: &[u8]) -> Result<(), serde_json::Error> {
 
     let json = json.trim_ascii_end();
     let (covered, stored) = json.split_at(json.len().saturating_sub(trailer(b"").len()));
-    if stored == trailer(covered).as_bytes()
-        || serde_json::from_slice::<Object>(json)?.checksum.is_none()
-    {
-        Ok(())
-    } else {
-        Err(serde_json::Error::custom("its content does not match its checksum"))
+    if stored == trailer(covered).as_bytes() {
+        return Ok(());
+    }
+
+    match serde_json::from_slice::<Object>(json)?.checksum {
+        None => Ok(()),
+        Some(_) => Err(serde_json::Error::custom("its content does not match its checksum")),
     }
 }
 

@@ -61,6 +61,7 @@ impl Format {
 struct Queue<T> {
     /// The last value that was queued, unless its write failed.
     latest: Option<Arc<T>>,
+    /// Whether `latest` is still waiting to be written.
     is_due: bool,
 }
 
@@ -76,8 +77,8 @@ impl<T> StateFile<T> {
         Self { format: Format::Versioned(version), ..self }
     }
 
-    /// Leaves it to the kernel to flush the writes in batches. The file survives a crash of the
-    /// agent, but a power cut can leave it outdated, empty or missing.
+    /// Skips the fsync after each write, so that the kernel flushes writes in batches. The file
+    /// survives a crash of the agent, but a power cut can leave it outdated, empty or missing.
     pub fn unsynced(self) -> Self {
         Self { is_synced: false, ..self }
     }
@@ -122,7 +123,7 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
     }
 
     /// Replaces the file's content, as [`write_atomic`] does unless the file is
-    /// [`unsynced`](Self::unsynced). Blocks.
+    /// [`unsynced`](Self::unsynced). Blocks on disk I/O.
     pub fn write(&self, value: &T) -> Result<(), FileError> {
         let json = serde_json::to_string(value).expect("stored values serialise to JSON");
         let write = if self.is_synced { write_atomic } else { write_unsynced };
@@ -151,6 +152,7 @@ impl<T: Storable> StateFile<T> {
         off_worker(move || self.write_queued()).await;
     }
 
+    /// Writes the latest queued value, unless another call has already taken it.
     fn write_queued(&self) {
         let _writing = lock(&self.writing);
         let value = {

@@ -10,7 +10,8 @@ pub async fn off_worker<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'st
     *result.downcast().expect("the work returns an `R`")
 }
 
-/// Takes boxed work, because tokio's code for a task is compiled again for each type.
+/// Runs `work` on the blocking pool, and propagates its panic. The work is boxed so that tokio's
+/// task code is compiled only once, instead of for each closure type.
 async fn run_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,

@@ -46,7 +46,8 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
     let mut ranked: Vec<(String, String)> = labels.into_iter().collect();
     ranked.sort_by_key(|label| {
         let is_interpreted = INTERPRETED.iter().any(|prefix| label.0.starts_with(prefix));
-        (!is_interpreted && !selected.contains(label), size(label))
+        let is_expendable = !is_interpreted && !selected.contains(label);
+        (is_expendable, size(label))
     });
 
     // Reserve space for the digests, then keep each label that still fits.
@@ -71,7 +72,8 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
     kept
 }
 
-/// Lists the digests of `labels`, or of the `selected` labels if there are more than `limit`.
+/// Encodes `labels` as a list of digests. If there are more than `limit` labels, the list only
+/// states for each `selected` label whether it is present.
 pub(super) fn list<'a>(
     labels: &BTreeSet<(String, String)>,
     selected: impl Iterator<Item = &'a (String, String)>,
@@ -89,7 +91,8 @@ pub(super) fn list<'a>(
     entries.join(",")
 }
 
-/// Tests whether a [`list`] has a label.
+/// Looks up a label in a digest [`list`]. The result is `Unknown` if the list is partial and does
+/// not mention the label.
 pub(super) fn has_label(list: Option<&String>, key: &str, value: &str) -> Match {
     let Some(list) = list else { return Match::No };
     let digest = digest(key, value);

@@ -1,8 +1,8 @@
 //! The names and labels of the containers that share another container's network namespace.
 //!
-//! Their packets cannot be told from those of the namespace's owner. A selector that matches one of
-//! them therefore matches the endpoint possibly, but never certainly: deny policies apply to the whole
-//! group, and allow policies depend on the owner alone.
+//! Their packets cannot be distinguished from those of the namespace's owner. A selector that
+//! matches only a sharing container therefore yields `Match::Unknown`. As a result, deny policies
+//! apply to the whole group, and allow policies depend on the owner alone.
 
 use std::collections::BTreeSet;
 
@@ -46,16 +46,19 @@ impl SharedIdentity {
         labels.contains_key(NAMES)
     }
 
-    /// Returns whether the marks cover only the labels that policies selected at the time.
+    /// Returns whether the digests cover only the labels that policies selected when `mark` was
+    /// called.
     pub fn is_partial(labels: &Labels) -> bool {
         labels.get(LABELS).is_some_and(|list| list.ends_with(omitted::OTHERS_UNKNOWN))
     }
 }
 
+/// Returns `Unknown` if a sharing container may be named `name`, and otherwise `No`.
 pub(super) fn is_named(labels: &Labels, name: &Label) -> Match {
     omitted::has_label(labels.get(NAMES), NAMES, name.as_str()).and(Match::Unknown)
 }
 
+/// Returns `Unknown` if a sharing container may have the label, and otherwise `No`.
 pub(super) fn has_label(labels: &Labels, key: &str, value: &str) -> Match {
     omitted::has_label(labels.get(LABELS), key, value).and(Match::Unknown)
 }

@@ -1,4 +1,4 @@
-//! Whether Docker on every host has a network, and whether weft is its gateway there.
+//! Whether every agent also creates a network in Docker, and whether weft is its gateway there.
 //!
 //! A new network states this in its labels, which release 0.2.0 also applies. Labels are immutable,
 //! so an existing network gets a setting instead. The API reports the setting as the same labels.
@@ -23,7 +23,7 @@ pub enum DockerMode {
 impl DockerMode {
     /// The label of a network that every agent creates in Docker.
     pub const SYNCED_LABEL: &str = "weft.docker";
-    /// The label of such a network if weft is its gateway.
+    /// The additional label of a Docker network whose gateway is weft.
     pub const GATEWAY_LABEL: &str = "weft.docker.gateway";
 
     /// Returns the mode that `--docker` selects: weft's gateway, unless the network is internal and
@@ -32,9 +32,13 @@ impl DockerMode {
         if is_internal { Self::Plain } else { Self::Gateway }
     }
 
-    /// Returns the mode that a network's labels state.
+    /// Reads the mode from a network's labels. Returns `None` if agents do not create the network
+    /// in Docker.
     pub fn of(labels: &Labels) -> Option<Self> {
-        labels.get(Self::SYNCED_LABEL).filter(|value| *value == "true")?;
+        let is_synced = labels.get(Self::SYNCED_LABEL).is_some_and(|value| value == "true");
+        if !is_synced {
+            return None;
+        }
         Some(if labels.contains_key(Self::GATEWAY_LABEL) { Self::Gateway } else { Self::Plain })
     }
 
@@ -53,6 +57,10 @@ impl DockerMode {
 
     /// Returns whether the labels of `network` have the effect of `--docker`.
     pub fn is_full(network: &Network) -> bool {
-        Self::of(&network.labels) >= Some(Self::full(network.internal))
+        match Self::of(&network.labels) {
+            Some(Self::Gateway) => true,
+            Some(Self::Plain) => network.internal,
+            None => false,
+        }
     }
 }

@@ -21,7 +21,7 @@ impl Domain {
     /// Returns the domain that matches only the queried `name`. There is none if the name contains
     /// a literal `*`, which would be read as a wildcard.
     pub fn exactly(name: &str) -> Option<Self> {
-        name.parse().ok().filter(|_| !name.contains('*'))
+        if name.contains('*') { None } else { name.parse().ok() }
     }
 
     /// Returns whether a label starts with `_`. Release 0.3.0 omits such a domain from its lists.
@@ -29,7 +29,7 @@ impl Domain {
         self.0.split('.').any(|label| label.starts_with('_'))
     }
 
-    /// Tests a name in lower case without a trailing dot.
+    /// Returns whether `name` matches. It must be in lower case and have no trailing dot.
     pub fn matches(&self, name: &str) -> bool {
         matches(&self.0, name)
     }
@@ -85,7 +85,7 @@ pub struct Resolvable(String);
 impl Resolvable {
     const ALL: &str = "*";
 
-    /// Tests a name in lower case without a trailing dot.
+    /// Returns whether `name` matches. It must be in lower case and have no trailing dot.
     pub fn matches(&self, name: &str) -> bool {
         self.0 == Self::ALL || matches(&self.0, name)
     }
@@ -125,6 +125,8 @@ pub struct InvalidDomain {
     why: String,
 }
 
+/// Returns whether `name` equals `pattern`, or is a subdomain of `PARENT` if the pattern is
+/// `*.PARENT`.
 fn matches(pattern: &str, name: &str) -> bool {
     match pattern.strip_prefix("*.") {
         // Reject escapes, because `\.` is a dot inside a label and does not make a subdomain.
@@ -143,6 +145,7 @@ fn matches(pattern: &str, name: &str) -> bool {
 pub fn is_admissible(ip: IpAddr) -> bool {
     match ip.to_canonical() {
         IpAddr::V4(ip) => {
+            // Reject 0.0.0.0/8, loopback, multicast, reserved and link-local addresses.
             !matches!(ip.octets(), [0 | 127 | 224..=255, ..] | [169, 254, ..] | ALIBABA_METADATA)
         }
         IpAddr::V6(ip) => match ip.segments() {

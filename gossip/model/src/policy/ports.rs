@@ -14,12 +14,13 @@ pub enum PolicyPorts {
     /// At most [`Policy::MAX_PORTS`] ports. They keep their order, because the policy's name
     /// depends on it.
     Listed(Vec<PolicyPort>),
-    /// More ports than that, as sorted, disjoint ranges.
+    /// More than [`Policy::MAX_PORTS`] ports, as sorted, disjoint ranges.
     Ranges(Vec<PortRange>),
 }
 
 impl PolicyPorts {
-    /// Combines single ports and ranges. With any range, the result depends only on the set of ports.
+    /// Combines single ports and ranges. A short list of single ports keeps its order. Any other
+    /// input is sorted and merged, so that the result depends only on the set of ports.
     pub fn new(ports: Vec<PolicyPort>, ranges: impl IntoIterator<Item = PortRange>) -> Self {
         let mut ranges = ranges.into_iter().peekable();
         if ranges.peek().is_none() && ports.len() <= Policy::MAX_PORTS {
@@ -27,9 +28,13 @@ impl PolicyPorts {
         }
 
         let merged = PortRange::merged(ranges.chain(ports.into_iter().map(PortRange::from)));
-        let ports = || merged.iter().flat_map(|range| range.ports());
-        let is_too_long_to_list = ports().nth(Policy::MAX_PORTS).is_some();
-        if is_too_long_to_list { Self::Ranges(merged) } else { Self::Listed(ports().collect()) }
+        let merged_ports = || merged.iter().flat_map(|range| range.ports());
+        let is_too_long_to_list = merged_ports().nth(Policy::MAX_PORTS).is_some();
+        if is_too_long_to_list {
+            Self::Ranges(merged)
+        } else {
+            Self::Listed(merged_ports().collect())
+        }
     }
 
     /// Returns whether `port` matches. `None` stands for traffic without ports.
@@ -58,7 +63,8 @@ impl PolicyPorts {
         PortRange::merged(self.listed())
     }
 
-    /// Iterates over the ports at which a match starts or stops.
+    /// Iterates over the boundaries of the ranges: the first port of each, and the port after its
+    /// last.
     pub fn edges(&self) -> impl Iterator<Item = PolicyPort> + use<> {
         self.merged().into_iter().flat_map(|range| {
             let (first, last) = range.ends();

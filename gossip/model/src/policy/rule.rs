@@ -28,7 +28,8 @@ pub enum PolicyTarget {
     Containers(Selector),
     /// Destinations outside the network. Only a newer release may combine several kinds.
     Outside(Vec<Egress>),
-    /// The sources themselves and all egress, until a Unix time. Only default denies are lifted.
+    /// Connections among the sources, and all their egress, until a Unix time. This overrides only
+    /// default deny policies.
     Learning { until: u64 },
 }
 
@@ -72,7 +73,10 @@ impl PolicyRule {
 
     /// Returns the `--to` selector, if the target is containers.
     pub fn to(&self) -> Option<&Selector> {
-        self.destination().filter(|_| !self.is_egress())
+        match &self.target {
+            PolicyTarget::Containers(to) => Some(to),
+            PolicyTarget::Outside(_) | PolicyTarget::Learning { .. } => None,
+        }
     }
 
     /// Iterates over the `--from` and `--to` selectors.
@@ -135,17 +139,21 @@ impl PolicyRule {
     /// Returns whether the rule denies all connections between endpoints, or all egress of an address
     /// family. Any other deny policy is *explicit*.
     pub fn is_default_deny(&self) -> bool {
-        self.action == PolicyAction::Deny
-            && !(self.audit || self.is_widened || self.is_dismissal())
-            && self.ports == PolicyPorts::All
-            && self.selectors().all(Selector::is_any)
-            && self.ranges().iter().all(|range| range.net().prefix_len() == 0)
+        let is_enforced_deny = self.action == PolicyAction::Deny && !self.audit;
+        if !is_enforced_deny || self.is_widened || self.is_dismissal() {
+            return false;
+        }
+
+        let covers_all_endpoints = self.selectors().all(Selector::is_any);
+        let covers_whole_families = self.ranges().iter().all(|range| range.net().prefix_len() == 0);
+        self.ports == PolicyPorts::All && covers_all_endpoints && covers_whole_families
     }
 
     /// Returns whether adding the rule can make DNS refuse the names that no policy lists.
     pub fn may_start_refusal(&self) -> bool {
-        self.has_domains()
-            || self.action == PolicyAction::Deny && !self.ranges().is_empty() && !self.audit
+        let denies_egress =
+            self.action == PolicyAction::Deny && !self.audit && !self.ranges().is_empty();
+        self.has_domains() || denies_egress
     }
 
     /// Returns whether removing the rule can make DNS refuse the names that no policy lists. A
@@ -170,10 +178,12 @@ impl PolicyRule {
         self.action == PolicyAction::Allow && self.lists(name)
     }
 
+    /// Returns whether the rule marks the refusal of `name` as intended.
     pub fn dismisses(&self, name: &str) -> bool {
         self.is_dismissal() && self.lists(name)
     }
 
+    /// Returns whether `name` matches one of the rule's domains or lookup names.
     fn lists(&self, name: &str) -> bool {
         self.egress().iter().any(|egress| match egress {
             Egress::Domains(domains) => domains.iter().any(|domain| domain.matches(name)),

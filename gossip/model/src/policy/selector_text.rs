@@ -84,6 +84,7 @@ fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
         }
         Some(("", _)) => Err("a label has no key".into()),
         Some((key, value)) => {
+            // Accept `KEY==VALUE` too.
             let value = value.strip_prefix('=').unwrap_or(value);
             add_label(selector, &decode(key.trim_end())?, decode(value.trim_start())?)
         }
@@ -124,7 +125,7 @@ fn encode(text: &str, keeps_equals: impl Fn(usize) -> bool) -> String {
     let mut encoded = String::new();
     for (at, byte) in text.bytes().enumerate() {
         let is_plain = byte.is_ascii_alphanumeric() || b"-_./:@+".contains(&byte);
-        if is_plain || byte == b'=' && keeps_equals(at) {
+        if is_plain || (byte == b'=' && keeps_equals(at)) {
             encoded.push(byte.into());
         } else {
             let _ = write!(encoded, "%{byte:02X}");
@@ -138,15 +139,18 @@ fn decode(text: &str) -> Result<String, String> {
     let mut decoded = Vec::new();
     let mut rest = text.as_bytes();
     while let [first, after @ ..] = rest {
-        let mut byte = [*first];
-        rest = match after.split_at_checked(2) {
-            Some((digits, after)) if *first == b'%' && digits.iter().all(u8::is_ascii_hexdigit) => {
-                hex::decode_to_slice(digits, &mut byte).expect("two hexadecimal digits are a byte");
-                after
-            }
-            _ => after,
-        };
-        decoded.extend(byte);
+        if *first == b'%'
+            && let Some((digits, after_digits)) = after.split_at_checked(2)
+            && digits.iter().all(u8::is_ascii_hexdigit)
+        {
+            let mut byte = [0];
+            hex::decode_to_slice(digits, &mut byte).expect("two hexadecimal digits are a byte");
+            decoded.extend(byte);
+            rest = after_digits;
+        } else {
+            decoded.push(*first);
+            rest = after;
+        }
     }
 
     String::from_utf8(decoded)

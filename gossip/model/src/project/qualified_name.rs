@@ -19,12 +19,11 @@ impl QualifiedName {
     /// is not valid in DNS.
     pub fn new(service: &Label, project: &str) -> Option<Self> {
         let (namespace, project) = project.split_once('/').unwrap_or((DEFAULT_NAMESPACE, project));
-        let namespace = (namespace != DEFAULT_NAMESPACE).then(|| namespace.parse());
-        Some(Self {
-            service: service.clone(),
-            project: project.parse().ok()?,
-            namespace: namespace.transpose().ok()?,
-        })
+        let namespace = match namespace {
+            DEFAULT_NAMESPACE => None,
+            other => Some(other.parse().ok()?),
+        };
+        Some(Self { service: service.clone(), project: project.parse().ok()?, namespace })
     }
 
     /// Qualifies `service` with the project of `endpoint`.
@@ -70,7 +69,8 @@ impl QualifiedName {
         texts.iter().filter_map(|text| text.parse().ok()).collect()
     }
 
-    /// Returns the name of the service's record, or `None` if it would be too long.
+    /// Returns the name of the service's record, or `None` if it would be too long. For example,
+    /// `web.shop` becomes `web-shop-0304` followed by four checksum digits.
     ///
     /// Every release requires a record's name to be one label. The dots therefore become hyphens,
     /// followed by the lengths of the first two parts and a checksum. This is wire format.
@@ -84,14 +84,22 @@ impl QualifiedName {
 
     /// Reverses [`record_name`](Self::record_name). Returns `None` for any other label.
     pub fn of_record(name: &Label) -> Option<Self> {
-        let (text, suffix) =
-            name.as_str().rsplit_once('-').filter(|(_, suffix)| suffix.len() == 8)?;
+        let (text, suffix) = name.as_str().rsplit_once('-')?;
+        if suffix.len() != 8 {
+            return None;
+        }
 
         // The suffix starts with the lengths of the service and the project, in hexadecimal.
-        let length = |at| usize::from_str_radix(&suffix[at..at + 2], 16).ok();
-        let (service, rest) = text.split_at_checked(length(0)?)?;
-        let (project, rest) = rest.strip_prefix('-')?.split_at_checked(length(2)?)?;
-        let namespace = rest.strip_prefix('-').map(str::parse).transpose().ok()?;
+        let service_len = usize::from_str_radix(&suffix[0..2], 16).ok()?;
+        let project_len = usize::from_str_radix(&suffix[2..4], 16).ok()?;
+
+        // The text is `SERVICE-PROJECT[-NAMESPACE]`.
+        let (service, rest) = text.split_at_checked(service_len)?;
+        let (project, rest) = rest.strip_prefix('-')?.split_at_checked(project_len)?;
+        let namespace = match rest.strip_prefix('-') {
+            Some(namespace) => Some(namespace.parse().ok()?),
+            None => None,
+        };
 
         // Encode the result again to verify the checksum.
         let decoded =

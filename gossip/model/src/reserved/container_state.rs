@@ -1,13 +1,15 @@
 //! A container's own state, which its engine reports.
 //!
-//! It travels among an endpoint's health check results, under reserved service names. Every release
-//! ignores the result for a service that the endpoint does not back.
+//! The state is published among an endpoint's health check results, under reserved service names.
+//! That is safe because every release ignores the result for a service of which the endpoint is not
+//! a backend.
 
 use sha2::{Digest as _, Sha256};
 
 use crate::{CheckResult, Condition, EndpointId, Label};
 
-/// The key of Docker's health check, while that has not passed. `Warming` means that it is starting.
+/// Present while Docker's own health check has not passed. The result is `Warming` while the
+/// container is starting.
 const ENGINE: &str = "weft_engine_";
 /// Present while the endpoint drains because its container has received a stop signal.
 const STOPPING: &str = "weft_stopping_";
@@ -15,7 +17,7 @@ const STOPPING: &str = "weft_stopping_";
 const PAUSED: &str = "weft_paused_";
 /// Present while the endpoint drains only because its host does.
 const HOST_DRAIN: &str = "weft_host_drain_";
-/// Present while a stopping endpoint has no drain of its own.
+/// Present while a stopping endpoint has not also been drained explicitly.
 const GRACEFUL_STOP: &str = "weft_graceful_stop_";
 /// The prefix of a key for each role that another backend has taken over during the host's drain.
 /// The result's text is the ID of that successor.

@@ -19,7 +19,7 @@ pub trait Extension: DeserializeOwned + JsonSchema + Serialize {
     /// The capability that every node needs before a request may set it.
     const CAPABILITY: Capability;
     const OLDER_AGENTS: OlderAgents;
-    /// The value of a label that a newer release wrote and this one cannot decode.
+    /// The value to assume if a newer release wrote the label and this release cannot decode it.
     const UNREADABLE: Option<Self> = None;
 
     /// Combines two concurrent writes, so that the result allows only what both allow.
@@ -84,6 +84,8 @@ impl Extensions {
         (kind.to_json)(self.0.get(kind.name())?)
     }
 
+    /// Sets an extension from JSON, or removes it if `value` is `None`.
+    ///
     /// # Errors
     ///
     /// Fails if `value` does not have the extension's type.
@@ -122,6 +124,7 @@ fn encode<E: Extension>(value: &E) -> String {
     }
 }
 
+/// Reverses [`encode`]. Falls back to [`Extension::UNREADABLE`] if `text` is invalid.
 fn decode<E: Extension>(text: &str) -> Option<E> {
     let value = serde_json::from_value(text.into()).or_else(|_| serde_json::from_str(text));
     value.ok().or(E::UNREADABLE)

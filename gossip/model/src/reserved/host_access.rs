@@ -1,7 +1,7 @@
-//! The mark of a network whose containers their own host can reach, as on a Docker bridge.
+//! The label that lets each host reach its own containers on a network, as on a Docker bridge.
 //!
-//! It changes who reaches a container, so a network gets it only at its creation. Releases before
-//! 0.6.0 preserve the label, and keep the network closed to their host.
+//! The label widens access to the containers, so it can be set only when a network is created.
+//! Releases before 0.6.0 preserve the label, but do not give their host access.
 
 use crate::{Labels, Network};
 

@@ -15,7 +15,7 @@ pub const EXTENSIONS: &[ExtensionKind] = &[
 ];
 
 impl ExtensionKind {
-    /// Returns `None` for an extension of a newer release.
+    /// Looks up an extension by name. Returns `None` for an extension of a newer release.
     pub fn named(name: &str) -> Option<&'static Self> {
         EXTENSIONS.iter().find(|kind| kind.name() == name)
     }
@@ -32,12 +32,12 @@ impl Extensions {
 impl Extension for DockerMode {
     const KEY: &str = "weft=docker";
     const CAPABILITY: Capability = Capability::DockerSetting;
-    /// Release 0.3.0 knows it, and reads no other encoding.
+    /// Keep the plain encoding, because release 0.3.0 applies this setting and reads no other.
     const OLDER_AGENTS: OlderAgents = OlderAgents::MayIgnore;
-    /// An unknown mode must not bypass egress policies.
+    /// Treat an unknown mode as `Gateway`, so that it cannot bypass egress policies.
     const UNREADABLE: Option<Self> = Some(Self::Gateway);
 
-    /// Egress policies apply only with weft's gateway.
+    /// Prefers `Gateway`, because egress policies apply only with weft's gateway.
     fn merge(earlier: Option<Self>, later: Option<Self>) -> Option<Self> {
         earlier.max(later)
     }

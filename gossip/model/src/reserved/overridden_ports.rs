@@ -1,8 +1,9 @@
 //! The label ports that a declared service overrides, but that release 0.3.0 would open.
 //!
-//! That release does not connect `SERVICE.PROJECT` with the project's containers, nor any service with
-//! a Compose container under Podman. The settings record therefore lists their ports, and its encoding
-//! removes them from the label ports that 0.3.0 reads. Later releases read the whole list.
+//! That release does not recognise a project's containers as backends of `SERVICE.PROJECT`, nor a
+//! Compose container under Podman as a backend of any service. The settings record therefore lists
+//! their ports, and its encoding removes them from the label ports that 0.3.0 reads. Later releases
+//! read the whole list.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,7 @@ const MAX_LISTED: usize = 128;
 /// The key of the ranges that cover all further entries.
 const OVERFLOW: &str = "weft-other-services";
 
-/// The ports in the labels of each such service's containers.
+/// For each overriding service, the ports that its containers' labels would publish.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct OverriddenPorts(pub BTreeMap<Label, BTreeSet<PortRange>>);
 
@@ -25,7 +26,8 @@ impl OverriddenPorts {
     /// The name of the extension. Agents derive its value, so it needs no capability or merge rule.
     pub const NAME: &str = "overridden-ports";
 
-    /// Returns whether the declared `service` overrides the labels of its `backend`, except in 0.3.0.
+    /// Returns whether release 0.3.0 would miss that the declared `service` overrides the labels of
+    /// its `backend`.
     pub fn applies(service: &Label, backend: &Endpoint) -> bool {
         let backend_service = backend.service.as_ref().unwrap_or(&backend.name);
         backend.has_compose_service_from_plugin()
@@ -82,20 +84,25 @@ impl OverriddenPorts {
 
     /// Returns whether `port`, from the labels of `backend`, is recorded for `service`.
     pub fn contains(&self, service: &Label, backend: &Endpoint, port: PortRange) -> bool {
-        let has_lost_service = || backend.service.is_none() && backend.project().is_some();
-        match self.0.get(service) {
-            Some(listed) => listed.contains(&port),
-            None => self.overflow().is_some_and(|(_, ranges)| {
-                has_lost_service() && port.is_within(&Vec::from_iter(ranges))
-            }),
+        if let Some(listed) = self.0.get(service) {
+            return listed.contains(&port);
         }
+
+        // The overflow entry names no service. Apply it only to a project's container that was
+        // attached without its service, as release 0.3.0 does under Podman.
+        let Some((_, ranges)) = self.overflow() else { return false };
+        let has_lost_service = backend.service.is_none() && backend.project().is_some();
+        has_lost_service && port.is_within(&Vec::from_iter(ranges))
     }
 
     /// Returns `allowed` without the overridden ports.
     pub fn remove_from(&self, allowed: Vec<PortRange>) -> Vec<PortRange> {
-        self.0.values().flatten().fold(allowed, |rest, hole| {
-            rest.into_iter().flat_map(|range| without(range, hole)).flatten().collect()
-        })
+        let mut remaining = allowed;
+        for hole in self.0.values().flatten() {
+            remaining =
+                remaining.into_iter().flat_map(|range| without(range, hole)).flatten().collect();
+        }
+        remaining
     }
 }
 
@@ -108,10 +115,10 @@ fn without(range: PortRange, hole: &PortRange) -> [Option<PortRange>; 2] {
     let part = |first, last| {
         (first <= last).then(|| PortRange::new(range.protocol(), PortSpan { first, last }))
     };
-    [
-        NonZeroU16::new(hole.first.get() - 1).and_then(|last| part(range.span().first, last)),
-        hole.last.checked_add(1).and_then(|first| part(first, range.span().last)),
-    ]
+    let below =
+        NonZeroU16::new(hole.first.get() - 1).and_then(|last| part(range.span().first, last));
+    let above = hole.last.checked_add(1).and_then(|first| part(first, range.span().last));
+    [below, above]
 }
 
 #[cfg(test)]

@@ -21,8 +21,8 @@
 //! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
 //! lists every port.
 //!
-//! Other programs build [`Policy`] with a literal, so it cannot gain a field, and keeps these labels.
-//! [`Policy::rule`] parses them.
+//! Other programs build [`Policy`] with a struct literal, so it cannot gain a field. It therefore
+//! keeps these labels in memory too, and [`Policy::rule`] parses them.
 
 #[cfg(test)]
 mod tests;
@@ -50,8 +50,8 @@ const NOWHERE: &str = "0.0.0.0/32";
 /// The settings of a [`Policy`] as they were written, which may contradict each other.
 #[derive(Clone, Debug)]
 pub struct DecodedPolicy {
-    /// The policy without the settings below. It keeps each label of which nothing can be read, because
-    /// it could otherwise become a policy for all containers.
+    /// The policy without the settings below. A label that is entirely unreadable stays in `to`,
+    /// because an empty selector would match all containers.
     pub plain: Policy,
     pub port_ranges: Vec<PortRange>,
     pub domains: Vec<Domain>,
@@ -107,6 +107,8 @@ impl Policy {
         PolicyRule { action, audit, from, target, ports, is_widened: false }
     }
 
+    /// Returns whether the policy's only destination is a list of lookup names. Such a deny policy
+    /// marks their refusal as intended, and denies no connection.
     fn is_dismissal(&self) -> bool {
         self.to_cidr.is_empty() && self.to.labels.keys().eq([RESOLVE])
     }
@@ -151,7 +153,7 @@ impl Policy {
         DecodedPolicy { plain: self, port_ranges, domains, lookups, to_host, learn_until }
     }
 
-    /// Parses the list in the label `key`, and removes the label unless no item is readable.
+    /// Parses the list in the label `key`. Removes the label if at least one item is readable.
     fn take<T: FromStr>(&mut self, key: &str) -> Vec<T> {
         let texts = self.to.labels.get(key).into_iter().flat_map(|text| text.split(','));
         let items = Vec::from_iter(texts.filter_map(|text| text.parse().ok()));
@@ -208,6 +210,8 @@ impl Policy {
         self.with_ports(ports)
     }
 
+    /// Stores `ports`. A deny policy lists every port of a range, and an allow policy keeps its
+    /// ranges in a label.
     fn with_ports(mut self, ports: PolicyPorts) -> Self {
         self.ports = match (ports, self.action) {
             (PolicyPorts::All, _) => Vec::new(),
@@ -218,7 +222,8 @@ impl Policy {
             (PolicyPorts::Ranges(ranges), PolicyAction::Allow) => {
                 let texts = Vec::from_iter(ranges.iter().map(ToString::to_string));
                 self.to.labels.insert(PORTS.into(), texts.join(","));
-                // Older releases read only `ports`, and would take an empty list for all ports.
+                // Also list each range's first port. Older releases read only `ports`, and an empty
+                // list would allow all ports there.
                 ranges.iter().map(|range| range.ends().0).collect()
             }
         };
@@ -302,7 +307,8 @@ impl From<Policy> for StoredPolicy {
 }
 
 impl From<StoredPolicy> for Policy {
-    /// A reserved label that cannot be decoded stays in the selector, so it is republished unchanged.
+    /// Decodes the egress ranges and the audit mode from their labels. A label that cannot be
+    /// decoded stays in the selector, so that it is republished unchanged.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
         if to.is_outside() && to.labels.get(EGRESS).is_some_and(|value| value == NOWHERE) {
             to.labels.remove(EGRESS);

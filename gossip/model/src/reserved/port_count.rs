@@ -1,4 +1,5 @@
-//! The number of ports in a [`Publication`], which its list of clients holds in memory.
+//! The number of ports in a [`Publication`]. That struct cannot gain a field, so the number is kept
+//! inside its `allow_from` list.
 
 use crate::Publication;
 

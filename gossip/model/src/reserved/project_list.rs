@@ -1,4 +1,4 @@
-//! The place of the record that lists the projects of a host.
+//! The reserved ids under which a host publishes the list of its projects.
 //!
 //! It is the listing of an endpoint that does not exist, in a network that does not exist. Older
 //! agents therefore forward it without reading it.

@@ -24,7 +24,8 @@ use crate::{
 
 /// The label key of a restricted port, followed by its position in [`Service::published`].
 const PREFIX: &str = "weft=restricted-";
-/// The same for a port range. The value has the number of ports before the other settings.
+/// The label key of a port range, followed by its position. The value starts with the number of
+/// ports.
 const RANGE_PREFIX: &str = "weft=range-";
 const PREFER: &str = "weft=prefer";
 /// The label that holds [`Closed`].
@@ -57,7 +58,8 @@ impl Service {
     }
 }
 
-/// The parts of a record that grant access, which only agents that know all of `needs` may read.
+/// The parts of a record that grant access, hidden in one label. An agent restores them only if it
+/// can apply every extension in `needs`.
 #[derive(Deserialize, Serialize)]
 struct Closed {
     needs: Vec<String>,
@@ -66,8 +68,11 @@ struct Closed {
 }
 
 impl Closed {
-    /// Moves those parts into one label if an extension narrows access. For [`OverriddenPorts`], a
-    /// narrower copy stays visible.
+    /// Hides the published ports, the label ports and the Docker API from older agents if an
+    /// extension narrows access.
+    ///
+    /// If only [`OverriddenPorts`] narrow it, older agents still see the network settings, without
+    /// the overridden ports.
     fn hide(service: &mut Service) {
         let extensions = service.extensions();
         let narrowing =
@@ -80,8 +85,8 @@ impl Closed {
         }
 
         let mut visible = NetworkSettings::from_record(service);
-        let labels = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
-        let labels = labels.into_iter().flatten().collect_tree();
+        let removed = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
+        let labels = removed.into_iter().flatten().collect_tree();
         if needs.is_empty() {
             visible.label_ports = overridden.remove_from(visible.label_ports);
             service.labels.extend(visible.to_record(service.network).labels);
@@ -134,6 +139,8 @@ struct Fields {
 }
 
 impl Serialize for Service {
+    /// Serialises the service, after moving the settings that older releases would misread into
+    /// reserved labels.
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let needs_label = |port: &Publication| port.is_restricted() || port.is_range();
         let has_extensions = self.labels.keys().any(|key| is_reserved_label(key));
@@ -159,13 +166,14 @@ impl Serialize for Service {
 }
 
 impl<'de> Deserialize<'de> for Service {
-    /// A label that cannot be decoded stays a label, so its port stays closed.
+    /// Deserialises the service and restores the settings from its reserved labels. A port whose
+    /// label cannot be decoded is not restored, and so stays closed.
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut service = Fields::deserialize(deserializer)?;
 
-        let prefer = service.labels.remove(PREFER);
+        let stored = service.labels.remove(PREFER);
         let prefer =
-            Prefer::ALL.into_iter().find(|choice| Some(choice.as_str()) == prefer.as_deref());
+            Prefer::ALL.into_iter().find(|choice| Some(choice.as_str()) == stored.as_deref());
         service.prefer = prefer.unwrap_or_default();
 
         restore_ports_from_labels(&mut service);
@@ -202,6 +210,7 @@ const SOURCES: [(&str, Source); 3] =
     [("preserve", Source::Preserve), ("snat", Source::Snat), ("local", Source::Local)];
 const PROXIED: [(&str, bool); 2] = [("direct", false), ("proxy-v2", true)];
 
+/// Encodes a restricted port or a port range as a label. `at` is its position in `published`.
 fn to_label(at: usize, port: &Publication) -> (String, String) {
     match port.count() {
         1 => (format!("{PREFIX}{at}"), encode(port)),
@@ -209,16 +218,22 @@ fn to_label(at: usize, port: &Publication) -> (String, String) {
     }
 }
 
+/// Reverses [`to_label`]. Returns `None` for any other label, or if the value is unreadable.
 fn from_label(key: &str, value: &str) -> Option<(usize, Publication)> {
     if let Some(at) = key.strip_prefix(PREFIX) {
-        return Some((at.parse().ok()?, decode(value).filter(Publication::is_restricted)?));
+        let port = decode(value).filter(Publication::is_restricted)?;
+        return Some((at.parse().ok()?, port));
     }
 
     let at = key.strip_prefix(RANGE_PREFIX)?;
     let (count, rest) = value.split_once(' ')?;
-    Some((at.parse().ok()?, decode(rest)?.with_count(count.parse().ok()?)))
+    let count = count.parse().ok()?;
+    let range = decode(rest)?.with_count(count);
+    Some((at.parse().ok()?, range))
 }
 
+/// Encodes a publication as eight words, such as `tcp * 80 8080 ingress preserve direct
+/// 10.0.0.0/8`.
 fn encode(publication: &Publication) -> String {
     let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from } =
         publication;
@@ -240,7 +255,7 @@ fn decode(text: &str) -> Option<Publication> {
         port: port.parse().ok()?,
         target: target.parse().ok()?,
         mode: value(&MODES, mode)?,
-        host_ip: (host_ip != "*").then(|| host_ip.parse()).transpose().ok()?,
+        host_ip: if host_ip == "*" { None } else { Some(host_ip.parse().ok()?) },
         source: value(&SOURCES, source)?,
         proxy_protocol: value(&PROXIED, proxied)?,
         allow_from: AllowFrom::new(ranges).ok()?,

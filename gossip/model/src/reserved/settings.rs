@@ -32,7 +32,8 @@ impl Settings {
         Self { lists: NetworkSettings::from_record(record), extensions }
     }
 
-    /// Returns `None` if every setting is off.
+    /// Encodes the settings as a service record. Returns `None` if every setting is off, so that no
+    /// record is needed.
     pub fn to_record(&self, network: NetworkId) -> Option<Service> {
         let mut record = self.lists.to_record(network);
         record.labels.extend(self.extensions.clone().into_labels());
@@ -48,7 +49,7 @@ impl NetworkSettings {
         format!("{NAME_PREFIX}{}", network.short()).parse().expect("hex digits are a valid label")
     }
 
-    /// Encodes the settings as the definition in that record.
+    /// Encodes the settings as the labels of a service with the reserved name.
     pub fn to_record(&self, network: NetworkId) -> Service {
         let ports: Vec<_> = self.label_ports.iter().map(ToString::to_string).collect();
         let mut labels = Labels::from([(LABEL_PORTS.into(), ports.join(" "))]);

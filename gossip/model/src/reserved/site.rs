@@ -1,8 +1,8 @@
 //! The IPv4 ranges that a host's site uses, other than the routes of its main table.
 //!
-//! They only guide automatic choices, but older agents reject every subnet that overlaps one of a
-//! node's routes. Each is therefore stored among the routes as an IPv6 prefix in the discard range
-//! 100::/64 (RFC 6666).
+//! These ranges only guide the automatic choice of subnets. They cannot be plain routes, because
+//! older agents reject every subnet that overlaps one of a node's routes. Each is therefore stored
+//! among the routes as an IPv6 prefix in the discard range 100::/64 (RFC 6666).
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 
@@ -51,7 +51,8 @@ impl SiteRange {
     }
 }
 
-/// Among a node's routes, states that the host has an IPv6 default route and no IPv4 one.
+/// A marker among a node's routes, which means that the host has an IPv6 default route and no IPv4
+/// one.
 pub const IPV6_ONLY: IpNet =
     IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0x100, 0, 0, 0, 0, 3, 0, 0), 128));
 

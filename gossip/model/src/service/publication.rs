@@ -95,7 +95,7 @@ impl Publication {
         self.ports().numbers().zip(self.targets().numbers())
     }
 
-    /// Returns the same ports for other clients.
+    /// Replaces the list of permitted clients, and keeps the number of ports.
     #[doc(hidden)]
     #[must_use]
     pub fn with_clients(self, allow_from: AllowFrom) -> Self {
@@ -144,7 +144,8 @@ impl From<Publication> for Fields {
         let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, .. } =
             publication;
         let allow_from = publication.allow_from;
-        let count = NonZeroU16::new(publication.count()).filter(|_| publication.is_range());
+        let count =
+            if publication.is_range() { NonZeroU16::new(publication.count()) } else { None };
         Self { protocol, port, target, count, mode, host_ip, source, proxy_protocol, allow_from }
     }
 }

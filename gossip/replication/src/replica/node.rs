@@ -44,6 +44,7 @@ pub(super) struct NodeRecords {
     newest: Header,
     refetch: RefetchState,
     usage: Usage,
+    /// The quota that the node has exceeded, and the number of writes rejected since.
     over: Option<(Resource, u64)>,
     forgotten: Option<Forgotten>,
     unsigned: UnsignedState,
@@ -138,16 +139,20 @@ impl NodeRecords {
         ApplyResult { changed: changed | self.drop_missing(), forged: 0 }
     }
 
-    /// Applies an anti-entropy delta. `own` is set if the sender is the writer of the records.
+    /// Applies an anti-entropy delta. A delta that starts after the known version is ignored,
+    /// because it would leave a gap. Unsigned records are accepted only from their writer.
     pub(super) fn apply(
         &mut self,
         delta: NodeDelta,
-        own: bool,
+        is_from_writer: bool,
         signer: &dyn Signer,
         now: Instant,
     ) -> ApplyResult {
         if !is_signed(delta.incarnation.number) {
-            return ApplyResult { changed: own && self.apply_unsigned(delta, now), forged: 0 };
+            return ApplyResult {
+                changed: is_from_writer && self.apply_unsigned(delta, now),
+                forged: 0,
+            };
         }
 
         let mut applied = ApplyResult::default();
@@ -164,13 +169,13 @@ impl NodeRecords {
 
         // Stop advancing the version at the first value that cannot be verified yet, so that peers
         // send it again.
-        let mut last = 0;
+        let mut last_contiguous = 0;
         let mut has_gap = false;
         for value in delta.values {
             match self.apply_signed(value, Some(signer), now) {
                 Ok((ver, changed)) => {
                     if !has_gap {
-                        last = ver;
+                        last_contiguous = ver;
                     }
                     applied.changed |= changed;
                 }
@@ -179,8 +184,8 @@ impl NodeRecords {
             }
         }
 
-        if incarnation_of(last) == self.number {
-            self.version = self.version.max(version_of(last));
+        if incarnation_of(last_contiguous) == self.number {
+            self.version = self.version.max(version_of(last_contiguous));
         }
         if self.unsigned.address.is_none() {
             self.unsigned.address = Some(delta.incarnation.address);
@@ -205,6 +210,7 @@ impl NodeRecords {
         if let Some(old) = self.entries.get_mut(&value.key)
             && old.ver >= header.ver
         {
+            // A resent copy of the stored write confirms that entry.
             if old.ver == header.ver {
                 old.version = version_of(header.ver);
             }
@@ -231,14 +237,19 @@ impl NodeRecords {
         let signed = Signed::read(&value.key, &value.text).ok_or(Unverified::Forged)?;
         let check = |key| signed.is_by(&key, signer).then_some(key).ok_or(Unverified::Forged);
         if &*value.key != CERTIFICATE_KEY {
-            return check(self.key.ok_or(Unverified::Early)?);
+            let known_key = self.key.ok_or(Unverified::Early)?;
+            return check(known_key);
         }
+
         let certificate = decode_certificate(&value.text).ok_or(Unverified::Forged)?;
         match signer.key_of(self.node, &certificate) {
             Some(key) => check(key),
             // A known writer can renew with a new CA before this node has learnt of that CA. If the
             // known key has signed the value, it is therefore early rather than forged.
-            None => check(self.key.ok_or(Unverified::Forged)?).and(Err(Unverified::Early)),
+            None => match self.key {
+                Some(known_key) if signed.is_by(&known_key, signer) => Err(Unverified::Early),
+                Some(_) | None => Err(Unverified::Forged),
+            },
         }
     }
 
@@ -249,11 +260,14 @@ impl NodeRecords {
         self.reset_versions();
     }
 
+    /// Marks every entry as unconfirmed, so that peers send all records again.
     fn reset_versions(&mut self) {
         self.version = 0;
         self.entries.values_mut().for_each(|entry| entry.version = 0);
     }
 
+    /// Applies a delta from an agent that does not sign its records. Returns whether the visible
+    /// records changed.
     fn apply_unsigned(&mut self, delta: NodeDelta, now: Instant) -> bool {
         let NodeDelta { incarnation, dropped_to, from, to, values } = delta;
         if incarnation.number < self.number {
@@ -267,11 +281,12 @@ impl NodeRecords {
 
         // The sender has garbage-collected tombstones that this replica never received. Resync from
         // version zero, and treat every record that is not resent as deleted.
-        let missed = self.version < dropped_to && self.unsigned.dropped_to < dropped_to;
-        if from > self.version || missed && from > 0 {
+        let missed_tombstones = self.version < dropped_to && self.unsigned.dropped_to < dropped_to;
+        let latest_usable_start = if missed_tombstones { 0 } else { self.version };
+        if from > latest_usable_start {
             return false;
         }
-        if missed {
+        if missed_tombstones {
             self.reset_versions();
             self.unsigned.dropped_to = dropped_to;
         }
@@ -287,14 +302,22 @@ impl NodeRecords {
         }
         self.version = to;
 
-        // An agent that does not sign writes its node record last at startup, so the arrival of
-        // that record means that the set is complete.
-        if self.entries.get(NODE_KEY).is_none_or(|entry| entry.version == 0) {
-            return changed;
+        changed | self.drop_missing_unsigned()
+    }
+
+    /// Drops the old entries that an agent without signatures has not sent again, once its set is
+    /// complete. Returns whether any entry was dropped.
+    fn drop_missing_unsigned(&mut self) -> bool {
+        // Such an agent writes its node record last at startup, so the arrival of that record means
+        // that the set is complete.
+        let is_complete = self.entries.get(NODE_KEY).is_some_and(|entry| entry.version > 0);
+        if !is_complete {
+            return false;
         }
+
         let confirmed = self.entries.values().filter(|entry| entry.version > 0);
         let complete_to = confirmed.map(|entry| entry.ver).max().unwrap_or(0);
-        changed | self.retain(|_, entry| entry.version > 0 || entry.ver >= complete_to)
+        self.retain(|_, entry| entry.version > 0 || entry.ver >= complete_to)
     }
 
     /// Stores `value` unless it is outdated or exceeds the quota. Returns whether the visible
@@ -315,28 +338,20 @@ impl NodeRecords {
             return false;
         }
 
-        let known = Key::from_str(&key).ok();
-        let content = match known {
+        let parsed_key = Key::from_str(&key).ok();
+        let content = match parsed_key {
             Some(key) => decode(key, &text),
             None if header.is_tombstone(&text) => Content::Tombstone,
             None => Content::Unknown,
         };
         let deleted_at = (tombstone || content == Content::Tombstone).then_some(now);
-        let entry = Entry { key: known, text, ver, version, deleted_at, content };
+        let entry = Entry { key: parsed_key, text, ver, version, deleted_at, content };
 
-        let mut usage = self.usage;
-        usage.add(entry.usage(&key));
-        if let Some(old) = self.entries.get(&key) {
-            usage.remove(old.usage(&key));
-        }
-        if let Some(resource) = usage.exceeded() {
-            let refused = self.over.map_or(0, |(_, refused)| refused);
-            self.over = Some((resource, refused + 1));
+        if !self.charge_quota(&key, &entry) {
             return false;
         }
-        self.usage = usage;
 
-        let is_node_record = known == Some(Key::Node);
+        let is_node_record = parsed_key == Some(Key::Node);
         let changed = match self.entries.entry(key) {
             btree_map::Entry::Vacant(vacant) => {
                 let visible = entry.content != Content::Tombstone;
@@ -355,6 +370,24 @@ impl NodeRecords {
         changed
     }
 
+    /// Updates the usage for storing `entry` under `key`. If that would exceed the quota, counts
+    /// the refusal instead and returns `false`.
+    fn charge_quota(&mut self, key: &str, entry: &Entry) -> bool {
+        let mut usage = self.usage;
+        usage.add(entry.usage(key));
+        if let Some(old) = self.entries.get(key) {
+            usage.remove(old.usage(key));
+        }
+
+        if let Some(resource) = usage.exceeded() {
+            let refused = self.over.map_or(0, |(_, refused)| refused);
+            self.over = Some((resource, refused + 1));
+            return false;
+        }
+        self.usage = usage;
+        true
+    }
+
     /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
     /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
@@ -368,6 +401,7 @@ impl NodeRecords {
             && self.retain(|_, entry| entry.version > 0)
     }
 
+    /// Returns whether the confirmed live entries add up to the total in the writer's newest write.
     fn is_complete(&self) -> bool {
         let live =
             self.entries.values().filter(|entry| entry.version > 0 && entry.deleted_at.is_none());
@@ -377,14 +411,21 @@ impl NodeRecords {
     /// Resets the known version to zero, so that peers resend all records, if the set is incomplete
     /// and no record has arrived since the previous call.
     pub(super) fn refetch_if_incomplete(&mut self) {
-        let idle = !std::mem::take(&mut self.refetch.progress);
-        let wanting = self.key.is_some() && self.over.is_none() && self.forgotten.is_none();
-        if idle && wanting && self.refetch.count < MAX_REFETCHES && !self.is_complete() {
+        let has_progressed = std::mem::take(&mut self.refetch.progress);
+        if has_progressed || self.refetch.count >= MAX_REFETCHES {
+            return;
+        }
+
+        // A refetch cannot help if the records are unverifiable, over the quota or forgotten.
+        let can_complete = self.key.is_some() && self.over.is_none() && self.forgotten.is_none();
+        if can_complete && !self.is_complete() {
             self.refetch.count += 1;
             self.reset_versions();
         }
     }
 
+    /// Drops the entries that `keep` rejects and releases their quota. Returns whether any entry
+    /// was dropped.
     fn retain(&mut self, keep: impl Fn(&str, &Entry) -> bool) -> bool {
         let before = self.entries.len();
         let usage = &mut self.usage;
@@ -412,6 +453,8 @@ impl NodeRecords {
         };
     }
 
+    /// Returns the node's entry for a digest, without its heartbeat. Returns `None` if its
+    /// incarnation is not known yet.
     pub(super) fn summary(&self) -> Option<Summary> {
         let address = self.address().or(self.unsigned.address);
         let address = address.unwrap_or_else(|| (Ipv4Addr::UNSPECIFIED, 0).into());
@@ -428,20 +471,20 @@ impl NodeRecords {
     /// from the byte budget `left`, and zeroes the budget if a value did not fit.
     pub(super) fn delta(&self, theirs: Option<&Summary>, left: &mut usize) -> Option<NodeDelta> {
         let ours = self.summary()?;
-        let known = match theirs {
+        let their_version = match theirs {
             Some(theirs) if theirs.incarnation.number > self.number => return None,
             Some(theirs) if theirs.incarnation.number == self.number => theirs.version,
             Some(_) | None => 0,
         };
-        if self.forgotten.is_some() || known >= self.version {
+        if self.forgotten.is_some() || their_version >= self.version {
             return None;
         }
 
         let dropped_to = self.unsigned.dropped_to;
         // A peer that has missed collected tombstones must start again from version zero.
-        let missed_tombstones =
-            known < dropped_to && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
-        let from = if missed_tombstones { 0 } else { known };
+        let missed_tombstones = their_version < dropped_to
+            && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
+        let from = if missed_tombstones { 0 } else { their_version };
         let missing = self.entries_after(from);
 
         // A peer that starts from zero needs the certificate before it can verify other values.
@@ -461,6 +504,7 @@ impl NodeRecords {
             let bytes = value.encoded_bytes();
             if bytes > *left {
                 *left = 0;
+                // End the delta at the last value that fits. If none does, send nothing.
                 to = values.last()?.version;
                 break;
             }
@@ -491,6 +535,7 @@ impl NodeRecords {
         is_signed(self.number).then(|| Value { version: 1, ..entry.value(key) })
     }
 
+    /// Drops the tombstones that are older than `grace`.
     pub(super) fn expire(&mut self, now: Instant, grace: Duration) {
         // Keep the newest write even if it is a tombstone, because it carries the current total.
         let newest = self.newest.ver;
@@ -542,8 +587,10 @@ impl NodeRecords {
         entry.is_some_and(|entry| entry.content != Content::Tombstone)
     }
 
+    /// Returns the address in the node record. For a node without a known key, falls back to the
+    /// unauthenticated address from a delta.
     pub(super) fn address(&self) -> Option<SocketAddr> {
-        self.address.or_else(|| self.unsigned.address.filter(|_| self.key.is_none()))
+        if self.key.is_some() { self.address } else { self.address.or(self.unsigned.address) }
     }
 
     pub(super) fn supports_digest_hash(&self) -> bool {
@@ -561,6 +608,7 @@ impl NodeRecords {
         })
     }
 
+    /// Counts the entries with `content`, other than the certificate and the state marker.
     pub(super) fn count(&self, content: &Content) -> usize {
         let others =
             self.entries.iter().filter(|(key, _)| ![CERTIFICATE_KEY, MARK_KEY].contains(&&***key));

@@ -57,10 +57,10 @@ impl Replicator {
 
         // A sender that omits itself from its digest is running the stale-state check and
         // is waiting for its own records, so send those first.
-        let waits =
+        let awaits_own_records =
             groups.contain(from) && !digest.iter().any(|summary| summary.incarnation.node == from);
         let room = ANSWER_BYTES.saturating_sub(ours.len() * SUMMARY_BYTES).min(DELTA_BYTES);
-        let delta = self.delta(groups, digest, waits.then_some(from), room);
+        let delta = self.delta(groups, digest, awaits_own_records.then_some(from), room);
         let answer = Sync::SynAck { groups, digest: ours, delta };
         self.send(from, Kind::Gossip, &answer.encode());
 
@@ -81,23 +81,23 @@ impl Replicator {
     ) {
         let own = self.config.node;
         // Check the versions too, because a peer that has forgotten this node still lists it.
-        let has_records = |summary: &Summary| {
+        let lists_own_records = |summary: &Summary| {
             summary.incarnation.node == own && summary.dropped_to < summary.version
         };
-        let is_known = !groups.contain(own) || digest.iter().any(has_records);
-        let has_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
+        let may_hold_own_records = !groups.contain(own) || digest.iter().any(lists_own_records);
+        let has_sent_own_records = delta.iter().any(|delta| delta.incarnation.node == own);
 
         self.note_digest(from, digest, now);
         self.apply(from, delta, now);
         // End the stale-state check only if the peer sent this node's records or has none.
         // A response to a SYN from the previous run omits the records and proves nothing.
-        if has_own_records || !is_known {
+        if has_sent_own_records || !may_hold_own_records {
             self.finish_stale_check();
         }
 
-        let delta = self.delta(groups, digest, None, DELTA_BYTES);
-        if !delta.is_empty() {
-            self.send(from, Kind::Gossip, &Sync::Ack { delta }.encode());
+        let missing = self.delta(groups, digest, None, DELTA_BYTES);
+        if !missing.is_empty() {
+            self.send(from, Kind::Gossip, &Sync::Ack { delta: missing }.encode());
         }
     }
 
@@ -163,8 +163,10 @@ impl Replicator {
         }
     }
 
-    pub(super) fn apply(&mut self, from: NodeId, delta: Vec<NodeDelta>, now: Instant) {
-        for delta in delta {
+    /// Applies the deltas received from `from`, and starts tracking the members that they reveal. A
+    /// delta about this node is only checked for writes from another run.
+    pub(super) fn apply(&mut self, from: NodeId, deltas: Vec<NodeDelta>, now: Instant) {
+        for delta in deltas {
             let node = delta.incarnation.node;
             if node == self.config.node {
                 self.check_previous_run(&delta, now);
@@ -203,7 +205,9 @@ impl Replicator {
 
     /// Emits [`Effect::Introduce`] if the advertised address of `node` differs from `before`.
     pub(super) fn introduce(&mut self, node: NodeId, before: Option<SocketAddr>) {
-        if let Some(address) = self.replica.address(node).filter(|now| Some(*now) != before) {
+        if let Some(address) = self.replica.address(node)
+            && Some(address) != before
+        {
             self.addresses.insert(node, address);
             self.effects.push_back(Effect::Introduce { node, address });
         }
@@ -216,14 +220,13 @@ impl Replicator {
             return;
         }
 
-        let newest = delta.values.iter().map(|value| (peek(&value.text).ver, value));
-        let newest = newest.max_by_key(|(ver, _)| *ver);
+        let writes = delta.values.iter().map(|value| (peek(&value.text).ver, value));
+        let Some((number, newest)) = writes.max_by_key(|(ver, _)| *ver) else { return };
         // Require the local node's signature, so that a peer cannot force its write numbers up.
-        let Some((number, _)) =
-            newest.filter(|(ver, value)| self.own.is_foreign(*ver) && self.replica.is_own(value))
-        else {
+        let is_conflict = self.own.is_foreign(number) && self.replica.is_own(newest);
+        if !is_conflict {
             return;
-        };
+        }
 
         tracing::error!(
             number,
@@ -246,8 +249,10 @@ impl Replicator {
     fn detect_stale_state(&mut self, delta: &NodeDelta) -> bool {
         let Some(stale_check) = self.stale_check else { return false };
         let is_later = |value: &&Value| {
-            let marked = &*value.key == MARK_KEY && decode_mark(&value.text) > stale_check.mark;
-            marked || (peek(&value.text).ver >> 32) as u32 > stale_check.last
+            let has_later_mark =
+                &*value.key == MARK_KEY && decode_mark(&value.text) > stale_check.mark;
+            let generation = (peek(&value.text).ver >> 32) as u32;
+            has_later_mark || generation > stale_check.last
         };
         let is_found = delta.values.iter().filter(is_later).any(|value| self.replica.is_own(value));
         if is_found && !stale_check.is_stale {
@@ -279,6 +284,16 @@ impl Replicator {
         self.heartbeat += 1;
 
         let running: Vec<_> = self.detector.running().collect();
+        self.sync_with_random_peers(&running, is_idle, now);
+        self.search_for_lost_peers(&running, now);
+        self.probe_unresponsive_hosts(now);
+        self.probe_forwarding_suspects();
+        self.counters.digest_bytes = self.replica.digest_bytes();
+    }
+
+    /// Chooses this round's partners among the `running` peers, and sends each a digest or its
+    /// hash.
+    fn sync_with_random_peers(&mut self, running: &[NodeId], is_idle: bool, now: Instant) {
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
         let silence = self.config.timing.ping_after();
@@ -296,44 +311,39 @@ impl Replicator {
             _ => EXCHANGES,
         };
         let use_hashes = running.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
+        // A matching digest hash gets no response, so send hashes to twice as many peers. Only the
+        // first `count` partners get a full digest or an offer of statements.
         let partners: Vec<_> =
             responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
 
         let digest = if use_hashes { self.recent_digest(now) } else { Vec::new() };
         for (place, node) in partners.into_iter().enumerate() {
-            // A matching digest hash gets no response, so send hashes to twice as many peers.
+            let is_full_partner = place < count;
             if use_hashes && self.replica.supports_digest_hash(node) {
                 let digest_hash = DigestHash::of(&digest, self.rng.random());
                 self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
-            } else if place < count
-                && let Some(&address) = self.addresses.get(&node)
-            {
+            } else if is_full_partner && let Some(&address) = self.addresses.get(&node) {
                 self.start_sync(Some(node), address);
             }
-            if place < count {
+            if is_full_partner {
                 self.offer_statements(node);
             }
         }
-
-        self.search_for_lost_peers(&running, now);
-        self.probe_unresponsive_hosts(now);
-        self.probe_forwarding_suspects();
-        self.counters.digest_bytes = self.replica.digest_bytes();
     }
 
     /// Occasionally contacts one lost peer and one unreached seed, so that a partition heals.
     fn search_for_lost_peers(&mut self, running: &[NodeId], now: Instant) {
         // Scale the probability so that the whole cluster makes only a few reconnection attempts
         // per round.
-        let share = (TRIES_PER_ROUND / (1.0 + running.len() as f64)).min(1.0);
+        let probability = (TRIES_PER_ROUND / (1.0 + running.len() as f64)).min(1.0);
 
         let lost: Vec<_> = self.detector.suspects().chain(self.detector.stopped()).collect();
         if let Some(&node) = lost.choose(&mut self.rng)
             && let Some(&address) = self.addresses.get(&node)
         {
             let silence = self.detector.silence(node, now);
-            let old = silence.is_some_and(|silence| silence > self.config.timing.grace);
-            if self.rng.random_bool(if old { share / 20.0 } else { share }) {
+            let is_long_lost = silence.is_some_and(|silence| silence > self.config.timing.grace);
+            if self.rng.random_bool(if is_long_lost { probability / 20.0 } else { probability }) {
                 self.counters.searches += 1;
                 self.start_sync(Some(node), address);
             }
@@ -344,7 +354,7 @@ impl Replicator {
         let unreached: Vec<_> =
             self.config.seeds.iter().filter(|seed| !reached.contains(seed)).copied().collect();
         if let Some(&seed) = unreached.choose(&mut self.rng)
-            && self.rng.random_bool(share)
+            && self.rng.random_bool(probability)
         {
             self.start_sync(None, seed);
         }
@@ -359,7 +369,8 @@ impl Replicator {
             let seen_at = self.addresses.get(&node).copied();
             let direct =
                 self.replica.address(node).filter(|advertised| seen_at == Some(*advertised));
-            let forwarding = self.forwarding.get(&node).filter(|_| !self.detector.is_running(node));
+            let forwarding =
+                if self.detector.is_running(node) { None } else { self.forwarding.get(&node) };
             if let Some(address) = direct.or_else(|| forwarding.copied()) {
                 self.effects.push_back(Effect::ProbeHost { node, address });
             }

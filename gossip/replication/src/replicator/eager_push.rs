@@ -64,13 +64,17 @@ impl Replicator {
         pushes
     }
 
-    /// Pushes all local records to `node`.
+    /// Pushes all local records to `node`. Does nothing during the stale-state check, or if the
+    /// address of `node` is unknown.
     pub(super) fn push_all(&mut self, node: NodeId) {
         // In a large cluster, only nodes that share a network push, so that the receiver is not
         // flooded.
-        let few = self.detector.alive().nth(self.outbox.slice()).is_none();
-        let near = few || self.outbox.slice() > 0 && self.shares_network(node);
-        if near && self.stale_check.is_none() && self.addresses.contains_key(&node) {
+        let batch_size = self.outbox.slice();
+        let is_small_cluster = self.detector.alive().nth(batch_size).is_none();
+        let is_push_enabled = batch_size > 0;
+        let should_push = is_small_cluster || (is_push_enabled && self.shares_network(node));
+
+        if should_push && self.stale_check.is_none() && self.addresses.contains_key(&node) {
             self.counters.full_pushes += 1;
             let records = self.own.all().into_iter().map(|w| (w.key.to_string(), w.value));
             for push in Push::split(records) {

@@ -11,11 +11,12 @@ impl Replicator {
     /// every live peer, no recent change and no recently lost member.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
         let Timing { grace, .. } = self.config.timing;
-        let is_missed = |node| self.detector.silence(node, now).is_some_and(|span| span <= grace);
+        let is_recently_lost =
+            |node| self.detector.silence(node, now).is_some_and(|span| span <= grace);
         self.schedule.idle_from <= now
             && self.detector.known() <= MAX_IDLE_PEERS
             && self.detector.all_direct_within(self.config.timing.ping_after(), now)
-            && !self.detector.suspects().any(is_missed)
+            && !self.detector.suspects().any(is_recently_lost)
     }
 
     /// Returns the time at which the next timer is due.
@@ -24,8 +25,9 @@ impl Replicator {
         if self.leaving.is_some() {
             return soonest;
         }
-        let silence = self.detector.next_silence(self.config.timing.ping_after());
-        silence.map_or(self.schedule.round, |at| at.min(self.schedule.round)).max(soonest)
+        let next_ping = self.detector.next_silence(self.config.timing.ping_after());
+        let due = next_ping.map_or(self.schedule.round, |at| at.min(self.schedule.round));
+        due.max(soonest)
     }
 
     /// Restarts the idle timer after a change, so that peers that missed the push catch up in the

@@ -19,8 +19,9 @@ use crate::{
 const QUIET_ROUNDS: u64 = 16;
 
 impl Replicator {
-    /// Applies a decision and sends it to all live members, or an entry to all live issuers. Returns
-    /// `false` if the statement is not signed by the cluster CA or an authorised issuer.
+    /// Applies and pushes a statement. A decision goes to all live members, and an entry of the
+    /// member list only to the live issuers. Returns `false` if the statement is not signed by the
+    /// cluster CA or an authorised issuer.
     pub fn decide(&mut self, now: Instant, statement: Statement) -> bool {
         let mut known = Statements::clone(&self.statements);
         if known.add(statement.clone(), &*self.config.signer).is_none() {
@@ -58,7 +59,7 @@ impl Replicator {
         }
     }
 
-    /// Hides `nodes` and their records from the view, in place of the nodes blocked before. Their
+    /// Replaces the set of blocked nodes, which are hidden from the view with their records. Their
     /// records are still relayed, because other members may not have blocked them.
     pub fn block(&mut self, now: Instant, nodes: BTreeSet<NodeId>) {
         self.view.dirty.extend(nodes.symmetric_difference(&self.view.blocked));
@@ -105,6 +106,8 @@ impl Replicator {
         }
     }
 
+    /// Handles one message of the statement exchange: applies any statements in it, and sends the
+    /// responses.
     pub(super) fn compare_statements(&mut self, from: NodeId, exchange: Exchange) {
         if let Exchange::Statements(statements) = &exchange {
             self.apply_statements(statements);

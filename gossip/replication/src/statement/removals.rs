@@ -1,8 +1,8 @@
 //! Node removals, and those that a dismissal or a CA retirement undoes.
 //!
 //! A revoked key may have been stolen, so its removals survive only if the CA signed them again.
-//! A node that sees any other one keeps it as evidence, until an issuer removes or confirms the
-//! member.
+//! Its other removals are undone. A node keeps each undone removal as evidence, until an issuer
+//! removes the member again or confirms it.
 
 use weft_model::{Label, NodeId};
 
@@ -38,8 +38,10 @@ impl Statements {
         self.add(statement, signer)
     }
 
-    /// Returns the statements to push for a new `statement`. A revocation follows the removals that
-    /// its signer upholds, so that a peer that missed them never lifts one.
+    /// Returns the statements to push for a new `statement`.
+    ///
+    /// A dismissal or a retirement is preceded by the removals that its signer has signed. A peer
+    /// that missed those would otherwise readmit the removed nodes.
     pub(crate) fn with_upheld_removals(&self, statement: Statement) -> Vec<Statement> {
         let revokes = matches!(
             statement.decision(),
@@ -75,7 +77,8 @@ impl Statements {
         }
     }
 
-    /// Drops the statements of `signer`, and derives the removals from the others.
+    /// Drops the statements of a revoked `signer`, and rebuilds the removals from the remaining
+    /// statements. Records the removals that this undoes.
     pub(super) fn drop_signer(&mut self, signer: Option<NodeId>) {
         let dropped = self.by_id.values().filter(|one| one.by == signer);
         let dropped: Vec<_> = dropped.cloned().collect();
@@ -95,21 +98,26 @@ impl Statements {
         }
     }
 
-    /// Records a removal that arrives after its issuer was dismissed, and ignores other statements.
-    /// The key may be stolen, so it can add at most one record for each listed member.
+    /// Handles a statement from a revoked signer. A removal by a dismissed issuer is recorded as
+    /// undone, and anything else is ignored. Returns whether the statement was recorded, or `None`
+    /// if its signature is invalid.
+    ///
+    /// The key may be stolen, so at most one removal is recorded for each listed member.
     pub(super) fn add_void(&mut self, statement: Statement, signer: &dyn Signer) -> Option<bool> {
-        let is_new = |node: &NodeId| {
-            self.is_listed(*node) && !self.undone.contains_key(node) && !self.is_confirmed(*node)
-        };
         let certificate = statement.by.and_then(|issuer| self.appointed.get(&issuer));
         let Some(certificate) = certificate else { return Some(false) };
-        if !removed_node(&statement).as_ref().is_some_and(is_new) {
+        let Some(node) = removed_node(&statement) else { return Some(false) };
+        if !self.is_listed(node) || self.undone.contains_key(&node) || self.is_confirmed(node) {
             return Some(false);
         }
 
-        signer.is_decided(&statement, Some(certificate)).then(|| self.record_undone(statement))
+        if !signer.is_decided(&statement, Some(certificate)) {
+            return None;
+        }
+        Some(self.record_undone(statement))
     }
 
+    /// Drops the undone removals of the members that have been confirmed since.
     pub(super) fn forget_confirmed(&mut self) {
         let mut undone = std::mem::take(&mut self.undone);
         undone.retain(|node, _| !self.is_confirmed(*node));
@@ -124,6 +132,8 @@ impl Statements {
         true
     }
 
+    /// Returns whether `node` is listed, and has been confirmed since the last revocation of a
+    /// signer.
     fn is_confirmed(&self, node: NodeId) -> bool {
         self.list.member(node).is_some_and(|(_, revision)| revision >= self.confirmed_revision())
     }

@@ -58,6 +58,7 @@ impl Header {
         let Some((_, rest)) = value.split_once(&format!(r#""ver":{}"#, self.ver)) else {
             return false;
         };
+        // A payload would follow `ver`. A tombstone ends there, or continues with its signed total.
         rest == "}" || rest.starts_with(r#","of":"#)
     }
 }

@@ -10,13 +10,14 @@ use crate::{PlaneStatus, Status, VxlanPaths};
 /// A cloneable handle through which each task updates its part of the status.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StatusWriter {
-    /// Stored only here, so that a write copies it only while a subscriber holds the last value.
+    /// The reconcilers' status. It is kept out of `others`, because a second reference would force
+    /// every write to copy it.
     pub(crate) reconcilers: watch::Sender<Arc<Status>>,
     /// All other parts.
     others: watch::Sender<PlaneStatus>,
-    /// A view of one part, for subscribers that must not wake for the others.
+    /// A copy of the paths in `others`, for subscribers that must not wake for other changes.
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
-    /// The path probes' evidence for the failure detector.
+    /// The peers that answer path probes, for the failure detector.
     pub(crate) forwarding: watch::Sender<BTreeSet<NodeId>>,
     /// The peers whose path works, but keeps losing probes.
     pub(crate) lossy: watch::Sender<BTreeSet<NodeId>>,
@@ -31,7 +32,8 @@ impl StatusWriter {
     /// Changes the parts other than [`PlaneStatus::reconcilers`].
     pub(crate) fn update(&self, change: impl FnOnce(&mut PlaneStatus)) {
         self.others.send_modify(change);
-        // Read under the view's lock, so that no writer replaces a later value.
+        // Copy the paths under the lock of `paths`, so that an older value cannot overwrite a newer
+        // one.
         self.paths.send_if_modified(|known| {
             let before = std::mem::replace(known, Arc::clone(&self.others.borrow().paths));
             !Arc::ptr_eq(&before, known)

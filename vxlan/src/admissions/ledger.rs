@@ -70,7 +70,7 @@ struct Entry {
     used: Instant,
 }
 
-/// The addresses that no name admits.
+/// The addresses that a DNS answer must never admit.
 #[derive(Debug, Default, Eq, PartialEq)]
 struct Reserved {
     hosts: BTreeSet<IpAddr>,
@@ -99,8 +99,10 @@ impl Permissions {
 }
 
 impl Ledger {
-    /// Marks the admissions that are in the kernel as used, and returns the others. Omits those of
-    /// reserved addresses. Returns `None` if `sender` lacks one of the policies.
+    /// Returns the admissions that must still be written to the kernel, and marks those that it
+    /// already has as used. Reserved addresses are skipped.
+    ///
+    /// Returns `None` if one of the admissions' policies does not apply to `sender`.
     pub(super) fn refresh(
         &mut self,
         sender: u32,
@@ -136,8 +138,10 @@ impl Ledger {
         }
     }
 
-    /// Plans the `missing` admissions. They count once they are [confirmed](Self::confirm), but the
-    /// addresses that make room for them are evicted at once.
+    /// Plans the map change that adds the `missing` admissions, and evicts other addresses if the
+    /// sender would exceed its limit.
+    ///
+    /// The ledger records the evictions at once, but the additions only in [`Self::confirm`].
     pub(super) fn plan(
         &mut self,
         sender: u32,
@@ -151,15 +155,16 @@ impl Ledger {
         };
 
         for admission @ Admission { address, policy, .. } in missing {
-            if added.len() < MAX_ADMITTED || added.contains_key(address) {
-                let known = || entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
-                let entry = added.entry(*address).or_insert_with(known);
-                entry.note(admission, now);
-                if let Some(mark) = mark_of(grants, policy)
-                    && !entry.marks.contains(&mark)
-                {
-                    entry.marks.push(mark);
-                }
+            if added.len() >= MAX_ADMITTED && !added.contains_key(address) {
+                continue;
+            }
+            let known = || entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
+            let entry = added.entry(*address).or_insert_with(known);
+            entry.note(admission, now);
+            if let Some(mark) = mark_of(grants, policy)
+                && !entry.marks.contains(&mark)
+            {
+                entry.marks.push(mark);
             }
         }
 
@@ -208,26 +213,28 @@ impl Ledger {
         installed: Option<Elements>,
     ) -> Change {
         let Permissions { mut grants, reserved } = permissions;
-        let is_read = installed.is_some();
+        let has_read_kernel = installed.is_some();
         let mut change = Change::default();
-        let checks_all = is_read || reserved != self.reserved;
+        let checks_all_senders = has_read_kernel || reserved != self.reserved;
 
         for sender in grants.keys() {
             self.senders.entry(*sender).or_default();
         }
         self.senders.retain(|sender, state| {
-            let granted = grants.remove(sender).unwrap_or_default();
-            if checks_all || granted != state.grants {
+            let new_grants = grants.remove(sender).unwrap_or_default();
+            if checks_all_senders || new_grants != state.grants {
                 state.entries.retain(|address, entry| {
-                    if !is_read {
+                    // Without a reading, assume that the kernel matches the ledger.
+                    if !has_read_kernel {
                         entry.expand(*sender, *address, &state.grants, &mut change.before);
                     }
-                    let is_granted = |mark: &u32| granted.iter().any(|grant| grant.mark == *mark);
+                    let is_granted =
+                        |mark: &u32| new_grants.iter().any(|grant| grant.mark == *mark);
                     entry.marks.retain(|mark| is_granted(mark) && !reserved.contains(*address));
-                    entry.expand(*sender, *address, &granted, &mut change.after);
+                    entry.expand(*sender, *address, &new_grants, &mut change.after);
                     !entry.marks.is_empty()
                 });
-                state.grants = granted;
+                state.grants = new_grants;
             }
             !state.grants.is_empty()
         });
@@ -273,5 +280,6 @@ fn hash(name: &str) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(name)
 }
 
-/// The number of addresses that an eviction leaves, so that few answers need one.
+/// The number of addresses that remain after an eviction. It is below the limit, so that the next
+/// DNS answers fit without another eviction.
 const KEPT: usize = MAX_ADMITTED / 8 * 7;

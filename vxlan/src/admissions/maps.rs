@@ -13,6 +13,7 @@ use crate::{
     },
 };
 
+/// Reads the elements of all IPv4 and IPv6 admission maps.
 pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
     let mut elements = Elements::new();
     for (maps, width) in MAPS.into_iter().zip([4, 16]) {
@@ -29,7 +30,8 @@ pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
 pub(super) fn apply(nft: &mut Nft, Change { before, after }: &Change) -> Result<(), KernelError> {
     let mut change = nft::Change::default();
     for (&(sender, address, port), old, new) in differences(before, after) {
-        let (table, map) = MAPS[usize::from(address.is_ipv6())][usize::from(port.is_none())];
+        let [one_port, all_ports] = MAPS[usize::from(address.is_ipv6())];
+        let (table, map) = if port.is_some() { one_port } else { all_ports };
         let new = new.map(|mark| Value::Data(bytes(&[Field::Mark(*mark)])));
         let edit = Edit { key: encode(sender, address, port), gone: old.is_some(), new };
         change.edits.entry((table, map.to_owned())).or_default().push(edit);
@@ -84,6 +86,7 @@ fn decode(key: &[u8], width: usize) -> Option<(u32, IpAddr, Option<PolicyPort>)>
     let (address, rest) = rest.split_at_checked(width)?;
     let port = match *rest {
         [] => None,
+        // nftables pads each field to four bytes.
         [protocol, _, _, _, high, low, _, _] => Some(PolicyPort {
             protocol: protocol_of(protocol)?,
             port: u16::from_be_bytes([high, low]).try_into().ok()?,

@@ -29,7 +29,7 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Registry {
     networks: Arc<Mutex<BTreeMap<NetworkId, Weak<Admissions>>>>,
-    /// Changes when a network's entry is new, and so may lack earlier admissions.
+    /// Signals that a network has new [`Admissions`], which may lack the addresses admitted so far.
     pub(crate) renewed: watch::Sender<()>,
 }
 
@@ -90,9 +90,12 @@ impl Admissions {
 
         let matched = writer.matched.take();
         let foreign = writer.nft.foreign_transactions()?;
+        // Read the maps only if a reload, a failure or another program may have changed them.
         let is_current = matched == Some(foreign) && !is_reloaded;
-        let installed = (!is_current).then(|| maps::read(&mut writer.nft)).transpose()?;
-        if let Some(installed) = installed.as_ref().filter(|_| !writer.is_adopted) {
+        let installed = if is_current { None } else { Some(maps::read(&mut writer.nft)?) };
+        if !writer.is_adopted
+            && let Some(installed) = &installed
+        {
             lock(&self.ledger).adopt(installed, Instant::now());
             writer.is_adopted = true;
         }
@@ -128,6 +131,7 @@ impl Admissions {
         lock(&self.ledger).refresh(sender, admissions, Instant::now()).ok_or(AdmitError::NotApplied)
     }
 
+    /// Writes `admissions` to the kernel and the ledger, evicting addresses if necessary. Blocks.
     fn write(
         &self,
         writer: &mut Writer,

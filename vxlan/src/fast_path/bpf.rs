@@ -162,7 +162,7 @@ impl Map {
         self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(&mut { *value }))
     }
 
-    /// Succeeds if the key does not exist.
+    /// Deletes the element at `key`, if it exists.
     pub(super) fn remove<K: Plain>(&self, key: &K) -> io::Result<()> {
         match self.element::<K, u8>(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),

@@ -34,8 +34,8 @@ pub(crate) struct SharedPrograms {
     pub(crate) links: Option<BTreeSet<u32>>,
 }
 
-/// The programs on tcx. They end with the agent, because only it can move them behind the filters of
-/// a new qdisc.
+/// The tcx attachments. They are deliberately detached when the agent exits: if a qdisc is added
+/// later, only a running agent can move the programs behind that qdisc's filters.
 type Attachments = BTreeMap<Tcx, Arc<OwnedFd>>;
 
 #[derive(Debug, Default)]
@@ -97,7 +97,8 @@ impl SharedPrograms {
         self.lock().parked.remove(&network)
     }
 
-    /// Leaves the packets for exactly `peers` to the VXLAN device, which adds a UDP checksum.
+    /// Sets the peers that need a UDP checksum. The programs leave packets for these peers to the
+    /// VXLAN device, which computes it.
     pub(crate) fn require_checksums(&self, peers: &BTreeSet<VtepAddr>) -> io::Result<()> {
         let mut shared = self.lock();
         if let Some(loaded) = shared.loaded.upgrade() {
@@ -120,29 +121,29 @@ impl SharedPrograms {
         netlink: &mut Netlink,
         names: &BTreeSet<String>,
     ) -> Result<(), UnderlayError> {
-        let mut wanted = Vec::new();
+        let mut ethernet_links = Vec::new();
         for name in names {
-            wanted.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
+            ethernet_links.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
         }
-        let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect_tree();
+        let indexes: BTreeSet<_> = ethernet_links.iter().map(|link| link.index).collect_tree();
 
         self.tcx.retain(|hook, _| indexes.contains(&hook.link));
-        let before = match self.links.take() {
+        let possibly_attached = match self.links.take() {
             Some(links) => links,
             None => netlink.links()?.values().map(|link| link.index).collect_tree(),
         };
         let qdiscs = netlink.ingress_qdiscs()?;
-        for &index in before.difference(&indexes) {
+        for &index in possibly_attached.difference(&indexes) {
             if qdiscs.contains_key(&index) {
                 self.remove_filters(netlink, index)?;
             }
         }
         self.links = Some(indexes);
 
-        if wanted.is_empty() {
+        if ethernet_links.is_empty() {
             self.attached = None;
         }
-        for link in wanted {
+        for link in ethernet_links {
             let loaded = self.load().map_err(|error| UnderlayError::Load(error.source))?;
             self.attached = Some(Arc::clone(&loaded));
             attach_to(netlink, &mut self.tcx, &loaded, &link, qdiscs.get(&link.index).copied())?;
@@ -170,8 +171,10 @@ impl SharedPrograms {
     }
 }
 
-/// Prefers tcx, because a `clsact` qdisc would stop the operator from adding an `ingress` qdisc. But
-/// tcx runs first, so the receiving program becomes the last filter of any qdisc that exists.
+/// Attaches the receiving and sending programs to one underlay interface.
+///
+/// Uses tcx where possible, because creating a `clsact` qdisc would stop the operator from adding
+/// an `ingress` qdisc.
 fn attach_to(
     netlink: &mut Netlink,
     tcx: &mut Attachments,
@@ -179,39 +182,50 @@ fn attach_to(
     Link { index, name, .. }: &Link,
     qdisc: Option<Qdisc>,
 ) -> Result<(), UnderlayError> {
-    let [ingress, egress] = Tcx::both(*index);
-    let mut filters = Vec::new();
+    let [tcx_ingress, tcx_egress] = Tcx::both(*index);
+    let tc_ingress = Hook::Ingress(*index);
+    let tc_egress = Hook::Egress(*index);
 
-    if egress.is_supported() {
-        // Remove the filter of release 0.3.0. Keep its qdisc, because deleting that loses packets.
-        if qdisc.is_some() && has_filter(netlink, Hook::Egress(*index), "weft_sent")? {
-            netlink.remove_filter(Hook::Egress(*index))?;
-        }
-
-        if qdisc.is_some() {
-            tcx.remove(&ingress);
-            filters.push((Hook::Ingress(*index), &loaded.received));
-        } else {
-            attach_last(tcx, ingress, &loaded.received)?;
-        }
-        attach_last(tcx, egress, &loaded.sent)?;
-    } else {
+    // Without tcx, both programs are tc filters, which needs a `clsact` qdisc.
+    if !tcx_egress.is_supported() {
         match qdisc {
             Some(qdisc) if qdisc.is_clsact => {}
             Some(_) => return Err(UnderlayError::IngressQdisc { name: name.clone() }),
             None => netlink.add_qdisc(*index, &[])?,
         }
-        filters.push((Hook::Egress(*index), &loaded.sent));
-        filters.push((Hook::Ingress(*index), &loaded.received));
+        attach_filter(netlink, tc_egress, &loaded.sent, name)?;
+        return attach_filter(netlink, tc_ingress, &loaded.received, name);
     }
 
-    for (hook, program) in filters {
-        if netlink.filter(hook)?.is_some_and(|filter| filter.name.is_none()) {
-            return Err(UnderlayError::Taken { name: name.clone() });
-        }
-        netlink.set_filter(hook, program, 0)?;
+    if qdisc.is_none() {
+        attach_last(tcx, tcx_ingress, &loaded.received)?;
+        attach_last(tcx, tcx_egress, &loaded.sent)?;
+        return Ok(());
     }
-    Ok(())
+
+    // Remove the filter of release 0.3.0. Keep its qdisc, because deleting that loses packets.
+    if has_filter(netlink, tc_egress, "weft_sent")? {
+        netlink.remove_filter(tc_egress)?;
+    }
+
+    // On tcx, the receiving program would take packets before the qdisc's filters see them. Attach
+    // it as the qdisc's last filter instead.
+    tcx.remove(&tcx_ingress);
+    attach_last(tcx, tcx_egress, &loaded.sent)?;
+    attach_filter(netlink, tc_ingress, &loaded.received, name)
+}
+
+/// Installs `program` as a tc filter. Fails if another program's filter has weft's priority.
+fn attach_filter(
+    netlink: &mut Netlink,
+    hook: Hook,
+    program: &Program,
+    ifname: &str,
+) -> Result<(), UnderlayError> {
+    if netlink.filter(hook)?.is_some_and(|filter| filter.name.is_none()) {
+        return Err(UnderlayError::Taken { name: ifname.to_owned() });
+    }
+    Ok(netlink.set_filter(hook, program, 0)?)
 }
 
 /// Makes `program` the last one on `hook`.
@@ -223,7 +237,8 @@ fn attach_last(tcx: &mut Attachments, hook: Tcx, program: &Program) -> io::Resul
     Ok(())
 }
 
-/// An `ingress` qdisc lists its filters for both sides, so this compares the name.
+/// Returns whether the program `name` is a filter on `hook`. The name matters because an `ingress`
+/// qdisc also lists its filters when asked for the egress side.
 fn has_filter(netlink: &mut Netlink, hook: Hook, name: &str) -> Result<bool, NetlinkError> {
     Ok(netlink.filter(hook)?.is_some_and(|filter| filter.name.as_deref() == Some(name)))
 }

@@ -77,14 +77,23 @@ pub(crate) struct FastPath {
     /// The count of other programs' nftables transactions at the last check, and a table in which
     /// they had rules.
     foreign: Option<(u32, Option<String>)>,
-    /// The services that the maps describe, unless the maps are new.
-    services: Option<Option<Arc<NetworkBalance>>>,
+    services: MappedServices,
     /// The backends in the map. `None` until the service tables have been read.
     backends: Option<Backends>,
     /// The addresses that the rules refuse. The endpoint table omits them, so that their SYNs take
     /// the slow path. After a change, [`reconcile`](Self::reconcile) needs the whole network.
     pub(crate) refused: Option<Arc<BTreeSet<IpAddr>>>,
     off: Option<Failure>,
+}
+
+/// The services that the eBPF maps describe.
+#[derive(Debug)]
+enum MappedServices {
+    /// The maps have not been written since the fast path was turned on.
+    Unknown,
+    /// The network has no services.
+    Empty,
+    Written(Arc<NetworkBalance>),
 }
 
 /// The sockets and namespace of a network.
@@ -128,7 +137,7 @@ impl FastPath {
             links: None,
             attached: BTreeSet::new(),
             foreign: None,
-            services: None,
+            services: MappedServices::Unknown,
             backends: None,
             refused: None,
             off: None,
@@ -172,13 +181,19 @@ impl FastPath {
         kernel: Kernel<'_>,
         services: Option<&Arc<NetworkBalance>>,
     ) {
-        let is_same =
-            |known: &Option<Arc<_>>| known.as_ref().map(Arc::as_ptr) == services.map(Arc::as_ptr);
-        if self.services.as_ref().is_some_and(is_same) {
+        let is_unchanged = match (&self.services, services) {
+            (MappedServices::Empty, None) => true,
+            (MappedServices::Written(written), Some(services)) => Arc::ptr_eq(written, services),
+            _ => false,
+        };
+        if is_unchanged {
             return;
         }
-        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
-        self.services = Some(services.cloned());
+        if self.off.is_some() {
+            return;
+        }
+        let Some(tables) = &mut self.tables else { return };
+        self.services = services.cloned().map_or(MappedServices::Empty, MappedServices::Written);
         let services = services.map(|services| &**services);
 
         let mut prepare = || {
@@ -203,8 +218,11 @@ impl FastPath {
 
     /// Applies the `backends` of the service tables, and [invalidates](Self::invalidate) the cache.
     pub(crate) fn after_services(&mut self, kernel: Kernel<'_>, backends: Backends) {
-        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
-        tables.settings.has_services = matches!(self.services, Some(Some(_))).into();
+        if self.off.is_some() {
+            return;
+        }
+        let Some(tables) = &mut self.tables else { return };
+        tables.settings.has_services = matches!(self.services, MappedServices::Written(_)).into();
         tables.settings.may_bridge = true.into();
         let outcome = tables.set_backends(&backends).and_then(|()| tables.write_settings());
         self.backends = Some(backends);
@@ -214,7 +232,10 @@ impl FastPath {
     /// Makes the next packet of each cached flow take the slow path. Must follow any change to the
     /// state that decided its path, such as a conntrack entry.
     pub(crate) fn invalidate(&mut self, kernel: Kernel<'_>) {
-        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
+        if self.off.is_some() {
+            return;
+        }
+        let Some(tables) = &mut self.tables else { return };
         let outcome = tables.write_settings();
         self.conclude(outcome.map_err(Failure::Map), kernel);
     }
@@ -251,6 +272,8 @@ impl FastPath {
         self.tables.iter().for_each(Tables::reset_counters);
     }
 
+    /// Loads the programs, updates their maps and attaches them to the network's links. An error is
+    /// the reason that the fast path must be off.
     fn turn_on(
         &mut self,
         kernel: &mut Kernel<'_>,
@@ -259,7 +282,8 @@ impl FastPath {
     ) -> Result<(), Failure> {
         let Kernel { namespace, inside, host, nft, own_tables } = kernel;
         if !self.shared.is_enabled {
-            // Keep the link during the first pass, while the previous agent's permits still lead to it.
+            // Delete the transit link only from the second pass on. During the first, the previous
+            // agent's permits still redirect packets to it.
             if self.off.is_some() {
                 delete_transit(inside)?;
             }
@@ -268,16 +292,16 @@ impl FastPath {
 
         let tables = match &mut self.tables {
             Some(tables) => tables,
-            none => {
+            empty_slot => {
                 let predecessor =
                     inside.filter(INGRESS)?.map(|filter| (filter.program, filter.network));
                 let loaded = self.shared.load();
                 let loaded =
                     loaded.map_err(|LoadError { source, log }| Failure::Load { source, log })?;
-                none.insert(Tables::new(loaded, predecessor)?)
+                empty_slot.insert(Tables::new(loaded, predecessor)?)
             }
         };
-        let (links, is_read) = match self.links {
+        let (links, are_links_fresh) = match self.links {
             Some(links) => (links, false),
             None => (Links::ensure(network, namespace, inside, host)?, true),
         };
@@ -286,13 +310,7 @@ impl FastPath {
         let wanted = ports.values().map(|port| port.index).chain(links.trunk).chain(links.uplink);
         let may_lack_filters = add_blocks(inside, &mut self.attached, wanted.collect_tree())?;
 
-        let transactions = nft.foreign_transactions()?;
-        if self.foreign.as_ref().is_none_or(|(seen, _)| *seen != transactions) {
-            self.foreign = Some((transactions, nft.table_with_foreign_rules(own_tables)?));
-        }
-        if let Some((_, Some(table))) = &self.foreign {
-            return Err(Failure::ForeignRules { table: table.clone() });
-        }
+        check_foreign_rules(nft, own_tables, &mut self.foreign)?;
 
         tables.set_network(network, changed, links, self.refused.as_deref())?;
         let programs = &tables.loaded;
@@ -300,7 +318,7 @@ impl FastPath {
         // The transit link has its own filter. After a rollback, that one still delivers the packets
         // that the host's programs decapsulate until their permits expire.
         if let Some(transit) = links.transit
-            && (is_read || may_lack_filters)
+            && (are_links_fresh || may_lack_filters)
         {
             set_ingress_filter(host, transit.host, &programs.transit, number)?;
             set_ingress_filter(inside, transit.inside, &programs.forward, number)?;
@@ -331,7 +349,7 @@ impl FastPath {
         let network = self.network;
         if self.off.is_some() {
             self.attached.clear();
-            self.services = None;
+            self.services = MappedServices::Unknown;
             self.backends = None;
             if let Err(error) = self.turn_off(kernel.inside) {
                 self.off = Some(error);
@@ -350,8 +368,8 @@ impl FastPath {
     }
 }
 
-/// A pass that panics drops the network's state. Its successor takes over the network's part of the
-/// maps, which the attached programs still use.
+/// Parks the tables for the network's next `FastPath`. A pass that panics drops the network's
+/// state, but the attached programs still use the network's part of the maps.
 impl Drop for FastPath {
     fn drop(&mut self) {
         if let Some(mut tables) = self.tables.take() {
@@ -359,6 +377,25 @@ impl Drop for FastPath {
             tables.settings.may_bridge = false.into();
             self.shared.park(self.network, tables);
         }
+    }
+}
+
+/// Fails if a table other than `own_tables` has rules. Reuses the result in `last_check` unless
+/// another program has committed a transaction since then.
+fn check_foreign_rules(
+    nft: &mut Nft,
+    own_tables: &[&str],
+    last_check: &mut Option<(u32, Option<String>)>,
+) -> Result<(), Failure> {
+    let transactions = nft.foreign_transactions()?;
+    let is_current = last_check.as_ref().is_some_and(|(seen, _)| *seen == transactions);
+    if !is_current {
+        *last_check = Some((transactions, nft.table_with_foreign_rules(own_tables)?));
+    }
+
+    match last_check {
+        Some((_, Some(table))) => Err(Failure::ForeignRules { table: table.clone() }),
+        _ => Ok(()),
     }
 }
 

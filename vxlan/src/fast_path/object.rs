@@ -74,7 +74,7 @@ impl Loaded {
         (1..NETWORKS).find(|number| used.insert(*number))
     }
 
-    /// Frees a number that no filter or table has any longer.
+    /// Frees a network number. No filter or table may still refer to it.
     pub(super) fn release(&self, number: u16) {
         self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
     }

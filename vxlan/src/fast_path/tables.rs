@@ -29,7 +29,8 @@ use crate::{
 /// The TCP ports of each address that are the target of a service. Port 0 stands for all.
 pub(crate) type Backends = BTreeSet<(IpAddr, u16)>;
 
-/// Dropping this leaves the maps as they are, because the programs outlive the agent.
+/// A network's entries in the shared maps. Dropping this leaves them in place, because the programs
+/// outlive the agent.
 #[derive(Debug)]
 pub(super) struct Tables {
     pub(super) loaded: Arc<Loaded>,
@@ -62,13 +63,15 @@ impl Tables {
 
     /// Writes the settings with a new epoch. The next packet of each flow then takes the slow path.
     pub(super) fn write_settings(&mut self) -> io::Result<()> {
-        // Epochs are unique, so that a network inherits no entries together with its number.
+        // Draw epochs from one counter, so that a network that reuses a number cannot match the
+        // cache entries of that number's previous owner.
         static EPOCHS: AtomicU32 = AtomicU32::new(0);
         self.settings.epoch = EPOCHS.fetch_add(2, Ordering::Relaxed) | 1;
         self.loaded.settings.put(&u32::from(self.number), &self.settings)
     }
 
-    /// Applies `network`, of which a part has `changed`, without the `refused` addresses.
+    /// Writes the endpoints in `changed`, except the `refused` addresses. Then writes the routers
+    /// and settings of `network`.
     pub(super) fn set_network(
         &mut self,
         network: &OverlayNetwork,
@@ -150,7 +153,7 @@ impl Tables {
         counters.requests += Traffic { packets: packets[1], bytes: bytes[1] };
     }
 
-    /// Empties the tables and frees the number, which no filter may have any longer.
+    /// Removes the network's entries and frees its number. Its filters must already be detached.
     pub(super) fn release(mut self) -> io::Result<()> {
         self.set_frontends(None)?;
         self.set_backends(&Backends::new())?;
@@ -162,7 +165,8 @@ impl Tables {
     }
 }
 
-/// Makes a network's part of `map`, which contains `known`, contain exactly `desired` within `scope`.
+/// Updates the entries of network `number` in `map`, so that those within `scope` equal `desired`.
+/// `known` mirrors the network's entries, and is updated too.
 fn set<V: Plain + Eq>(
     map: &Map,
     number: u16,
@@ -206,9 +210,10 @@ fn endpoints(
     };
 
     let local: BTreeSet<_> = ports.values().map(|port| port.identity.mac).collect_tree();
-    for (mac, remote) in network.remotes.iter().filter(|(mac, _)| !local.contains(mac)) {
-        let Some(trunk) = trunk else { break };
-        add(&remote.ips, trunk, vtep(remote.vtep.ip()), *mac);
+    if let Some(trunk) = trunk {
+        for (mac, remote) in network.remotes.iter().filter(|(mac, _)| !local.contains(mac)) {
+            add(&remote.ips, trunk, vtep(remote.vtep.ip()), *mac);
+        }
     }
     for port in ports.values() {
         add(&port.identity.ips, port.index, 0, port.identity.mac);
@@ -235,7 +240,8 @@ fn backends(backends: &Backends) -> BTreeMap<IpAddr, Backend> {
 
     let encode = |(ip, ports): (IpAddr, Vec<u16>)| {
         let mut backend = Backend::default();
-        // Repeat the ports to fill the array. With too many, its zeros stand for all ports.
+        // Repeat the ports to fill the array. If they do not fit, leave it zeroed, which matches
+        // every port.
         if ports.len() <= backend.ports.len() {
             backend.ports = std::array::from_fn(|at| ports[at % ports.len()].to_be());
         }
@@ -272,7 +278,7 @@ fn mac(mac: MacAddr) -> Mac {
     Mac { words: std::array::from_fn(|at| u16::from_ne_bytes(mac.octets().as_chunks().0[at])) }
 }
 
-/// The budgets of a network, which are a quarter of each map.
+/// The limits for one network, which may fill a quarter of each map.
 const MAX_ADDRESSES: usize = 16_384;
 const MAX_FRONTENDS: usize = 32_768;
 

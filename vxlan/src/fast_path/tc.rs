@@ -136,6 +136,7 @@ impl Netlink {
         ignore_missing(self.request(RouteNetlinkMessage::DelQueueDiscipline(clsact(link)), 0))
     }
 
+    /// Reads the filter that has weft's priority on `hook`. It may belong to another program.
     pub(super) fn filter(&mut self, hook: Hook) -> Result<Option<Filter>, NetlinkError> {
         let mut selector = hook.filters();
         selector.header.info = PRIORITY << 16;
@@ -216,7 +217,8 @@ fn clsact(link: u32) -> TcMessage {
     message
 }
 
-/// Filter priority. Runs after filters added without an explicit priority, which get less.
+/// The priority of weft's filters. They run after filters added without an explicit priority, to
+/// which the kernel assigns lower numbers.
 const PRIORITY: u32 = 50_000;
 /// From `include/uapi/linux/pkt_sched.h` and `rtnetlink.h`.
 const CLSACT_INGRESS: u32 = 0xffff_fff2;

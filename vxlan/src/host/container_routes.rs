@@ -1,8 +1,9 @@
 //! Routes the host's own connections to the networks that admit them.
 //!
-//! The routes share the aliases' table, so an older release deletes their rules after a rollback.
-//! Each names its next hop twice. That release would take a route with one next hop for a block of
-//! former aliases, and delete the network's conntrack entries.
+//! The routes share the aliases' table, so that an older release deletes their rules after a
+//! rollback. Each route has two next hops that lead to the same place. The older release would
+//! mistake a route with a single hop for a block of former aliases, and delete the network's
+//! conntrack entries.
 
 use std::{
     collections::BTreeSet,
@@ -73,9 +74,11 @@ impl ContainerRoutes {
 
     /// Returns the rules that select the routes, without a priority.
     ///
-    /// Every route lookup tests every rule, so subnets share the widest prefix that spares the
-    /// aliases. The site may use an IPv4 subnet too, so replies from the host's other addresses
-    /// match no rule.
+    /// Every route lookup tests every rule. To need fewer, each subnet is widened as far as
+    /// possible without overlapping the aliases.
+    ///
+    /// The site may use the same IPv4 subnet, so IPv4 rules match only unbound sockets and uplink
+    /// addresses. Replies from the host's other addresses keep their usual route.
     pub(crate) fn rules(&self, pools: UplinkPools<'_>) -> BTreeSet<Rule> {
         let aliases = pools.aliases();
         let links = pools.links();
@@ -96,6 +99,8 @@ impl ContainerRoutes {
         rules
     }
 
+    /// Plans a route to each subnet whose uplink is ready, leaving out the spared addresses and the
+    /// ranges that the host already routes elsewhere. Removes all other routes to containers.
     fn plan(&self, routing: &Routing) -> Vec<RouteOp> {
         let taken = Vec::from_iter(routing.specific().chain(self.spared.iter().copied()));
         let installed = routing.installed();
@@ -118,7 +123,8 @@ impl ContainerRoutes {
     }
 }
 
-/// Returns the subnets that admit the host, unless an address in one would be ambiguous.
+/// Returns the subnets that the host may connect to, each with its next hop. Skips a subnet that
+/// overlaps another network or an uplink pool.
 fn subnets(desired: &Desired) -> Vec<(IpNet, IpAddr)> {
     let mut routed = Vec::new();
     for network in desired.networks.values().filter(|network| network.policy.admits_host()) {
@@ -153,7 +159,8 @@ fn overlaps_any(net: &IpNet, others: &[IpNet]) -> bool {
     others.iter().any(|other| other.contains(net) || net.contains(other))
 }
 
-/// Shorter prefixes, such as a VPN's 0.0.0.0/1, serve as default routes.
+/// Returns whether `net` is a /8 or smaller. Wider prefixes, such as a VPN's 0.0.0.0/1, serve as
+/// default routes.
 fn is_specific(net: &IpNet) -> bool {
     net.prefix_len() >= 8
 }

@@ -74,7 +74,8 @@ pub fn raise() {
 fn raise_neighbour_limits(sysctls: &Path) {
     for family in ["ipv4", "ipv6"] {
         let path = |name: &str| sysctls.join(family).join("neigh/default").join(name);
-        // These files exist only in the initial network namespace.
+        // Skip the family if the operator has changed a limit, or if the files are missing. They
+        // exist only in the initial network namespace.
         let has_value =
             |name, value| fs::read_to_string(path(name)).is_ok_and(|text| text.trim() == value);
         if !NEIGHBOUR_LIMITS.into_iter().all(|(name, default, _)| has_value(name, default)) {

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
-use weft_desired::{Detour, HostRoute};
+use weft_desired::{Detour, HostRoute, Prefix};
 use weft_model::NetworkId;
 
 use super::aliases::TO_ALIAS;
@@ -46,25 +46,17 @@ impl RouteQuery {
         let mut main_routes = None;
         let mut routes = Vec::new();
         for query in queries {
+            let source_link = query.source_link(&addresses);
+            // The host cannot send from an address that it does not have.
+            if matches!(query, Self::Udp { .. }) && source_link.is_none() {
+                routes.push(HostRoute::default());
+                continue;
+            }
+
             let (mut request, to) = query.request();
-            // The interface that has the source address is the expected one, whatever the table.
-            let mut source_link = None;
-            match *query {
-                Self::Udp { from, .. } => {
-                    source_link = addresses
-                        .iter()
-                        .find(|(_, prefix)| prefix.ip == from)
-                        .map(|(index, _)| *index);
-                    if source_link.is_none() {
-                        routes.push(HostRoute::default());
-                        continue;
-                    }
-                }
-                Self::FromNetwork { network, .. } => {
-                    let index = netlink.index(&host_name(network))?;
-                    request.attributes.push(RouteAttribute::Iif(index));
-                }
-                Self::ToNetwork { .. } => {}
+            if let Self::FromNetwork { network, .. } = *query {
+                let uplink = netlink.index(&host_name(network))?;
+                request.attributes.push(RouteAttribute::Iif(uplink));
             }
 
             let route = netlink.look_up(request)?;
@@ -73,6 +65,7 @@ impl RouteQuery {
 
             // Report a detour if an added rule keeps the packet from the main table's interface.
             let is_standard_table = table.is_some_and(|table| STANDARD_TABLES.contains(&table));
+            // The interface that has the source address is the expected one, whatever the table.
             let is_expected_link = link.is_some() && link == source_link;
             let mut detour = None;
             if !is_standard_table
@@ -82,13 +75,22 @@ impl RouteQuery {
                 if main_routes.is_none() {
                     main_routes = Some(netlink.routes()?);
                 }
-                let usual = main_link(main_routes.as_deref().unwrap_or_default(), to);
-                let usual = usual.filter(|usual| Some(*usual) != link).and_then(name_of);
-                detour = usual.map(|usual| Detour { table, usual, priority });
+                let usual_link = main_link(main_routes.as_deref().unwrap_or_default(), to);
+                if usual_link != link
+                    && let Some(usual) = usual_link.and_then(name_of)
+                {
+                    detour = Some(Detour { table, usual, priority });
+                }
             }
             routes.push(HostRoute { interface: link.and_then(name_of), detour });
         }
         Ok(routes)
+    }
+
+    /// Returns the index of the interface that has the source address of a UDP query.
+    fn source_link(self, addresses: &[(u32, Prefix)]) -> Option<u32> {
+        let Self::Udp { from, .. } = self else { return None };
+        addresses.iter().find(|(_, prefix)| prefix.ip == from).map(|(index, _)| *index)
     }
 
     /// Returns the lookup without its input interface, and the destination.

@@ -76,11 +76,11 @@ impl Underlay {
                 default_routes(&routes).into_iter().filter_map(|route| route.link).collect_tree();
         }
 
-        let egress = links.values().filter(|link| egress.contains(&link.index));
+        let egress_links = links.values().filter(|link| egress.contains(&link.index));
         Ok(Self {
             ifname: vtep_link.name.clone(),
             subnet: subnet(*prefix),
-            mtu: egress.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
+            mtu: egress_links.map(|link| link.mtu).min().unwrap_or(DEFAULT_MTU),
             routes: destinations(&routes, &links),
             addresses: reachable(&addresses, &links),
         })
@@ -222,8 +222,10 @@ pub fn successor(
     let v4 = subnet.addr().is_ipv4();
     let fits = |ip: IpAddr| ip.is_ipv4() == v4 && is_global(ip);
 
-    let in_subnet = addresses.iter().find(|(_, prefix)| self::subnet(*prefix) == subnet);
-    let in_subnet = in_subnet.map(|(_, prefix)| prefix.ip).filter(|_| subnet.prefix_len() > 0);
+    let in_subnet = addresses
+        .iter()
+        .find(|(_, prefix)| prefix.len > 0 && self::subnet(*prefix) == subnet)
+        .map(|(_, prefix)| prefix.ip);
     let on_link = links.get(ifname).and_then(|link| {
         addresses_on(link.index, &addresses).map(|prefix| prefix.ip).find(|ip| fits(*ip))
     });
@@ -248,7 +250,8 @@ fn by_default_route(
     })
 }
 
-/// Returns the default routes that have an interface, with the preferred route first.
+/// Returns the default routes that have an interface, in order of preference: IPv4 first, then by
+/// metric. The interface and source address only make the order stable.
 fn default_routes(routes: &[Route]) -> Vec<&Route> {
     let mut defaults: Vec<_> =
         routes.iter().filter(|route| route.is_default() && route.link.is_some()).collect();
@@ -356,13 +359,14 @@ fn destinations(routes: &[Route], links: &BTreeMap<String, Link>) -> Vec<IpNet> 
     nets
 }
 
-/// The destinations that [`Underlay::routes`] omits or does not explain.
+/// Routing details that supplement [`Underlay::routes`].
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct RoutedRanges {
-    /// Those of the other routing tables, such as a VPN's, and of the rules that select them.
+    /// The destinations in routing tables other than main, such as a VPN's, and in the rules that
+    /// select those tables.
     pub policy: Vec<IpNet>,
-    /// Those on bridges for containers or virtual machines.
+    /// The destinations that are routed to bridges for containers or virtual machines.
     pub bridges: Vec<IpNet>,
     /// Whether the host has default routes, in any table, and all of them are for IPv6.
     pub is_ipv6_only: bool,

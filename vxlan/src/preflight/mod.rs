@@ -65,6 +65,7 @@ impl Preflight {
             self.required.push(missing(feature, Chain(&error)));
         }
 
+        // If the user namespace explains the nftables failures, report that cause instead.
         let is_of_nftables = |missing: &Missing| missing.remedy == NFTABLES;
         if self.required.iter().any(is_of_nftables) && user_namespace_forbids_rewriting() {
             self.required.retain(|missing| !is_of_nftables(missing));
@@ -93,6 +94,7 @@ impl Preflight {
         Ok(())
     }
 
+    /// Applies the sample's host rules, alias routing and published port, and records what fails.
     fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
         let vnis = sample::network().transport.vni().into_iter().collect_tree();
         let egress_sources = [(sample::network().id, Ipv4Addr::new(192, 0, 2, 1).into())].into();
@@ -124,6 +126,7 @@ impl Preflight {
         Ok(())
     }
 
+    /// Creates the sample network, attaches `sandbox` and applies the services. Records what fails.
     fn build_network(&mut self, host: &Namespace, sandbox: &Namespace) -> Result<(), KernelError> {
         let target = Target {
             network: Some(Arc::new(sample::network())),

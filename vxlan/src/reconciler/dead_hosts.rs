@@ -25,7 +25,8 @@ pub(crate) struct RefusedAddresses {
 }
 
 impl DeadHosts {
-    /// Returns `None` if no container of `network` is on a dead host.
+    /// Returns the addresses of the containers of `network` that are on dead hosts, or `None` if
+    /// there are none.
     pub(crate) fn refusal(
         &self,
         network: &OverlayNetwork,
@@ -45,7 +46,8 @@ impl DeadHosts {
         let mut addresses = BTreeSet::<IpAddr>::new();
         addresses.extend(dead.iter().flat_map(|remote| &remote.ips));
 
-        // Spare an address that another container has taken, whose record a dead host cannot withdraw.
+        // Do not refuse an address that a live container has taken over. The dead host cannot
+        // withdraw its own record of that address.
         let local = network.ports.values().flat_map(|port| &port.ips);
         for ip in live.iter().flat_map(|remote| &remote.ips).chain(local) {
             addresses.remove(ip);

@@ -123,58 +123,61 @@ impl Events {
     }
 }
 
-/// Classifies an rtnetlink notification. New neighbour entries are the reconcilers' own writes,
-/// unless they are for a `floating` address.
+/// Classifies an rtnetlink notification, and adds its object to `suspects` if that can be checked
+/// on its own. Returns `None` if the notification needs no pass.
 fn route_change(
     message: Message<'_>,
     floating: &BTreeSet<IpAddr>,
     suspects: &mut Suspects,
 ) -> Option<Change> {
-    let is_noted = match message.message_type() {
+    match message.message_type() {
+        // New neighbour entries are the agent's own writes, unless they are for a floating address.
         libc::RTM_NEWNEIGH if !floating.is_empty() => {
             let entry: Neighbour = decode(message)?;
-            return floating.contains(&entry.mac().and(entry.ip)?).then_some(Change::Suspects);
+            let is_floating = entry.ip.is_some_and(|ip| floating.contains(&ip));
+            (is_floating && entry.mac().is_some()).then_some(Change::Suspects)
         }
         // Ignore a bridge's offloads, which it recomputes whenever it gains or loses a port.
-        libc::RTM_NEWLINK if link::is_offload_change(message.payload()) => return None,
-        libc::RTM_NEWLINK | libc::RTM_DELLINK => suspects.note_link(message).is_some(),
-        libc::RTM_DELNEIGH => suspects.note_entry(message).is_some(),
-        libc::RTM_DELNSID => true,
-        libc::RTM_DELRULE => false,
+        libc::RTM_NEWLINK if link::is_offload_change(message.payload()) => None,
+        libc::RTM_NEWLINK | libc::RTM_DELLINK => Some(suspects.note_link(message)),
+        libc::RTM_DELNEIGH => Some(suspects.note_entry(message)),
+        libc::RTM_DELNSID => Some(Change::Suspects),
+        libc::RTM_DELRULE => Some(Change::Links),
         // A root qdisc may be a bandwidth limit. Reread the links, so that the fast path respects it.
-        libc::RTM_NEWQDISC | libc::RTM_DELQDISC
-            if message.payload().get(TCM_PARENT) == Some(&[0xff; 4]) =>
-        {
-            false
+        libc::RTM_NEWQDISC | libc::RTM_DELQDISC => {
+            let is_root = message.payload().get(TCM_PARENT) == Some(&[0xff; 4]);
+            is_root.then_some(Change::Links)
         }
-        _ => return None,
-    };
-    Some(if is_noted { Change::Suspects } else { Change::Links })
+        _ => None,
+    }
 }
 
 impl Suspects {
-    /// Records a link notification. Returns `None` unless it concerns a port.
-    fn note_link(&mut self, message: Message<'_>) -> Option<()> {
-        let Link { name, .. } = decode(message)?;
+    /// Records a changed port. Any other link needs a full read, which is [`Change::Links`].
+    fn note_link(&mut self, message: Message<'_>) -> Change {
+        let Some(Link { name, .. }) = decode(message) else { return Change::Links };
         if !ports::is_host_name(&name) || !self.has_room() {
-            return None;
+            return Change::Links;
         }
         self.ports.insert(name);
-        Some(())
+        Change::Suspects
     }
 
-    /// Records a deleted FDB or neighbour entry. Returns `None` if it cannot be checked singly.
-    fn note_entry(&mut self, message: Message<'_>) -> Option<()> {
-        let entry: Neighbour = decode(message)?;
+    /// Records a deleted FDB or neighbour entry. Returns [`Change::Links`] if that is not possible.
+    fn note_entry(&mut self, message: Message<'_>) -> Change {
+        let Some(entry): Option<Neighbour> = decode(message) else { return Change::Links };
         if !self.has_room() {
-            return None;
+            return Change::Links;
         }
+
         if entry.header.family == AddressFamily::Bridge {
-            self.fdb.insert(entry.mac()?);
+            let Some(mac) = entry.mac() else { return Change::Links };
+            self.fdb.insert(mac);
         } else {
-            self.neighbours.insert((entry.header.ifindex, entry.ip?));
+            let Some(ip) = entry.ip else { return Change::Links };
+            self.neighbours.insert((entry.header.ifindex, ip));
         }
-        Some(())
+        Change::Suspects
     }
 
     fn has_room(&self) -> bool {

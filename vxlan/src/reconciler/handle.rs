@@ -230,7 +230,8 @@ impl DataPlane {
         })
     }
 
-    /// Replaces the part of the desired state that the released [`Desired`] has no field for.
+    /// Sets the source addresses for the networks' egress. They are desired state, but the released
+    /// [`Desired`] type has no field for them.
     #[doc(hidden)]
     pub fn set_egress_sources(&self, sources: EgressSources) {
         super::send_if_changed(&self.egress_sources, sources);
@@ -468,7 +469,7 @@ impl DataPlane {
     /// the node appears in [`checked_hosts`](Self::checked_hosts).
     #[doc(hidden)]
     pub fn check_host(&self, node: NodeId) {
-        // The next call makes up for a full queue.
+        // Drop the request if the queue is full, because the caller repeats it.
         let _ = self.host_checks.try_send(node);
     }
 

@@ -74,8 +74,54 @@ enum Event {
     Due,
 }
 
+/// The subscriptions and timers that the task waits on between passes.
+struct EventSources {
+    stop: CancellationToken,
+    events: Events,
+    link_changes: LinkChanges,
+    shortcut_changes: ShortcutChanges,
+    poll: time::Interval,
+}
+
+impl EventSources {
+    fn open(host: &Namespace, events: Events, stop: CancellationToken) -> Self {
+        let link_changes = LinkChanges::open(host);
+        let shortcut_changes = ShortcutChanges::open(host);
+        let mut poll = time::interval_at(Instant::now() + POLL, POLL);
+        poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        Self { stop, events, link_changes, shortcut_changes, poll }
+    }
+
+    /// Waits for the next event, or until `due`. Marks the affected caches of `kernel` as stale.
+    async fn next(
+        &mut self,
+        desired: &mut watch::Receiver<DesiredPlane>,
+        kernel: &mut HostKernel,
+        due: Instant,
+    ) -> Event {
+        // Every branch is cancel-safe, and no handler awaits.
+        tokio::select! {
+            () = self.stop.cancelled() => Event::Stopped,
+            more = desired.changed() => more.map_or(Event::Stopped, |()| Event::Desired),
+            () = self.link_changes.changed(kernel.containers.awaits_uplink) => {
+                kernel.links_changed = true;
+                Event::Pass(Wake::KernelChanged)
+            }
+            () = self.shortcut_changes.changed(kernel.shortcut.links()) => {
+                kernel.shortcut.forget();
+                Event::Pass(Wake::KernelChanged)
+            }
+            change = self.events.changed() => Event::Kernel(change),
+            _ = self.poll.tick() => Event::Poll,
+            () = time::sleep_until(due) => Event::Due,
+        }
+    }
+}
+
 impl HostTask {
-    pub(crate) async fn run(self, mut events: Events, stop: CancellationToken) {
+    /// Alternates between reconciling the host and waiting for a change, until `stop` is cancelled.
+    /// `kernel` moves to a blocking thread for each pass or poll, and is then handed back.
+    pub(crate) async fn run(self, events: Events, stop: CancellationToken) {
         let Self { mut kernel, mut desired, status, resync, tracker, claims } = self;
         let namespace = kernel.namespace.clone();
         let mut proxies =
@@ -84,10 +130,7 @@ impl HostTask {
         let mut schedule = Schedule::new(resync);
         let mut wake = Wake::Start;
         let mut full_resync = true;
-        let mut link_changes = LinkChanges::open(&kernel.namespace);
-        let shortcut_changes = ShortcutChanges::open(&kernel.namespace);
-        let mut poll = time::interval_at(Instant::now() + POLL, POLL);
-        poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let mut sources = EventSources::open(&kernel.namespace, events, stop);
 
         loop {
             if desired.has_changed().unwrap_or(false) {
@@ -96,13 +139,13 @@ impl HostTask {
             let applied = desired.borrow_and_update().clone();
             kernel.state.egress_sources.clone_from(&applied.egress_sources);
 
-            if let Some(desired) = applied.core.clone() {
-                let publish = Arc::clone(&desired.services.host);
+            if let Some(core) = applied.core.clone() {
+                let publish = Arc::clone(&core.services.host);
                 let full_resync = mem::take(&mut full_resync);
                 let HostState { underlay, towards, .. } = kernel.state.clone();
                 let pass = task::spawn_blocking(move || {
-                    let tables = kernel.reconcile(&desired, full_resync);
-                    let published = kernel.reconcile_published(&desired);
+                    let tables = kernel.reconcile(&core, full_resync);
+                    let published = kernel.reconcile_published(&core);
                     (kernel, tables, published)
                 });
                 let Ok((returned, (passes, sysctls), mut published)) = pass.await else {
@@ -121,6 +164,7 @@ impl HostTask {
                     Ok(held) => published.held.join(held),
                     Err(error) => published.error = Some(Chain(&error).to_string()),
                 }
+                // If a restricted proxy has started or stopped, update its rules at once.
                 if kernel.published.follow_proxies(&publish, &proxies) {
                     wake = Wake::DesiredChanged;
                     continue;
@@ -139,23 +183,7 @@ impl HostTask {
 
             // Wait for a reason to run the next pass.
             wake = loop {
-                // Every branch is cancel-safe, and no handler awaits.
-                let event = tokio::select! {
-                    () = stop.cancelled() => Event::Stopped,
-                    more = desired.changed() => more.map_or(Event::Stopped, |()| Event::Desired),
-                    () = link_changes.changed(kernel.containers.awaits_uplink) => {
-                        kernel.links_changed = true;
-                        Event::Pass(Wake::KernelChanged)
-                    }
-                    () = shortcut_changes.changed(kernel.shortcut.links()) => {
-                        kernel.shortcut.forget();
-                        Event::Pass(Wake::KernelChanged)
-                    }
-                    change = events.changed() => Event::Kernel(change),
-                    _ = poll.tick() => Event::Poll,
-                    () = time::sleep_until(schedule.next()) => Event::Due,
-                };
-
+                let event = sources.next(&mut desired, &mut kernel, schedule.next()).await;
                 match event {
                     Event::Stopped => return,
                     Event::Desired => {
@@ -197,24 +225,37 @@ impl HostTask {
 /// Returns whether the host's namespace depends on a difference between two desired states. It does
 /// not depend on endpoints or policies, except on whether a network admits the host.
 fn affects_host(old: &DesiredPlane, new: &DesiredPlane) -> bool {
-    let cores = old.core.as_ref().zip(new.core.as_ref());
-    let Some((old, new)) = cores.filter(|_| old.egress_sources == new.egress_sources) else {
+    if old.egress_sources != new.egress_sources {
         return true;
-    };
+    }
+    let (Some(old), Some(new)) = (&old.core, &new.core) else { return true };
+    if old.host != new.host || old.services.host != new.services.host {
+        return true;
+    }
 
-    let looks_alike = |old: &OverlayNetwork, new: &OverlayNetwork| {
-        (old.transport, old.internal, &old.gateways, &old.uplink)
-            == (new.transport, new.internal, &new.gateways, &new.uplink)
-            && old.policy.admits_host() == new.policy.admits_host()
-            && (!new.policy.admits_host() || old.vips == new.vips)
-    };
-
+    let has_same_networks = old.networks.keys().eq(new.networks.keys());
     let mut networks = old.networks.values().zip(new.networks.values());
-    old.host != new.host
-        || old.services.host != new.services.host
-        || !old.networks.keys().eq(new.networks.keys())
-        || !networks.all(|(old, new)| looks_alike(old, new))
-        || old.services.networks != new.services.networks && Hidden::of(old) != Hidden::of(new)
+    if !has_same_networks || networks.any(|(old, new)| network_affects_host(old, new)) {
+        return true;
+    }
+
+    // A network's services matter only through what they hide from the host's firewall.
+    old.services.networks != new.services.networks && Hidden::of(old) != Hidden::of(new)
+}
+
+/// Returns whether the host's namespace depends on a difference between two versions of a network.
+fn network_affects_host(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
+    if (old.transport, old.internal, &old.gateways, &old.uplink)
+        != (new.transport, new.internal, &new.gateways, &new.uplink)
+    {
+        return true;
+    }
+    match (old.policy.admits_host(), new.policy.admits_host()) {
+        // The host's routes to the containers leave out the VIPs.
+        (true, true) => old.vips != new.vips,
+        (false, false) => false,
+        (true, false) | (false, true) => true,
+    }
 }
 
 fn write_published(status: &StatusWriter, desired: &Arc<HostPublish>, outcome: published::Outcome) {
@@ -242,7 +283,8 @@ pub(crate) struct HostKernel {
     rules: nft::RulesCache,
     aliases: AliasRouting,
     containers: ContainerRoutes,
-    /// Spares an idle host the aliases' poll, which makes 256 route lookups.
+    /// Reports route changes. The aliases are polled only after one, because that takes 256 route
+    /// lookups.
     route_changes: UnderlayChanges,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
@@ -294,6 +336,8 @@ impl HostKernel {
         })
     }
 
+    /// Applies the host's routes, rules, firewall exceptions and forwarding sysctls. Returns the
+    /// result for each table, and the sysctls that were changed.
     fn reconcile(&mut self, desired: &Desired, full_resync: bool) -> (Passes, Vec<String>) {
         let uplinks = desired.networks.values().filter(|network| !network.internal);
         let uplinks: Vec<_> = uplinks.filter_map(|network| network.uplink.clone()).collect();
@@ -338,7 +382,9 @@ impl HostKernel {
         let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
 
         let mut sysctls = Vec::new();
-        if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
+        let needs_forwarding = v4 || v6;
+        let are_sysctls_due = full_resync || self.forwarded != uplinks;
+        if needs_forwarding && is_protected && are_sysctls_due {
             sysctls = self.enable_forwarding(uplinks, &mut passes);
         }
         let resets = self.resets.recent(self.families, &self.state.forwarding);
@@ -423,10 +469,12 @@ impl HostKernel {
             return true;
         }
         let forwarding = Confinement::read(&self.namespace, self.families);
-        self.firewalls.poll()
-            || self.route_changes.have_come()
-                && (self.aliases.poll(&mut self.netlink) || self.containers.poll(&mut self.netlink))
-            || forwarding.is_ok_and(|now| now != self.state.forwarding)
+        if self.firewalls.poll() {
+            return true;
+        }
+        let are_routes_stale = self.route_changes.have_come()
+            && (self.aliases.poll(&mut self.netlink) || self.containers.poll(&mut self.netlink));
+        are_routes_stale || forwarding.is_ok_and(|now| now != self.state.forwarding)
     }
 
     /// Returns the interfaces that have a default route, and the host ends of the uplinks.
@@ -444,10 +492,11 @@ impl HostKernel {
     fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
         let publish = &desired.services.host;
         let mut containers = Containers::new(&desired.host);
-        let read = (!publish.allow_from.is_empty()).then(|| containers.read(&mut self.netlink));
+        let read =
+            if publish.allow_from.is_empty() { Ok(()) } else { containers.read(&mut self.netlink) };
         let mut outcome =
             self.published.reconcile(&mut self.nft, publish, &ranges(desired), containers);
-        if let Some(Err(error)) = read {
+        if let Err(error) = read {
             outcome.error.get_or_insert_with(|| Chain(&error).to_string());
         }
         outcome
@@ -488,7 +537,10 @@ impl HostKernel {
     /// stale entry only makes the peer's packets traverse a few more rules.
     fn resolve_underlay_links(&mut self, host: &HostRules, full_resync: bool) {
         let HostState { towards, underlay, .. } = &mut self.state;
-        towards.retain(|vtep, _| !full_resync && host.vteps.contains(vtep));
+        if full_resync {
+            towards.clear();
+        }
+        towards.retain(|vtep, _| host.vteps.contains(vtep));
         let unknown = host.vteps.iter().filter(|vtep| !towards.contains_key(vtep));
         let unknown: Vec<_> = unknown.copied().collect();
         if !full_resync && !self.links_changed && unknown.is_empty() {
@@ -516,8 +568,11 @@ impl HostKernel {
         *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect_tree();
 
         for vtep in unknown {
-            let index = netlink.egress_link(vtep.ip()).ok().flatten();
-            towards.extend(index.and_then(|index| Some((vtep, names.get(&index)?.clone()))));
+            if let Ok(Some(index)) = netlink.egress_link(vtep.ip())
+                && let Some(name) = names.get(&index)
+            {
+                towards.insert(vtep, name.clone());
+            }
         }
     }
 

@@ -21,7 +21,7 @@ use crate::{
         network::{HostResources, NetworkKernel},
         pass::{Command, PassInput, PassJob, PassOutput, fail, refuse},
         schedule::Schedule,
-        status::Wake,
+        status::{ServicesPass, Wake},
         target::{RereadScope, Target},
         vni_guard::Guard,
     },
@@ -152,41 +152,57 @@ impl NetworkTask {
             opened = Box::pin(self.pass(opened.take(), target, input, &mut timers)).await;
             timers.passes.postpone();
 
-            let (wake, scope, command) = loop {
-                let due = timers.next();
-                // Every branch is cancel-safe, and no handler awaits.
-                let event = tokio::select! {
-                    () = stop.cancelled() => Event::Stopped,
-                    changed = self.target.changed() => match changed {
-                        Ok(()) => {
-                            timers.passes.record_desired_change();
-                            Event::Pass(Wake::DesiredChanged, None)
-                        }
-                        Err(_) => Event::Stopped,
-                    },
-                    received = self.commands.recv() => match received {
-                        Some(command) => Event::Pass(command.wake(), Some(command)),
-                        None => Event::Stopped,
-                    },
-                    () = tap_lost(&mut broken, self.id) => Event::Kernel(Change::Links),
-                    change = changes(&mut opened) => Event::Kernel(change),
-                    () = time::sleep_until(due) => Event::Due,
-                };
-                match event {
-                    Event::Stopped => return,
-                    Event::Kernel(change) => timers.passes.record_event(change),
-                    Event::Pass(wake, command) => break (wake, RereadScope::default(), command),
-                    Event::Due => {
-                        let (wake, scope) = timers.take_due(self.context.resync_interval());
-                        break (wake, scope, None);
-                    }
-                }
+            let Some((wake, scope, command)) =
+                self.wait_for_work(&mut opened, &mut broken, &mut timers, &stop).await
+            else {
+                return;
             };
             input = PassInput { command, firewall_error: None, wake, scope };
         }
     }
 
-    /// Runs one pass, including any command, and publishes the result.
+    /// Waits for the trigger of the next pass. Returns `None` if the task must stop.
+    async fn wait_for_work(
+        &mut self,
+        opened: &mut Option<Opened>,
+        broken: &mut Option<watch::Receiver<BTreeSet<NetworkId>>>,
+        timers: &mut Timers,
+        stop: &CancellationToken,
+    ) -> Option<(Wake, RereadScope, Option<Command>)> {
+        loop {
+            let due = timers.next();
+            // Every branch is cancel-safe, and no handler awaits.
+            let event = tokio::select! {
+                () = stop.cancelled() => Event::Stopped,
+                changed = self.target.changed() => match changed {
+                    Ok(()) => {
+                        timers.passes.record_desired_change();
+                        Event::Pass(Wake::DesiredChanged, None)
+                    }
+                    Err(_) => Event::Stopped,
+                },
+                received = self.commands.recv() => match received {
+                    Some(command) => Event::Pass(command.wake(), Some(command)),
+                    None => Event::Stopped,
+                },
+                () = tap_lost(broken, self.id) => Event::Kernel(Change::Links),
+                change = changes(opened) => Event::Kernel(change),
+                () = time::sleep_until(due) => Event::Due,
+            };
+            match event {
+                Event::Stopped => return None,
+                Event::Kernel(change) => timers.passes.record_event(change),
+                Event::Pass(wake, command) => return Some((wake, RereadScope::default(), command)),
+                Event::Due => {
+                    let (wake, scope) = timers.take_due(self.context.resync_interval());
+                    return Some((wake, scope, None));
+                }
+            }
+        }
+    }
+
+    /// Runs one pass, including any command, and publishes the result. Returns the namespace for
+    /// the next pass, or `None` if it was deleted or must be opened again.
     async fn pass(
         &self,
         opened: Option<Opened>,
@@ -195,11 +211,11 @@ impl NetworkTask {
         timers: &mut Timers,
     ) -> Option<Opened> {
         let PassInput { wake, scope, .. } = input;
-        let desired = target.network.is_some();
+        let is_desired = target.network.is_some();
         let needs_sweep = timers.applied.take().is_none_or(|old| target.needs_sweep_after(&old));
         let applied = target.clone();
 
-        let opened = match self.opened(opened, desired) {
+        let opened = match self.opened(opened, is_desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
                 self.leave(timers).await;
@@ -214,7 +230,7 @@ impl NetworkTask {
                 if let Some(command) = input.command {
                     fail(command, self.id, error);
                 }
-                self.abort(timers, desired, reason);
+                self.abort(timers, is_desired, reason);
                 return None;
             }
         };
@@ -229,7 +245,7 @@ impl NetworkTask {
             Ok(done) => done,
             Err(panic) => {
                 tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
-                self.abort(timers, desired, format!("internal error: {panic}"));
+                self.abort(timers, is_desired, format!("internal error: {panic}"));
                 return None;
             }
         };
@@ -241,42 +257,32 @@ impl NetworkTask {
             self.report_lost(endpoint, sandbox);
         }
 
-        // Schedule the next conntrack sweep.
-        let since = timers.passes.lag();
-        let now = Instant::now();
-        let swept = scope.connections && services.is_some();
-        match &services_pass {
-            _ if services.is_none() => timers.sweep = now + SWEEP_DISABLED,
-            Some(pass) if pass.error.is_some() => timers.sweep = now + SWEEP_AFTER_FAILURE,
-            _ if swept => timers.sweep = now + next_sweep.unwrap_or(self.context.resync),
-            Some(pass) if needs_sweep || pass.repaired => {
-                timers.sweep_within(SWEEP_AFTER_SERVICE_CHANGE);
-            }
-            // A drained backend may have been removed while it still had open connections.
-            None if needs_sweep && since.is_some() => {
-                timers.sweep_within(SWEEP_AFTER_NETWORK_CHANGE)
-            }
-            Some(_) | None => {}
+        let lag = timers.passes.lag();
+        if services.is_some() {
+            self.schedule_sweep(timers, services_pass.as_ref(), scope, next_sweep, needs_sweep);
+        } else {
+            timers.sweep = Instant::now() + SWEEP_DISABLED;
         }
 
-        let mut served = true;
+        let mut are_services_applied = true;
         if let Some(pass) = services_pass {
-            if pass.repaired && pass.applied > 0 && since.is_none() {
+            if pass.repaired && pass.applied > 0 && lag.is_none() {
                 tracing::warn!(network = %self.id, "restored service tables that another program changed");
             }
             if let Some(error) = &pass.error {
-                served = false;
+                are_services_applied = false;
                 tracing::warn!(network = %self.id, %error, "failed to apply services");
             }
-            self.context.status.services(self.id, services.as_ref(), pass, since);
+            self.context.status.services(self.id, services.as_ref(), pass, lag);
         }
 
         let settled = passes.values().all(|pass| pass.errors.is_empty());
-        let pass_context = timers.passes.finish(wake, settled, served);
+        let pass_context = timers.passes.finish(wake, settled, are_services_applied);
         let ports = found.ports.clone();
         self.context.status.network(self.id, network, found, &passes, pass_context);
 
-        if (!desired && ports.is_empty()) || purge {
+        // An undesired network is deleted together with its last port.
+        if (!is_desired && ports.is_empty()) || purge {
             drop(events);
             self.destroy(kernel).await;
             for endpoint in ports {
@@ -285,8 +291,38 @@ impl NetworkTask {
             self.leave(timers).await;
             return None;
         }
-        timers.applied = (settled && served).then_some(applied);
+        timers.applied = (settled && are_services_applied).then_some(applied);
         Some(Opened { kernel, events })
+    }
+
+    /// Schedules the next conntrack sweep of a network with services.
+    ///
+    /// `pass` is `None` if the services needed no work. `requested_delay` comes from the sweep that
+    /// has just run, if any. `needs_sweep` is whether the new target can leave stale entries.
+    fn schedule_sweep(
+        &self,
+        timers: &mut Timers,
+        pass: Option<&ServicesPass>,
+        scope: RereadScope,
+        requested_delay: Option<Duration>,
+        needs_sweep: bool,
+    ) {
+        let now = Instant::now();
+        let has_swept = scope.connections;
+        let has_target_changed = timers.passes.lag().is_some();
+
+        match pass {
+            Some(pass) if pass.error.is_some() => timers.sweep = now + SWEEP_AFTER_FAILURE,
+            _ if has_swept => timers.sweep = now + requested_delay.unwrap_or(self.context.resync),
+            Some(pass) if needs_sweep || pass.repaired => {
+                timers.sweep_within(SWEEP_AFTER_SERVICE_CHANGE);
+            }
+            // A drained backend may have been removed while it still had open connections.
+            None if needs_sweep && has_target_changed => {
+                timers.sweep_within(SWEEP_AFTER_NETWORK_CHANGE);
+            }
+            Some(_) | None => {}
+        }
     }
 
     /// Runs `job` on a blocking thread. Returns the message if it panics, which discards this
@@ -384,6 +420,7 @@ impl NetworkTask {
         Ok(Some(Opened { kernel, events }))
     }
 
+    /// Removes the network from the status, and tells the supervisor that this task can stop.
     async fn leave(&self, timers: &mut Timers) {
         timers.passes.reset();
         timers.orphans = timers.passes.next();
@@ -449,8 +486,8 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
     }
 }
 
-/// A restart starts a pass in every network. Hundreds of busy threads would starve gossip and DNS,
-/// so that peers appear to have failed.
+/// The number of networks that may run their first pass at once. Without a limit, a restart could
+/// occupy hundreds of threads and starve gossip and DNS, so that peers would appear to have failed.
 pub(crate) const MAX_FIRST_PASSES: usize = 4;
 /// Bounds the queue of last readings if no task takes them.
 const MAX_LAST_READINGS: usize = 256;

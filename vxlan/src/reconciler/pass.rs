@@ -76,6 +76,8 @@ pub(crate) struct PassOutput {
 }
 
 impl PassJob {
+    /// Executes the command, if any. Then reconciles the network and its services, and reads the
+    /// state to report.
     pub(crate) fn run(self) -> PassOutput {
         let Self { mut kernel, target, input, suspects, connection_limit } = self;
         let PassInput { command, firewall_error, scope, .. } = input;
@@ -124,8 +126,10 @@ impl PassJob {
             None => {}
         }
 
-        // An attach has already run a pass.
-        if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
+        // Reconcile, unless an attach has just done so.
+        if passes.is_empty()
+            && let Some(goal) = &goal
+        {
             passes = kernel.reconcile_unless_applied(goal, &target);
         }
         if target.keep_unknown {

@@ -112,6 +112,7 @@ impl Schedule {
     /// Records the end of a pass, and returns its circumstances. The pass is retried unless its
     /// tables are `settled` and its other work `is_complete`.
     pub(crate) fn finish(&mut self, wake: Wake, settled: bool, is_complete: bool) -> PassContext {
+        // Attribute expected changes to the desired state, so that they are not counted as drift.
         let is_expected = mem::take(&mut self.expects_changes) && wake.expects_no_changes();
         let context = PassContext {
             wake: if is_expected { Wake::DesiredChanged } else { wake },

@@ -140,9 +140,11 @@ impl StatusWriter {
                 entry.applied = Some(Arc::clone(target));
                 entry.lag = since.or(entry.lag);
             }
-            match (pass.repaired, since) {
-                (true, None) => entry.repairs += pass.applied.min(1),
-                _ => entry.changes += pass.applied,
+            let is_only_repair = pass.repaired && since.is_none();
+            if is_only_repair {
+                entry.repairs += pass.applied.min(1);
+            } else {
+                entry.changes += pass.applied;
             }
             entry.forgotten += pass.forgotten;
             entry.error = None;
@@ -221,6 +223,8 @@ const FORWARDING: &[Table] = &[Table::Links, Table::Fdb, Table::Neighbours];
 const EGRESS: &[Table] = &[Table::Links, Table::Rules, Table::Sysctls, Table::Uplink];
 const PROTECTION: &[Table] = &[Table::Ports, Table::Rules];
 
+/// Adds `passes` to each table's counters, and logs their errors. Operations count as drift if the
+/// previous pass succeeded and nothing was meant to change.
 fn count(
     tables: &mut BTreeMap<Table, TableStatus>,
     passes: &Passes,

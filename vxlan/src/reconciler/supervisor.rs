@@ -38,7 +38,7 @@ pub(super) struct Supervisor {
     pub(super) context: Context,
     pub(super) desired: watch::Receiver<Option<Arc<Desired>>>,
     pub(super) egress_sources: watch::Receiver<EgressSources>,
-    /// Both inputs as one state, for the host's task and the path probes.
+    /// Combines `desired` and `egress_sources` for the host's task and the path probes.
     pub(super) latest: watch::Sender<DesiredPlane>,
     /// The dead hosts, and the number of times that the agent has set them.
     pub(super) dead_hosts: watch::Receiver<(DeadHosts, u64)>,
@@ -100,6 +100,7 @@ impl Supervisor {
         }
     }
 
+    /// Sends the latest desired state to all tasks, and starts a task for each new network.
     fn distribute(&mut self) {
         let core = self.desired.borrow_and_update().clone();
         let egress_sources = self.egress_sources.borrow_and_update().clone();

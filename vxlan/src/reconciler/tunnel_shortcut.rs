@@ -34,7 +34,7 @@ pub(crate) struct ShortcutChanges {
 }
 
 impl ShortcutChanges {
-    /// Must be called inside a tokio runtime.
+    /// Subscribes to the notifications of `host`. Must be called inside a tokio runtime.
     pub(crate) fn open(host: &Namespace) -> Self {
         let qdiscs = Subscription::open(host, NETLINK_ROUTE, &[libc::RTNLGRP_TC]).ok();
         Self { policies: xfrm::subscribe(host).ok(), qdiscs }
@@ -79,7 +79,9 @@ impl TunnelShortcut {
         self.attached = None;
     }
 
-    /// `firewalls` is `None` if they could not be read.
+    /// Attaches the programs to the interfaces that lead to peers if a network can use the shortcut
+    /// and nothing on the host forbids it. Otherwise detaches them. `firewalls` is `None` if they
+    /// could not be read.
     pub(crate) fn reconcile(
         &mut self,
         host: &Namespace,
@@ -98,7 +100,8 @@ impl TunnelShortcut {
         } else {
             BTreeSet::new()
         };
-        if self.attached.as_ref().is_none_or(|(attached, _)| *attached != links) {
+        let is_current = self.attached.as_ref().is_some_and(|(attached, _)| *attached == links);
+        if !is_current {
             let error = host.run(|| self.programs.attach(netlink, &links)).err();
             self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
         }

@@ -75,24 +75,33 @@ pub(crate) fn of_host(
     chains.push(Chain::hooked(INET, "prerouting", hook, preselection(host)));
     chains.extend(forward_chains(host, state));
 
-    let aliases = UplinkPools(&host.uplink_pools).aliases();
-    let masquerade = host.uplink_pools.iter().map(|pool| {
-        // Masquerade an alias only if it comes from an uplink, because the site may use it too.
-        let from = aliases.contains(pool).then(|| format!("iifname \"{HOST_PREFIX}*\" "));
-        let from = from.unwrap_or_default();
-        format!("{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade", ip(pool))
-    });
-    let hook = ["nat", "postrouting", "srcnat"];
-    let postrouting = state.egress_sources.iter().map(source_rule).chain(masquerade);
-    chains.push(Chain::hooked(INET, "postrouting", hook, postrouting.collect()));
+    chains.push(postrouting_chain(host, state));
 
     (Ruleset::new(sets, chains), elements)
+}
+
+/// Builds the chain that translates egress to its network's configured source, or masquerades it.
+fn postrouting_chain(host: &HostRules, state: &HostState) -> Chain {
+    let mut postrouting: Vec<_> = state.egress_sources.iter().map(source_rule).collect();
+
+    let aliases = UplinkPools(&host.uplink_pools).aliases();
+    let from_uplink = format!("iifname \"{HOST_PREFIX}*\" ");
+    for pool in &host.uplink_pools {
+        // Masquerade an alias only if it comes from an uplink, because the site may use it too.
+        let from = if aliases.contains(pool) { from_uplink.as_str() } else { "" };
+        postrouting.push(format!(
+            "{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade",
+            ip(pool)
+        ));
+    }
+    Chain::hooked(INET, "postrouting", ["nat", "postrouting", "srcnat"], postrouting)
 }
 
 /// Returns the rules that send a packet to the `inspect` chain. They must match every packet that a
 /// rule there drops or exempts from conntrack, and may match others.
 ///
-/// All of the host's traffic pays for them, so they omit the protocol, as [`in_range`] does.
+/// Every packet that the host receives passes these rules. To keep them cheap, they do not check
+/// the protocol, just like [`in_range`].
 fn preselection(host: &HostRules) -> Vec<String> {
     let mut tests = Vec::new();
     if !host.local.is_empty() {
@@ -146,19 +155,7 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
     prerouting
         .extend(["meta l4proto != udp accept".into(), format!("udp dport {port} goto vxlan-in")]);
 
-    let mut output = vec![
-        format!("udp dport {port} ip daddr @vteps4 {accept}"),
-        format!("udp dport {port} ip6 daddr @vteps6 {accept}"),
-    ];
-    // Keep VXLAN on the pinned interface. A VPN's routes may disappear before its address, and the
-    // default route would then carry clear text. A directly connected peer is its own next hop.
-    for LocalVteps { ip, version, addresses } in &families {
-        let Some(interface) = host.pinned_interface else { continue };
-        let vxlan = format!("udp dport {port} {ip} saddr {addresses} {ip} daddr @vteps{version}");
-        let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{version}");
-        output.insert(0, format!("{vxlan} {strays} counter drop"));
-    }
-
+    let mut output = vxlan_output_rules(host, &families, accept);
     if !sealed_ports.is_empty() {
         let ports: Vec<_> = sealed_ports.iter().map(ToString::to_string).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
@@ -180,6 +177,25 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
     prerouting
 }
 
+/// Returns the rules for the VXLAN packets that this host sends to its peers.
+fn vxlan_output_rules(host: &HostRules, families: &[LocalVteps], accept: &str) -> Vec<String> {
+    let port = host.vxlan_port;
+    let mut output = vec![
+        format!("udp dport {port} ip daddr @vteps4 {accept}"),
+        format!("udp dport {port} ip6 daddr @vteps6 {accept}"),
+    ];
+    let Some(interface) = host.pinned_interface else { return output };
+
+    // Keep VXLAN on the pinned interface. A VPN's routes may disappear before its address, and the
+    // default route would then carry clear text. A directly connected peer is its own next hop.
+    for LocalVteps { ip, version, addresses } in families {
+        let vxlan = format!("udp dport {port} {ip} saddr {addresses} {ip} daddr @vteps{version}");
+        let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{version}");
+        output.insert(0, format!("{vxlan} {strays} counter drop"));
+    }
+    output
+}
+
 /// This host's VTEP addresses in one family, as parts of a rule.
 struct LocalVteps {
     /// `ip` or `ip6`.
@@ -191,7 +207,7 @@ struct LocalVteps {
 }
 
 impl LocalVteps {
-    /// Omits a family in which the host has no VTEP.
+    /// Groups the host's VTEP addresses by family. A family without any is left out.
     fn by_family(host: &HostRules) -> Vec<Self> {
         let mut families = Vec::new();
         for (ip, version) in [("ip", 4), ("ip6", 6)] {
@@ -246,6 +262,8 @@ fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
     [Chain::new(INET, "path-mtu4", v4), Chain::new(INET, "path-mtu6", v6)]
 }
 
+/// Builds the host's forward chain and the chains that it jumps to. They isolate the networks from
+/// each other and from outside, and drop forwarded packets that imitate VXLAN or an uplink.
 fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let port = host.vxlan_port;
     let mut forward = Vec::new();
@@ -273,7 +291,8 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
         pools.aliases().into_iter().partition(|range| range.addr().is_ipv4());
     let exclusive = exclusive.into_iter().chain(pools.links());
     forward.extend(exclusive.map(|pool| format!("{} counter drop", in_range(Side::Source, pool))));
-    // The site may use the IPv4 aliases too, so admit from them what firewalld does by default.
+    // The site may use the IPv4 alias range too, so it cannot be dropped outright. Pass only what
+    // firewalld would accept without weft's policy.
     if state.has_firewalld
         && let Some(range) = shared.first()
     {
@@ -291,7 +310,7 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
         "ct state established,related accept".into(),
         "drop".into(),
     ];
-    // Invalid packets are not masqueraded, and would leak the uplink's address.
+    // Drop invalid packets. They are not masqueraded, and would leak the uplink's address.
     let egress = vec![
         "ct state invalid counter drop".into(),
         format!("oifname \"{EXPOSED_PREFIX}*\" goto exposed"),

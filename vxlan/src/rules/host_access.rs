@@ -13,8 +13,9 @@ use crate::{
     tables::uplink::{UPLINK, subnet_ends},
 };
 
-/// Builds the rules that select the packets which the uplink has addressed to the subnet itself. They
-/// must precede the rule for published ports, because a VIP is translated too.
+/// Builds the rules that send packets from the uplink to [`CHECK`] if their original destination is
+/// in the network's subnet. They must precede the rule that accepts DNAT for published ports, which
+/// would also accept connections to a VIP.
 pub(super) fn selection(network: &OverlayNetwork) -> impl Iterator<Item = String> {
     let subnets = network.subnets().filter(|_| network.policy.has_host_access());
     subnets.map(|net| format!("ct original {} daddr {} goto {CHECK}", ip(&net), net.trunc()))
@@ -26,6 +27,8 @@ pub(super) fn replies(network: &OverlayNetwork) -> impl Iterator<Item = String> 
     subnets.map(|(net, ends)| format!("{} daddr {} ct direction reply accept", ip(&net), ends.host))
 }
 
+/// Builds two chains. The first accepts the host's direct connections to the endpoints that admit
+/// it, and rejects all others. The second translates the host's address to the gateway's.
 pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain; 2] {
     let mut check = Vec::new();
     let mut translate = Vec::new();
@@ -35,11 +38,12 @@ pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain;
         let from_host = |sets| format!("{ip} saddr {host} {ip} daddr @{}", of_family(sets, host).1);
         check.push(format!("ct status & dnat == 0 {} accept", from_host(OPEN)));
 
-        // The PROXY-protocol relay uses no alias. Its backends trust one source, wherever they run.
+        // Exempt the PROXY-protocol relay, so that local and remote backends see the same source.
+        // It connects to the uplink's address instead of an alias.
         let has_aliases = blocks.iter().any(|block| block.via == end);
-        let unrelayed = has_aliases.then(|| format!("ct original {ip} daddr != {end} "));
+        let unrelayed =
+            if has_aliases { format!("ct original {ip} daddr != {end} ") } else { String::new() };
         let local = from_host(LOCAL);
-        let unrelayed = unrelayed.unwrap_or_default();
         translate.push(format!("{local} iifname \"{UPLINK}\" {unrelayed}snat {ip} to {gateway}"));
     }
     check.push("reject with icmpx type admin-prohibited".into());
@@ -58,10 +62,14 @@ pub(super) fn sets() -> impl Iterator<Item = Declaration> {
 pub(super) fn elements(network: &OverlayNetwork, ports: &[&Port]) -> Elements {
     let mut elements = Elements::new();
     elements.extend(LOCAL.into_iter().chain(OPEN).map(|set| (set, Default::default())));
+    let mut insert = |sets: [SetId; 2], ip: IpAddr| {
+        elements.entry(of_family(sets, ip)).or_default().insert(vec![Field::Ip(ip)], Vec::new());
+    };
+
     for &ip in ports.iter().flat_map(|port| &port.ips) {
-        for sets in [LOCAL].into_iter().chain(network.policy.admits_host_to(ip).then_some(OPEN)) {
-            let set = elements.entry(of_family(sets, ip)).or_default();
-            set.insert(vec![Field::Ip(ip)], Vec::new());
+        insert(LOCAL, ip);
+        if network.policy.admits_host_to(ip) {
+            insert(OPEN, ip);
         }
     }
     elements
@@ -72,7 +80,8 @@ fn of_family(sets: [SetId; 2], ip: IpAddr) -> SetId {
 }
 
 const CHECK: &str = "host-access";
-/// The addresses of all local endpoints. A remote one would reply to its own host's gateway.
+/// The addresses of all local endpoints. Only these may see the host as the gateway, because a
+/// remote endpoint would reply to its own host's gateway.
 const LOCAL: [SetId; 2] = [(INET, "host-local4"), (INET, "host-local6")];
 /// The addresses that the host may connect to.
 const OPEN: [SetId; 2] = [(INET, "host-open4"), (INET, "host-open6")];

@@ -40,33 +40,23 @@ impl NetworkRules {
         ports: impl Iterator<Item = (u32, &'a Port)>,
     ) -> Self {
         let blocks = UplinkPools(pools).blocks_of(network);
-        let pools = &UplinkPools(pools).links();
-        let mut chains = gateway_chains(network, pools, connection_limit);
+        let link_pools = &UplinkPools(pools).links();
+        let mut chains = gateway_chains(network, link_pools, connection_limit);
         if has_egress(network) {
             chains.push(egress_nat(&blocks));
         }
         chains.extend(bridge_chains(network));
 
-        let mut sets: Vec<_> = PORT_SETS
-            .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
-            .into();
-        sets.push(Declaration::map(TARGET_IDS, "typeof @th,64,128 : meta mark"));
-        sets.extend(FOREIGN.map(|(set, key)| {
-            let limits = "flags dynamic,timeout\n\t\tsize 64\n\t\ttimeout 2m";
-            Declaration::set(set, &format!("typeof {key}\n\t\t{limits}"))
-        }));
-        let ports: Vec<_> = ports.collect();
-        let mut elements = port_elements(network, ports.iter().copied());
-        if !network.forwarders.is_empty() {
-            sets.push(Declaration::set(FORWARDERS, "typeof iif . ether saddr"));
-        }
+        let mut sets = port_sets(network);
+        let indexed_ports: Vec<_> = ports.collect();
+        let mut elements = port_elements(network, indexed_ports.iter().copied());
 
         if has_egress(network) {
             sets.extend(connection_limit::sets());
-            chains.extend(gateway::from_host(network, pools));
+            chains.extend(gateway::from_host(network, link_pools));
         }
 
-        let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
+        let ports: Vec<_> = indexed_ports.iter().map(|(_, port)| *port).collect();
         if network.policy.has_host_access() {
             chains.extend(host_access::chains(network, &blocks));
             sets.extend(host_access::sets());
@@ -79,7 +69,7 @@ impl NetworkRules {
         elements.extend(policy.elements);
 
         let mut keep = Vec::new();
-        if let Some(ingress) = ingress::Ingress::of(network, pools) {
+        if let Some(ingress) = ingress::Ingress::of(network, link_pools) {
             chains.extend(ingress.chains());
             sets.extend(ingress::sets());
             elements.extend(ingress.elements());
@@ -101,7 +91,7 @@ pub(crate) fn network_tables() -> BTreeSet<Table> {
 /// Builds the gateway's input and forward chains.
 fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) -> Vec<Chain> {
     // Containers must not reach uplink addresses, whether the host's end or another network's.
-    let kept_from_ports = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
+    let uplink_drops = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
     let mut from_ports = vec![
         format!("oifname \"{BRIDGE}\" accept"),
         // Allow replies to published port connections that came from an uplink address.
@@ -113,7 +103,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("ct mark & {ROUTER_BIT:#x} != 0 counter drop"),
     ];
     from_ports.extend(host_access::replies(network));
-    from_ports.extend(kept_from_ports.clone());
+    from_ports.extend(uplink_drops.clone());
     if has_egress(network) {
         from_ports.extend(connection_limit::rules(limit));
     }
@@ -127,7 +117,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
     ];
 
     let mut input: Vec<_> =
-        kept_from_ports.map(|rule| format!("iifname \"{BRIDGE}\" {rule}")).collect();
+        uplink_drops.map(|rule| format!("iifname \"{BRIDGE}\" {rule}")).collect();
     input.extend(
         [
             "ct state established,related accept",
@@ -236,7 +226,8 @@ fn ipv6_rules(network: &OverlayNetwork, foreign: SetId) -> Vec<String> {
 
     let link_local = rules([
         "ip6 saddr fe80::1 counter drop",
-        // An address with the EUI-64 marker belongs to one MAC address. Others have no known owner.
+        // Let any port use a link-local address without the EUI-64 marker, which has no known
+        // owner. One with the marker belongs to a single MAC address.
         "ip6 saddr fe80::/10 @nh,152,16 != 0xfffe iif . ether saddr @ports accept",
         // The unspecified address is valid only for the messages that configure an interface. A
         // probe for a duplicate address can make the target's owner give that address up.
@@ -270,6 +261,24 @@ fn arp_rules(foreign: SetId) -> Vec<String> {
     from_arp
 }
 
+/// Declares the sets that the anti-spoofing chains use.
+fn port_sets(network: &OverlayNetwork) -> Vec<Declaration> {
+    let mut sets: Vec<_> = PORT_SETS
+        .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
+        .into();
+    sets.push(Declaration::map(TARGET_IDS, "typeof @th,64,128 : meta mark"));
+    sets.extend(FOREIGN.map(|(set, key)| {
+        let limits = "flags dynamic,timeout\n\t\tsize 64\n\t\ttimeout 2m";
+        Declaration::set(set, &format!("typeof {key}\n\t\t{limits}"))
+    }));
+    if !network.forwarders.is_empty() {
+        sets.push(Declaration::set(FORWARDERS, "typeof iif . ether saddr"));
+    }
+    sets
+}
+
+/// Returns the elements of the anti-spoofing sets: the MAC and IP addresses that each port may send
+/// from, and the IPv6 addresses that it may advertise.
 fn port_elements<'a>(
     network: &OverlayNetwork,
     ports: impl Iterator<Item = (u32, &'a Port)>,

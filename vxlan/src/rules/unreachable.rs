@@ -58,5 +58,5 @@ pub(crate) fn renewal(addresses: &BTreeSet<IpAddr>) -> Vec<Request> {
 }
 
 const SETS: [&str; 2] = ["unreachable4", "unreachable6"];
-/// Limits a refusal that a stopped agent cannot lift.
+/// The timeout of a refused address, so that refusals end by themselves if the agent stops.
 const LIFETIME: Duration = Duration::from_secs(9);

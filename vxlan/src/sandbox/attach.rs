@@ -78,17 +78,7 @@ impl SandboxLink {
 
         match network_netlink.link(&host_ifname) {
             Ok(bridge_end) => {
-                let sandbox_end =
-                    links.values().find(|link| is_veth_peer(link, &bridge_end, spec.mac));
-                let existing_name = match sandbox_end {
-                    Some(link) => Some(link.name.clone()),
-                    // The engine has already moved the peer into the container.
-                    None if spec.sandbox == Sandbox::Engine => {
-                        Some(spec.ifname.clone().unwrap_or_else(|| temporary_name(spec.endpoint)))
-                    }
-                    None => None,
-                };
-                if let Some(ifname) = existing_name {
+                if let Some(ifname) = existing_peer_name(spec, &links, &bridge_end) {
                     return Ok(Self { sandbox_ns, ifname, host_ifname, new: false, segment });
                 }
                 // The endpoint has moved to another sandbox, so the old veth is stale.
@@ -251,7 +241,8 @@ fn add_default_route(
             gateway,
             existing: *existing,
         }),
-        // Accept an existing route: it may have no gateway, or be newer than the list.
+        // Ignore a conflict with a default route that `routes` lacks, because it has no gateway or
+        // was added since.
         None => ignore_existing(netlink.add_default_route(index, gateway, false)).map_err(failed),
     }
 }
@@ -371,6 +362,22 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
     Ok(())
 }
 
+/// Returns the name of the veth peer of `bridge_end`, or `None` if it is in another sandbox.
+fn existing_peer_name(
+    spec: &AttachSpec,
+    sandbox_links: &BTreeMap<String, Link>,
+    bridge_end: &Link,
+) -> Option<String> {
+    match sandbox_links.values().find(|link| is_veth_peer(link, bridge_end, spec.mac)) {
+        Some(link) => Some(link.name.clone()),
+        // The engine has already moved the peer into the container.
+        None if spec.sandbox == Sandbox::Engine => {
+            Some(spec.ifname.clone().unwrap_or_else(|| temporary_name(spec.endpoint)))
+        }
+        None => None,
+    }
+}
+
 /// Returns whether `link` is the veth peer of `bridge_end`. Also compares the MAC address, because
 /// interface indexes can coincide across namespaces.
 fn is_veth_peer(link: &Link, bridge_end: &Link, mac: MacAddr) -> bool {
@@ -379,6 +386,8 @@ fn is_veth_peer(link: &Link, bridge_end: &Link, mac: MacAddr) -> bool {
         && link.mac == mac.octets()
 }
 
+/// Chooses the name of the sandbox's interface, by default the first free `ethN`. Fails if a fixed
+/// name is invalid or `taken`.
 pub(crate) fn choose_name(
     spec: &AttachSpec,
     taken: &BTreeMap<String, Link>,
@@ -432,8 +441,9 @@ fn create(
     pair.attributes.extend([LinkAttribute::Mtu(mtu), LinkAttribute::Controller(bridge)]);
 
     let mut settings = link::named(host_ifname);
-    let has_v6 = mtu >= link::MIN_MTU_V6.into();
-    settings.attributes.extend(link::no_address_generation().filter(|_| has_v6));
+    if mtu >= link::MIN_MTU_V6.into() {
+        settings.attributes.extend(link::no_address_generation());
+    }
     settings.attributes.extend([
         LinkAttribute::IfAlias(Label::of(spec).to_string()),
         link::port_settings(vec![InfoBridgePort::Learning(false)]),

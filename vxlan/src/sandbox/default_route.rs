@@ -26,7 +26,8 @@ pub fn set_default_routes(
     for &gateway in gateways {
         let existing = routes.iter().find(|(ip, _)| ip.is_ipv4() == gateway.is_ipv4());
         match existing {
-            // Accept an existing route: it may have no gateway, or be newer than the list.
+            // Ignore a conflict with a default route that `routes` lacks, because it has no gateway
+            // or was added since.
             None => ignore_existing(netlink.add_default_route(index, gateway, false))?,
             Some((ip, by)) if (*ip, *by) != (gateway, index) && displaced.contains(ip) => {
                 netlink.add_default_route(index, gateway, true)?;

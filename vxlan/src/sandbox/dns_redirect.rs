@@ -83,7 +83,8 @@ impl Drop for DnsRedirect {
         match self.table_guard.take() {
             // Remove these rules at once, because an exiting process would not wait for a thread.
             Some(table_guard) if self.blocks_docker => table_guard.end(),
-            // Without a thread, the rules stay until the next redirect replaces them.
+            // Removal blocks, so use a thread. If none can be spawned, the rules stay until the
+            // next redirect replaces them.
             Some(table_guard) => drop(thread::Builder::new().spawn(move || table_guard.end())),
             None => {}
         }
@@ -223,13 +224,15 @@ fn install(
     let target = tables.target;
     sandbox.run(move || {
         let is_restart = !existing(&mut tables.requests, &ALL_TABLES)?.is_empty();
-        // After the keepalive, clients wait for Docker's server, and must not be interrupted.
+        // Find the clients whose queries were dropped. Once the keepalive has expired, clients are
+        // waiting for Docker's server instead, and must not be interrupted.
         let is_held = is_restart && tables.remaining_keepalive()? != Some(Duration::ZERO);
         let waiting = is_held.then(|| WaitingClients::find(target.resolver));
 
         let uses_nat = match tables.install(preferred) {
             Err(NetlinkError::Refused { .. }) => true,
-            other => other.map(|()| false)?,
+            Err(error) => return Err(error),
+            Ok(()) => false,
         };
         if uses_nat {
             tables.install(nat)?;
@@ -239,7 +242,9 @@ fn install(
             }
         }
 
-        if let Some(Err(error)) = waiting.map(|waiting| waiting?.wake()) {
+        if let Some(clients) = waiting
+            && let Err(error) = clients.and_then(WaitingClients::wake)
+        {
             tracing::debug!(%error, "failed to wake DNS clients; they retry after their timeout");
         }
         Ok((TableGuard::start(tables)?, uses_nat))

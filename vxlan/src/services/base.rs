@@ -122,8 +122,10 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
 /// The chain also drops a backend's first RST in response to a SYN. The client retransmits a second
 /// later (RFC 6298 §2.1) and reaches another backend if the first has been removed by then. A
 /// second RST is forwarded. It is recognised by its acknowledgement number, because a retransmitted
-/// SYN has the same sequence number. An entry that the fast path of 0.3.0 has created is assured,
-/// although it has counted no reply.
+/// SYN has the same sequence number.
+///
+/// That rule skips assured entries. The fast path of 0.3.0 created those for established
+/// connections without counting a reply, so their RST would look like a response to a SYN.
 ///
 /// [`conntrack::reset`]: super::conntrack::reset
 fn reset_dead_connections() -> Chain {

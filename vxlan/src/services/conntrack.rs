@@ -196,15 +196,17 @@ pub(crate) fn is_misdirected(
     let family = Family::of(to.ip());
     let port = to.port();
     let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
-    let wanted = keys.iter().find_map(|key| ports.get(key).copied());
+    let current_target = keys.iter().find_map(|key| ports.get(key).copied());
 
-    let is_ours = || connection.is_translated() && is_target(from);
-    is_local(to.ip())
-        && wanted != Some(from)
-        && match protocol {
-            Protocol::Udp => wanted.is_some() || is_ours(),
-            Protocol::Tcp => !connection.replied && is_ours(),
-        }
+    if !is_local(to.ip()) || current_target == Some(from) {
+        return false;
+    }
+
+    let is_translated_by_weft = || connection.is_translated() && is_target(from);
+    match protocol {
+        Protocol::Udp => current_target.is_some() || is_translated_by_weft(),
+        Protocol::Tcp => !connection.replied && is_translated_by_weft(),
+    }
 }
 
 /// Returns whether an outbound UDP flow was masqueraded to one of the published `ports`, and does
@@ -273,6 +275,7 @@ fn request(kind: u16, family: u8, body: Writer) -> Request {
     Request { kind: NFNL_SUBSYS_CTNETLINK << 8 | kind, flags: 0, family, body }
 }
 
+/// Decodes a conntrack entry. Returns `None` if it is incomplete, or neither TCP nor UDP.
 fn parse(body: &[u8]) -> Option<Connection> {
     let original = attribute(body, CTA_TUPLE_ORIG)?;
     let reply = attribute(body, CTA_TUPLE_REPLY)?;

@@ -25,11 +25,14 @@ pub(crate) struct AddressesInUse {
 impl AddressesInUse {
     /// Returns the addresses of `network`, or `None` while its endpoint list may be incomplete.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
-        let here = network.ports.values().flat_map(|port| &port.ips);
-        let there = network.remotes.values().flat_map(|remote| &remote.ips);
-        (!network.provisional).then(|| Self {
+        if network.provisional {
+            return None;
+        }
+        let local = network.ports.values().flat_map(|port| &port.ips);
+        let remote = network.remotes.values().flat_map(|remote| &remote.ips);
+        Some(Self {
             subnets: network.subnets().collect(),
-            ips: here.chain(there).chain(&network.vips).copied().collect_tree(),
+            ips: local.chain(remote).chain(&network.vips).copied().collect_tree(),
         })
     }
 
@@ -84,19 +87,21 @@ impl Suspects {
         for connection in connections.iter().filter(|connection| may_be_reset(connection)) {
             let ip = connection.from.ip();
             let is_gone = members.is_some_and(|members| members.is_unused(ip));
-            let Some(timeout) =
-                silent.get(&ip).copied().or_else(|| is_gone.then_some(REMOVAL_GRACE))
-            else {
-                continue;
+            let timeout = match silent.get(&ip) {
+                Some(timeout) => *timeout,
+                None if is_gone => REMOVAL_GRACE,
+                None => continue,
             };
 
             // The timeout starts with the first unanswered request, or at once for a removed backend.
             let (requests, answers) = connection.packets;
-            let first = Suspect { requests, answers, since: is_gone.then_some(now) };
-            let mut suspect = self.0.get(&connection.identity).copied().unwrap_or(first);
-            if suspect.answers != answers && !is_gone {
-                suspect = first;
-            } else if suspect.requests != requests {
+            let fresh = Suspect { requests, answers, since: is_gone.then_some(now) };
+            let mut suspect = self.0.get(&connection.identity).copied().unwrap_or(fresh);
+            let has_new_reply = suspect.answers != answers;
+            let has_new_request = suspect.requests != requests;
+            if has_new_reply && !is_gone {
+                suspect = fresh;
+            } else if has_new_request {
                 suspect.since = suspect.since.or(Some(now));
             }
 

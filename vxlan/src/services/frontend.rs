@@ -32,32 +32,36 @@ pub(crate) enum Object {
 
 /// Computes the objects of `frontend`, ignoring backends of another address family.
 ///
-/// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
+/// `has_gateway` is whether the network has a gateway in the frontend's family, which SNAT
 /// requires.
 pub(crate) fn objects(
     frontend: Frontend,
     pool: &Pool,
     role: Role,
     seed: u32,
-    gateway: bool,
+    has_gateway: bool,
 ) -> BTreeSet<Object> {
     let mut elements = Vec::new();
     if role != Role::Range {
         elements.extend(counters(frontend));
     }
     let of_port = |kind, port| Element::new(kind, frontend.ip, frontend.protocol, port);
-    if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
+    let uses_snat = has_gateway && pool.source == Source::Snat;
+    if uses_snat && let Some(port) = frontend.port {
         elements.push(of_port(Kind::SnatFrontends, port));
     }
-    let plain = |elements: Vec<Element>| {
+    let into_objects = |elements: Vec<Element>| {
         elements.into_iter().map(|element| Object::Element(element, Value::None))
     };
 
-    // A port of a range has no chains, and points to the selection of all-ports frontends.
-    if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
+    // The ports of a range share one slot table, so send this port to the chain that selects
+    // backends for all-ports frontends.
+    if role == Role::Port
+        && let Some(port) = frontend.port
+    {
         let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
         let entry = Object::Element(of_port(Kind::PortAffinity, port), Value::Chain(chain.into()));
-        return plain(elements).chain([entry]).collect_tree();
+        return into_objects(elements).chain([entry]).collect_tree();
     }
 
     // Includes backends with weight zero, which may still have open connections.
@@ -69,20 +73,25 @@ pub(crate) fn objects(
             None => Kind::AddressReplies,
         }));
         elements.push(element(Kind::Fragments));
-        if gateway {
+        if has_gateway {
             elements.push(element(Kind::Hairpins));
         }
-        if gateway && backend.local && pool.source == Source::Snat {
+        if uses_snat && backend.local {
             elements.push(element(Kind::LocalSnatBackends));
         }
     }
 
-    let affinity = affinity_timeout(pool).and_then(|timeout| {
-        let slots = targets(frontend, pool, seed);
-        let choice = Choice { frontend, pool, slots, seed };
-        (!choice.slots.is_empty()).then(|| choice.build_affinity(timeout))
-    });
-    plain(elements).chain(affinity.into_iter().flatten()).collect_tree()
+    into_objects(elements).chain(affinity_objects(frontend, pool, seed)).collect_tree()
+}
+
+/// Builds the chains and sets for session affinity, if the pool has it and has a usable backend.
+fn affinity_objects(frontend: Frontend, pool: &Pool, seed: u32) -> Vec<Object> {
+    let Some(timeout) = affinity_timeout(pool) else { return Vec::new() };
+    let slots = targets(frontend, pool, seed);
+    if slots.is_empty() {
+        return Vec::new();
+    }
+    Choice { frontend, pool, slots, seed }.build_affinity(timeout)
 }
 
 /// Returns a frontend's connection, request and reply counters. The connection counter is also the
@@ -163,7 +172,8 @@ impl Choice<'_> {
         self.load_target(&mut remembering, target);
         self.dnat(&mut remembering);
 
-        // The first rule does not match while the set is full.
+        // While the set is full, the first rule does not match. Translate the client without
+        // remembering it.
         let mut fallback = self.new_rule();
         self.load_target(&mut fallback, target);
         self.dnat(&mut fallback);

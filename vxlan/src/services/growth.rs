@@ -5,7 +5,7 @@ use std::{iter::zip, sync::Arc};
 
 use weft_desired::{NetworkBalance, Pool};
 
-/// Returns whether `new` differs from `old` at most by more backends and other shares.
+/// Returns whether `new` differs from `old` only by added backends or changed weights.
 pub(crate) fn only_adds_backends(old: &NetworkBalance, new: &NetworkBalance) -> bool {
     let NetworkBalance { gateway_mac, gateways, frontends, silent } = old;
     (gateway_mac, gateways, silent) == (&new.gateway_mac, &new.gateways, &new.silent)
@@ -13,20 +13,24 @@ pub(crate) fn only_adds_backends(old: &NetworkBalance, new: &NetworkBalance) -> 
         && zip(frontends.values(), new.frontends.values()).all(|(old, new)| extends(new, old))
 }
 
+/// Returns whether every conntrack entry that was valid for the pool `old` is valid for `new`.
 fn extends(new: &Arc<Pool>, old: &Arc<Pool>) -> bool {
-    let keeps_backends = || {
-        old.backends.iter().all(|(id, old)| {
-            new.backends.get(id).is_some_and(|new| {
-                (new.ip, new.port) == (old.ip, old.port) && (new.weight > 0 || old.weight == 0)
-            })
-        })
-    };
+    if new == old {
+        return true;
+    }
+    if new.affinity != old.affinity || new.source != old.source {
+        return false;
+    }
+    // Entries created without a usable backend are untranslated, so the first one needs a sweep.
+    if old.backends.values().all(|backend| backend.weight == 0) {
+        return false;
+    }
 
-    // The first usable backend does not count, because the earlier entries are untranslated and stale.
-    new == old
-        || (new.affinity, new.source) == (old.affinity, old.source)
-            && old.backends.values().any(|backend| backend.weight > 0)
-            && keeps_backends()
+    old.backends.iter().all(|(id, before)| {
+        let Some(after) = new.backends.get(id) else { return false };
+        let is_newly_drained = before.weight > 0 && after.weight == 0;
+        after.ip == before.ip && after.port == before.port && !is_newly_drained
+    })
 }
 
 #[cfg(test)]

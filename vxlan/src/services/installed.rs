@@ -157,15 +157,20 @@ impl Installed {
         let mut gone = Vec::new();
         let mut new = Vec::new();
         for (object, delta) in deltas {
-            match (recount(&mut self.counts, &object, delta), object) {
-                // A lingering element is still in the kernel and must not be added again.
-                ((0, 1..), Object::Element(element, _)) if self.lingering.remove(&element) => {}
-                ((0, 1..), object) => new.push(object),
-                ((1.., 0), Object::Element(element, _)) if element.set.lingers() => {
-                    self.lingering.insert(element);
+            let (old_count, new_count) = recount(&mut self.counts, &object, delta);
+            if old_count == 0 && new_count > 0 {
+                match object {
+                    // A lingering element is still in the kernel and must not be added again.
+                    Object::Element(element, _) if self.lingering.remove(&element) => {}
+                    object => new.push(object),
                 }
-                ((1.., 0), object) => gone.push(object),
-                _ => {}
+            } else if old_count > 0 && new_count == 0 {
+                match object {
+                    Object::Element(element, _) if element.set.lingers() => {
+                        self.lingering.insert(element);
+                    }
+                    object => gone.push(object),
+                }
             }
         }
         nft::Change::between(encode(gone), encode(new))
@@ -177,6 +182,7 @@ impl Installed {
     /// Unreferenced elements that existing connections may need are kept as lingering.
     pub(crate) fn compare(&mut self, actual: &Actual, base: &Ruleset) -> Option<Change> {
         let mut wanted = encode(self.counts.keys().cloned());
+        // List every set that was read, so that its surplus elements are deleted.
         for set in actual.rules.elements.keys() {
             wanted.elements.entry(set.clone()).or_default();
         }
@@ -194,6 +200,12 @@ impl Installed {
             })
             .collect_tree();
 
+        let slot_diffs = self.slot_repairs(actual);
+        Some(Change { objects, slot_diffs })
+    }
+
+    /// Returns the changes that delete the slots of unknown frontends, and correct all others.
+    fn slot_repairs(&self, actual: &Actual) -> Vec<SlotDiff> {
         let none = Slots::new();
         let is_unknown = |frontend| !self.frontends.contains_key(frontend);
         let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));
@@ -202,8 +214,7 @@ impl Installed {
             let present = actual.slots.get(frontend).unwrap_or(&none);
             SlotDiff::new(*frontend, present, &tracked.slots(*frontend, self.seed))
         });
-        let slot_diffs = gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()).collect();
-        Some(Change { objects, slot_diffs })
+        gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()).collect()
     }
 
     /// Returns a change that deletes the lingering elements that are not in `used`.

@@ -94,6 +94,7 @@ impl Kernel<'_> {
         if present.is_empty() { Ok(()) } else { self.nft.load(&nft::removal(&present)) }
     }
 
+    /// Reads the service tables, except the sets whose elements expire within seconds.
     pub(crate) fn read(&mut self) -> Result<Actual, KernelError> {
         let is_plain =
             |set: &Set| !set.has_slots() && !matches!(set.expiry(), Some(Expiry::Seconds(_)));
@@ -107,6 +108,8 @@ impl Kernel<'_> {
         Ok(actual)
     }
 
+    /// Reads one slot map into `actual`. An element that is malformed or in the wrong shard is
+    /// recorded as a plain element, so that the next change deletes it.
     fn read_slots(&mut self, set: Set, actual: &mut Actual) -> Result<(), KernelError> {
         // There may be a million slots, so parse them while dumping instead of keeping the
         // messages.

@@ -55,6 +55,7 @@ fn turns(weights: &[u16], size: usize) -> Vec<usize> {
         return (0..weights.len()).cycle().take(size).collect();
     }
 
+    // The heap yields the lowest share first, and breaks ties by index.
     let turn = |index: usize, taken: u64| {
         // The Sainte-Laguë divisor relative to the weight, as a fixed-point number.
         let share = ((2 * taken + 1) << 20) / u64::from(weights[index]);

@@ -120,20 +120,26 @@ impl Services {
         macs: &BTreeSet<MacAddr>,
         full_resync: bool,
     ) -> Result<Outcome, KernelError> {
-        let base = |balance: &NetworkBalance| (balance.gateway_mac, balance.gateways.clone());
         let known = self.known.take();
-        self.orphans_deleted &= known.as_ref().is_some_and(|known| {
+        let keeps_udp_frontends = known.as_ref().is_some_and(|known| {
             let mut udp =
                 known.frontends.keys().filter(|frontend| frontend.protocol == Protocol::Udp);
             udp.all(|frontend| desired.frontends.contains_key(frontend))
         });
+        if !keeps_udp_frontends {
+            // The next sweep must delete the flows of the removed frontends.
+            self.orphans_deleted = false;
+        }
         match &known {
             Some(known) => self.former.note(known, desired, Instant::now()),
             None => self.former = FormerBackends::default(),
         }
 
         let changes = self.installed.update(desired);
-        if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
+        let has_same_base_rules = known.as_ref().is_some_and(|known| {
+            known.gateway_mac == desired.gateway_mac && known.gateways == desired.gateways
+        });
+        if has_same_base_rules && !full_resync {
             let applied = u64::from(!changes.is_empty());
             let mut kernel = Kernel { nft, seed: self.seed };
             if changes.is_empty() || kernel.apply(changes).is_ok() {
@@ -143,13 +149,13 @@ impl Services {
             tracing::debug!("incremental update of service tables failed; rereading them");
         }
 
-        let outcome = self.compare(nft, desired, macs)?;
+        let outcome = self.repair(nft, desired, macs)?;
         self.known = Some(Arc::clone(desired));
         Ok(outcome)
     }
 
     /// Reads the tables and repairs them. If that keeps failing, recreates them.
-    fn compare(
+    fn repair(
         &mut self,
         nft: &mut Nft,
         desired: &NetworkBalance,
@@ -163,6 +169,7 @@ impl Services {
             self.foreign = Some(kernel.nft.foreign_transactions()?);
             let actual = kernel.read()?;
             let Some(mut change) = self.installed.compare(&actual, &base) else {
+                // The base rules are missing or outdated. Load them, and read the tables again.
                 match attempt {
                     0 => kernel.install(&base)?,
                     _ => kernel.reinstall(&base)?,
@@ -226,10 +233,12 @@ impl Services {
         }
 
         let needs_recheck = lost.needs_recheck || self.former.needs_recheck(now);
-        outcome.next_sweep = match (self.unreplied.is_empty(), needs_recheck) {
-            (false, _) => Some(REPLY_TIMEOUT),
-            (true, true) => Some(RECHECK_INTERVAL),
-            (true, false) => None,
+        outcome.next_sweep = if !self.unreplied.is_empty() {
+            Some(REPLY_TIMEOUT)
+        } else if needs_recheck {
+            Some(RECHECK_INTERVAL)
+        } else {
+            None
         };
 
         if !self.installed.lingering.is_empty() {

@@ -4,8 +4,8 @@
 //! whose key has more fields than its value. The slot maps and their rules are therefore sent over
 //! netlink, and the rest is loaded as text.
 //!
-//! The rules keep the labels that the base ruleset gives them. Releases that load all of it as text
-//! thus adopt these tables unchanged, and the reverse.
+//! The rules keep the labels that the base ruleset gives them. An upgrade from a release that loads
+//! everything as text, or a rollback to one, therefore needs no reload.
 
 use std::fmt::Write as _;
 
@@ -27,7 +27,8 @@ pub(super) fn script(base: &Ruleset) -> String {
         let _ = writeln!(script, "add chain {INET} {}", map.chain);
         text.omit(&map.set.to_string(), &map.chain);
     }
-    // The acknowledgement number is random, so it identifies a connection attempt by itself.
+    // Drop the port from this key, because older `nft` cannot concatenate the integer. The
+    // acknowledgement number is random, so it identifies a connection attempt by itself.
     script + &text.script().replace("tcp dport . tcp ackseq", "tcp ackseq")
 }
 

@@ -30,15 +30,21 @@ pub(crate) fn with_roles(
             ranges.entry(Frontend { port: None, ..*frontend }).or_insert((pool, 0));
         *count += usize::from(*shared == pool);
     }
+    // A range needs at least two ports, and its key must not belong to a real all-ports frontend.
     ranges.retain(|key, (_, count)| *count > 1 && !frontends.contains_key(key));
 
     // Insert each range's entry before the first frontend of its address and protocol.
-    let mut latest = None;
+    let mut last_range = None;
     frontends.iter().flat_map(move |(&frontend, pool)| {
         let key = Frontend { port: None, ..frontend };
         let shared = ranges.get(&key).map(|(shared, _)| *shared);
-        let starts_range = shared.is_some() && latest.replace(key) != Some(key);
-        let range = shared.filter(|_| starts_range).map(|pool| (key, pool, Role::Range));
+        let mut range = None;
+        if let Some(shared) = shared
+            && last_range != Some(key)
+        {
+            last_range = Some(key);
+            range = Some((key, shared, Role::Range));
+        }
 
         let role = if shared == Some(pool) { Role::Port } else { Role::Whole };
         range.into_iter().chain([(frontend, pool, role)])

@@ -74,6 +74,7 @@ impl Target {
 }
 
 impl SlotDiff {
+    /// Compares two sorted slot tables by merging them on the slot number.
     pub(crate) fn new(frontend: Frontend, before: &Slots, after: &Slots) -> Self {
         let mut gone = Vec::new();
         let mut new = Vec::new();

@@ -21,8 +21,9 @@ use crate::{OverlayNetwork, tables::ingress::ROUTER_BIT};
 
 /// The local UDP backends that may have lost a published port.
 ///
-/// A missing frontend alone proves nothing. A container's own port replaces a service's on its host,
-/// while the other hosts still forward that port.
+/// A missing frontend does not prove that a flow is stranded. If a container publishes the same
+/// port as a service, the service loses its frontend on this host, but other hosts still forward to
+/// it.
 #[derive(Debug, Default)]
 pub(super) struct FormerBackends {
     since: BTreeMap<SocketAddr, Instant>,
@@ -44,7 +45,8 @@ impl FormerBackends {
         }
     }
 
-    /// Returns the stranded flows among `connections`.
+    /// Returns the ingress flows to former backends that have had no request for [`IDLE_TIME`]. If
+    /// the network has no ingress, returns all ingress flows.
     pub(super) fn pick<'a>(
         &mut self,
         connections: &'a [Connection],
@@ -52,15 +54,9 @@ impl FormerBackends {
         balance: &NetworkBalance,
         now: Instant,
     ) -> Vec<&'a Connection> {
-        let published = balance.frontends.iter().filter(|(frontend, pool)| {
-            frontend.protocol == Protocol::Udp
-                && pool.source != Source::Local
-                && !network.vips.contains(&frontend.ip)
-        });
-        let served: BTreeSet<_> =
-            published.flat_map(|(frontend, pool)| local_backends(*frontend, pool)).collect_tree();
-
         let flows = || connections.iter().filter(|entry| is_ingress_flow(entry));
+        // Ports may have been removed while no agent ran, so the first sweep suspects every
+        // backend.
         if !mem::replace(&mut self.has_swept, true) {
             self.since.extend(flows().map(|flow| (flow.to, now)));
         }
@@ -69,6 +65,7 @@ impl FormerBackends {
             return flows().collect();
         }
 
+        let served = served_backends(network, balance);
         self.since.retain(|backend, since| !served.contains(backend) && now - *since < MEMORY);
         let known = mem::take(&mut self.requests);
         let mut stranded = Vec::new();
@@ -97,6 +94,16 @@ pub(super) fn is_ingress_flow(connection: &Connection) -> bool {
     connection.protocol == Protocol::Udp && connection.mark & ROUTER_BIT != 0
 }
 
+/// Returns the local UDP backends that other hosts still forward a published port to.
+fn served_backends(network: &OverlayNetwork, balance: &NetworkBalance) -> BTreeSet<SocketAddr> {
+    let published = balance.frontends.iter().filter(|(frontend, pool)| {
+        frontend.protocol == Protocol::Udp
+            && pool.source != Source::Local
+            && !network.vips.contains(&frontend.ip)
+    });
+    published.flat_map(|(frontend, pool)| local_backends(*frontend, pool)).collect_tree()
+}
+
 fn local_backends(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = SocketAddr> {
     let local = pool.backends.values().filter(|backend| backend.local && backend.weight > 0);
     local.filter_map(move |backend| {
@@ -104,7 +111,7 @@ fn local_backends(frontend: Frontend, pool: &Pool) -> impl Iterator<Item = Socke
     })
 }
 
-/// A flow with a more recent request is still being forwarded.
+/// The time without requests after which a flow counts as no longer forwarded.
 const IDLE_TIME: Duration = Duration::from_secs(2);
 const RECHECK_TIME: Duration = Duration::from_secs(10);
 /// The time for which the regular sweeps look for a former backend's flows.

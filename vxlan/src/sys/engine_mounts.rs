@@ -11,7 +11,7 @@ use std::{
     sync::atomic::{AtomicU32, Ordering},
 };
 
-/// The process that had the last mount, which is tried first.
+/// The PID in whose mount namespace the last search succeeded. The next search starts there.
 static LATEST: AtomicU32 = AtomicU32::new(0);
 
 /// The bit of `CAP_SYS_ADMIN` in a capability set (include/uapi/linux/capability.h).
@@ -27,7 +27,11 @@ pub(super) fn find<T>(path: &Path, open: impl Fn(&Path) -> Option<T>) -> Option<
 
     let try_process = |pid: u32| {
         let process = pid.to_string();
-        let mounts = namespace(&process, "mnt").filter(|mounts| !seen.contains(mounts))?;
+        let mounts = namespace(&process, "mnt")?;
+        if seen.contains(&mounts) {
+            return None;
+        }
+
         // A process with these rights could enter any sandbox itself, so its mounts are trusted.
         let is_engine = namespace(&process, "net") == own_net
             && namespace(&process, "user") == own_user

@@ -324,10 +324,12 @@ impl Netlink {
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
         // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
-        match no_address_generation().filter(|_| mtu >= MIN_MTU_V6.into()) {
-            Some(attribute) => self.change_link(name, vec![attribute]),
-            None => Ok(()),
+        if mtu >= MIN_MTU_V6.into()
+            && let Some(attribute) = no_address_generation()
+        {
+            self.change_link(name, vec![attribute])?;
         }
+        Ok(())
     }
 
     pub(crate) fn set_up(&mut self, name: &str) -> Result<(), NetlinkError> {

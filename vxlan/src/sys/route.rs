@@ -181,9 +181,13 @@ impl Netlink {
     pub(crate) fn routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut routes = self.unicast_routes()?;
         let defaults = routes.iter().filter(|route| route.is_main() && route.is_default());
-        let routed: Vec<_> = defaults.map(|route| route.header.address_family).collect();
-        routes.retain(|route| route.is_main() || !routed.contains(&route.header.address_family));
-        routes.retain(|route| route.is_main() || route.is_default());
+        let families_with_default: Vec<_> =
+            defaults.map(|route| route.header.address_family).collect();
+
+        routes.retain(|route| {
+            let needs_default = !families_with_default.contains(&route.header.address_family);
+            route.is_main() || (needs_default && route.is_default())
+        });
         Ok(routes)
     }
 
@@ -194,7 +198,8 @@ impl Netlink {
             let mut routes = self.routes_of(family, None)?;
             routes.retain(|route| route.header.kind == RouteType::Unicast);
             for mut path in routes.into_iter().flat_map(Route::paths) {
-                // With `nexthop_compat_mode=0`, a route has only the ID of a nexthop object.
+                // Look up the interface if the route has only the ID of a nexthop object, as it
+                // does with `nexthop_compat_mode=0`.
                 if path.is_default() && path.link.is_none() {
                     path.link = self.egress_link(external)?;
                 }

@@ -24,7 +24,8 @@ pub(crate) struct Assign {
 /// Returns the sysctls for a network's namespace, which routes between its bridge and uplink and
 /// keeps bridged frames out of the IP firewall.
 pub(crate) fn network(id: NetworkId) -> Settings {
-    // A probe's MAC address follows from its IP address, so rare probes need not resolve it again.
+    // Keep the probe network's neighbour entries for an hour, so that infrequent probes need no new
+    // solicitation. A peer's MAC address there follows from its IP address, so it cannot change.
     let probes =
         (id == PROBE_NETWORK).then_some(("net/ipv6/neigh/br0/base_reachable_time_ms", "3600000"));
     [
@@ -67,9 +68,10 @@ pub(crate) fn network(id: NetworkId) -> Settings {
     .collect_tree()
 }
 
-/// Returns the ICMP types that a network's gateway limits. These are the kernel's defaults, without
-/// "destination unreachable" while it `is_refusing` connections. A client would otherwise get only
-/// one refusal a second.
+/// Returns the sysctls that select the ICMP types which a network's gateway rate-limits.
+///
+/// They are the kernel's defaults, except that "destination unreachable" is unlimited while the
+/// gateway `is_refusing` connections. A client would otherwise get only one refusal a second.
 pub(crate) fn icmp_rate_limits(is_refusing: bool) -> [(String, String); 2] {
     let (v4, v6) = if is_refusing { ("6160", "0,3-127") } else { ("6168", "0-1,3-127") };
     [("net/ipv4/icmp_ratemask", v4), ("net/ipv6/icmp/ratemask", v6)]

@@ -65,6 +65,7 @@ impl Owners {
     }
 }
 
+/// Returns the current MAC address of each endpoint address, VIP and owned floating address.
 fn owners(network: &OverlayNetwork, ports: &Ports) -> BTreeMap<IpAddr, MacAddr> {
     let remote = network
         .remotes

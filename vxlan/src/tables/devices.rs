@@ -51,14 +51,11 @@ impl Links {
         let vips = network.vips.iter().copied().map(Prefix::of_host);
         // A link with an MTU below 1280 has no IPv6 (RFC 8200 §5).
         let router = (has_ipv6() && network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
+        let vtep_device = if connected { VtepDevice::of(network) } else { None };
         Self {
             loopback_up: true,
             bridge: Some(Bridge::of(network)),
-            vtep_devices: connected
-                .then(|| VtepDevice::of(network))
-                .flatten()
-                .into_iter()
-                .collect_tree(),
+            vtep_devices: vtep_device.into_iter().collect_tree(),
             addresses: network.gateways.iter().copied().chain(router).chain(vips).collect_tree(),
         }
     }

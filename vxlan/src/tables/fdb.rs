@@ -109,7 +109,7 @@ impl Fdb {
 /// The [`KernelTable`] for the FDB of a network's bridge and VXLAN device.
 pub(crate) struct KernelFdb<'a> {
     pub(crate) netlink: &'a mut Netlink,
-    /// A partial scope requires a cached FDB.
+    /// The entries to plan. Unless that is all of them, `known` must hold the cached FDB.
     pub(crate) scope: &'a Scope,
     /// The ports in `scope`.
     pub(crate) ports: &'a Ports,
@@ -192,11 +192,13 @@ pub(crate) fn used_vteps(
 ) -> Result<BTreeSet<VtepAddr>, NetlinkError> {
     let all = neighbour::all(AddressFamily::Bridge, netlink.index(VXLAN)?);
     let mut entries: Vec<Neighbour> = netlink.dump_matching(&all)?;
-    // Skip the flood entries, whose frames go to every host and so single out no path.
+    // Skip the flood entries. Flooded frames go to every host, so they do not show which paths are
+    // busy.
     entries.retain(|entry| entry.idle.is_some_and(|idle| idle < window) && entry.mac().is_some());
     Ok(entries.iter().filter_map(|entry| entry.ip).map(VtepAddr::from).collect_tree())
 }
 
+/// Adds a dumped `entry` of `port` to `fdb`, if it is a static entry or part of the flood list.
 fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
     let state = u16::from(entry.header.state);
     match (entry.is_bridged, entry.mac(), entry.ip.map(VtepAddr::from)) {
@@ -215,6 +217,7 @@ fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
     }
 }
 
+/// Encodes `op` as a netlink request. `indexes` has the interface index of each bridge port.
 fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
     let index = |name: &str| indexes.get(name).copied().unwrap_or_default();
     let entry = |mac: [u8; 6], port: &str, flags| {

@@ -3,10 +3,10 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::{CollectTree as _, MacAddr};
+use weft_model::{CollectTree as _, MacAddr, NodeId, VtepAddr};
 
 use crate::{
-    OverlayNetwork, Port, Transport,
+    OverlayNetwork, Port, RemoteEndpoint, Transport,
     tables::{fdb::Fdb, ingress::ANY_ROUTER, neighbours::Neighbours, ports::Ports, vtep::device},
 };
 
@@ -37,67 +37,100 @@ impl Forwarding {
     /// record is about to be updated.
     pub(crate) fn of(network: &OverlayNetwork, ports: &Ports, connected: bool) -> Self {
         let local = LocalAddresses::of(ports, &network.floating);
-        let remotes = network.remotes.iter();
-        let remotes = remotes.filter(|(mac, _)| connected && !local.macs.contains(mac));
-        let flood = network.flood.iter().filter(|_| connected && network.multicast);
-
         let mut fdb = Fdb::default();
         let mut neighbours = Neighbours::new();
-        for (&mac, endpoint) in remotes.clone() {
-            fdb.bridged.extend(device(network.transport).map(|name| (mac, name.to_owned())));
-            neighbours.extend(local.remote_only(&endpoint.ips).map(|ip| (ip, mac)));
-        }
 
-        // The other hosts' ingress routers are behind the VTEP device, which a host-local network lacks.
-        let vtep_device = device(network.transport).filter(|_| connected);
-        let ingress = network.ingress.as_ref().filter(|_| vtep_device.is_some());
-        let routers = || {
-            let routers = ingress.into_iter().flat_map(|routes| &routes.routers);
-            routers.map(|(&node, &vtep)| (MacAddr::for_router(network.id, node), node, vtep))
-        };
-        if let Some(name) = vtep_device.filter(|_| ingress.is_some()) {
-            let macs = routers().map(|(mac, ..)| mac).chain([ANY_ROUTER]);
-            fdb.bridged.extend(macs.map(|mac| (mac, name.to_owned())));
+        // The bridge reaches remote endpoints and ingress routers through the VTEP device.
+        if connected && let Some(vtep_device) = device(network.transport) {
+            for (&mac, endpoint) in remote_endpoints(network, &local) {
+                fdb.bridged.insert(mac, vtep_device.to_owned());
+                neighbours.extend(local.remote_only(&endpoint.ips).map(|ip| (ip, mac)));
+            }
+            if network.ingress.is_some() {
+                let macs = ingress_routers(network).map(|(mac, ..)| mac).chain([ANY_ROUTER]);
+                fdb.bridged.extend(macs.map(|mac| (mac, vtep_device.to_owned())));
+            }
         }
-
         for port in ports.values() {
             fdb.bridged.insert(port.identity.mac, port.name.clone());
         }
 
-        match network.transport {
+        let remote = match network.transport {
             Transport::Vxlan { .. } => {
-                fdb.unicast.extend(remotes.map(|(&mac, endpoint)| (mac, endpoint.vtep)));
-                fdb.unicast.extend(routers().map(|(mac, _, vtep)| (mac, vtep)));
-                fdb.flood.extend(flood.map(|(_, &vtep)| vtep));
-                Self { fdb, remote: Remote::Vxlan(neighbours) }
+                if connected {
+                    add_vteps(&mut fdb, network, &local);
+                }
+                Remote::Vxlan(neighbours)
             }
             Transport::Sealed => {
-                let remotes = remotes.map(|(&mac, endpoint)| {
-                    let ips = local.remote_only(&endpoint.ips).collect();
-                    let router = network.forwarders.contains(&mac);
-                    (mac, weft_seal::RemoteEndpoint { node: endpoint.node, ips, router })
-                });
-                let routers = routers().flat_map(|(mac, node, _)| {
-                    // The masking MAC is only ever used as a source address.
-                    [mac, mac.masking()].map(|mac| {
-                        (mac, weft_seal::RemoteEndpoint { node, ips: Vec::new(), router: true })
-                    })
-                });
-
-                let forwarding = weft_seal::Forwarding {
-                    network: network.id,
-                    mtu: network.mtu,
-                    gateway_mac: network.gateway_mac,
-                    gateways: network.gateways.iter().map(|prefix| prefix.ip).collect(),
-                    remotes: remotes.chain(routers).collect(),
-                    neighbours,
-                    flood: flood.map(|(&node, _)| node).collect_tree(),
-                };
-                Self { fdb, remote: Remote::Sealed(forwarding) }
+                Remote::Sealed(tunnel_table(network, &local, neighbours, connected))
             }
-            Transport::Local | Transport::Macvlan { .. } => Self { fdb, remote: Remote::None },
-        }
+            Transport::Local | Transport::Macvlan { .. } => Remote::None,
+        };
+        Self { fdb, remote }
     }
+}
+
+/// Adds the VXLAN device's entries, which select the VTEPs that a frame is sent to.
+fn add_vteps(fdb: &mut Fdb, network: &OverlayNetwork, local: &LocalAddresses) {
+    let endpoints = remote_endpoints(network, local);
+    fdb.unicast.extend(endpoints.map(|(&mac, endpoint)| (mac, endpoint.vtep)));
+    fdb.unicast.extend(ingress_routers(network).map(|(mac, _, vtep)| (mac, vtep)));
+    if network.multicast {
+        fdb.flood.extend(network.flood.values().copied());
+    }
+}
+
+/// Builds the encryption tunnel's table. It lists other hosts only if `connected`.
+fn tunnel_table(
+    network: &OverlayNetwork,
+    local: &LocalAddresses,
+    neighbours: Neighbours,
+    connected: bool,
+) -> weft_seal::Forwarding {
+    let mut table = weft_seal::Forwarding {
+        network: network.id,
+        mtu: network.mtu,
+        gateway_mac: network.gateway_mac,
+        gateways: network.gateways.iter().map(|prefix| prefix.ip).collect(),
+        remotes: BTreeMap::new(),
+        neighbours,
+        flood: BTreeSet::new(),
+    };
+    if !connected {
+        return table;
+    }
+
+    let endpoints = remote_endpoints(network, local).map(|(&mac, endpoint)| {
+        let ips = local.remote_only(&endpoint.ips).collect();
+        let router = network.forwarders.contains(&mac);
+        (mac, weft_seal::RemoteEndpoint { node: endpoint.node, ips, router })
+    });
+    let routers = ingress_routers(network).flat_map(|(mac, node, _)| {
+        // The masking MAC is only ever used as a source address.
+        [mac, mac.masking()]
+            .map(|mac| (mac, weft_seal::RemoteEndpoint { node, ips: Vec::new(), router: true }))
+    });
+    table.remotes = endpoints.chain(routers).collect();
+
+    if network.multicast {
+        table.flood.extend(network.flood.keys().copied());
+    }
+    table
+}
+
+/// Iterates over the remote endpoints, except those whose MAC address a local port has.
+fn remote_endpoints<'a>(
+    network: &'a OverlayNetwork,
+    local: &LocalAddresses,
+) -> impl Iterator<Item = (&'a MacAddr, &'a RemoteEndpoint)> {
+    network.remotes.iter().filter(move |(mac, _)| !local.macs.contains(mac))
+}
+
+/// Iterates over the other hosts' ingress routers.
+fn ingress_routers(network: &OverlayNetwork) -> impl Iterator<Item = (MacAddr, NodeId, VtepAddr)> {
+    let routers = network.ingress.iter().flat_map(|routes| &routes.routers);
+    routers.map(move |(&node, &vtep)| (MacAddr::for_router(network.id, node), node, vtep))
 }
 
 /// Copies entries from `before` into `forwarding` while the desired state is incomplete. Endpoints
@@ -158,10 +191,10 @@ impl LocalAddresses {
 
 #[cfg(test)]
 mod tests {
-    use weft_model::{EndpointId, NodeId};
+    use weft_model::EndpointId;
 
     use super::*;
-    use crate::{RemoteEndpoint, rules, tables::ports::PortLink};
+    use crate::{rules, tables::ports::PortLink};
 
     const HOST: [u8; 16] = [2; 16];
 

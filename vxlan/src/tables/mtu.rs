@@ -58,7 +58,7 @@ pub(crate) fn plan_narrower(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
     let mut ops = Vec::new();
     for (&endpoint, port) in actual {
         let mtu = port.wanted(network);
-        if port.sandbox_mtu.map_or(port.bridge_mtu > mtu, |sandbox_mtu| sandbox_mtu > mtu) {
+        if port.sandbox_mtu.unwrap_or(port.bridge_mtu) > mtu {
             ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
         }
         if port.bridge_mtu > mtu {
@@ -77,10 +77,13 @@ pub(crate) fn plan_wider(network: u16, actual: &PortMtus) -> Vec<MtuOp> {
         if port.bridge_mtu < mtu {
             ops.push(MtuOp::BridgeEnd { name: port.name.clone(), mtu });
         }
-        if port
-            .sandbox_mtu
-            .is_none_or(|sandbox_mtu| sandbox_mtu < mtu && sandbox_mtu >= port.bridge_mtu)
-        {
+        let raises_sandbox_end = match port.sandbox_mtu {
+            // Another program has lowered this end, so leave it alone.
+            Some(sandbox_mtu) if sandbox_mtu < port.bridge_mtu => false,
+            Some(sandbox_mtu) => sandbox_mtu < mtu,
+            None => true,
+        };
+        if raises_sandbox_end {
             ops.push(MtuOp::SandboxEnd { endpoint, end: port.sandbox_end, mtu });
         }
     }

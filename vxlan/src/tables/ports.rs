@@ -107,6 +107,7 @@ impl Label {
         Self { endpoint: spec.endpoint, identity, mtu: spec.mtu }
     }
 
+    /// Parses `weft port ENDPOINT MAC [IP,…] [MTU]`. Returns `None` for any other alias.
     pub(crate) fn parse(alias: &str) -> Option<Self> {
         let mut fields = alias.strip_prefix(MARK)?.split(' ');
         let endpoint = fields.next()?.parse().ok()?;

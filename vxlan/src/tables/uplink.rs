@@ -94,9 +94,11 @@ pub(crate) enum UplinkOp {
 impl UplinkState {
     /// Returns the desired uplink of `network`, which is empty for an internal network.
     pub(crate) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Self {
-        let Some(uplink) = network.uplink.as_ref().filter(|_| !network.internal) else {
+        if network.internal {
             return Self::default();
-        };
+        }
+        let Some(uplink) = &network.uplink else { return Self::default() };
+
         let end = End { mtu: network.mtu.into(), up: true };
         let mut state = Self {
             veth: Some(Veth { host: end, network: end }),
@@ -137,7 +139,7 @@ impl UplinkState {
 /// Returns the operations that turn `actual` into `desired`.
 pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp> {
     let Some(wanted) = desired.veth else {
-        return actual.veth.map(|_| UplinkOp::Delete).into_iter().collect();
+        return if actual.veth.is_some() { vec![UplinkOp::Delete] } else { Vec::new() };
     };
 
     let mut ops = Vec::new();
@@ -172,8 +174,22 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
         ops.push(UplinkOp::AdmitLoopback);
     }
 
+    // Change the routes while both the old and the new addresses exist.
+    plan_routes(desired, actual, &mut ops);
+    for (side, wanted, existing) in sides {
+        ops.extend(
+            existing.difference(wanted).map(|&prefix| UplinkOp::RemoveAddress(side, prefix)),
+        );
+    }
+    ops
+}
+
+/// Adds the changes to the host's alias routes and to the network's default routes.
+fn plan_routes(desired: &UplinkState, actual: &UplinkState, ops: &mut Vec<UplinkOp>) {
     ops.extend(desired.blocks.difference(&actual.blocks).copied().map(UplinkOp::AddBlock));
     ops.extend(actual.blocks.difference(&desired.blocks).copied().map(UplinkOp::RemoveBlock));
+
+    // Keep a route that 0.3.0 put in the main table until a rule selects the alias table.
     let is_needed = |block: &AliasBlock| actual.lacks_rule && desired.blocks.contains(block);
     let replaced = actual.main_blocks.iter().copied().filter(|block| !is_needed(block));
     ops.extend(replaced.map(UplinkOp::RemoveMainBlock));
@@ -181,16 +197,10 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     // Adding a default route replaces the old route of the same family.
     let add = desired.gateways.difference(&actual.gateways).copied();
     ops.extend(add.map(UplinkOp::AddGateway));
-    let replaced = |ip: &IpAddr| desired.gateways.iter().any(|new| new.is_ipv4() == ip.is_ipv4());
-    let stale = actual.gateways.difference(&desired.gateways).filter(|ip| !replaced(ip));
+    let is_replaced =
+        |ip: &IpAddr| desired.gateways.iter().any(|new| new.is_ipv4() == ip.is_ipv4());
+    let stale = actual.gateways.difference(&desired.gateways).filter(|ip| !is_replaced(ip));
     ops.extend(stale.copied().map(UplinkOp::RemoveGateway));
-
-    for (side, wanted, existing) in sides {
-        ops.extend(
-            existing.difference(wanted).map(|&prefix| UplinkOp::RemoveAddress(side, prefix)),
-        );
-    }
-    ops
 }
 
 /// Iterates over the subnets of `network`, each with the uplink's addresses in its family.
@@ -383,8 +393,9 @@ fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
 /// Lets the host connect from 127.0.0.0/8 and receive the replies. The host's rules drop loopback
 /// addresses that come from the network.
 const LOOPBACK: (&str, &str) = ("route_localnet", "1");
-/// Let packets from an alias pass the reverse path filter. The mark leads to the uplink even if udev
-/// makes the filter strict again. The loose filter admits the packets that cannot have that mark.
+/// The sysctls that let packets from an alias pass the reverse path filter. With `src_valid_mark`,
+/// the check uses the packet's mark and finds the uplink, even if udev makes the filter strict
+/// again. The loose `rp_filter` covers the packets that cannot carry that mark.
 const REVERSE_PATH: [(&str, &str); 2] = [("src_valid_mark", "1"), ("rp_filter", "2")];
 /// The protocol number of the routes that 0.3.0 adds to the main table.
 const MAIN_PROTOCOL: RouteProtocol = RouteProtocol::Other(119);

@@ -189,7 +189,8 @@ pub(crate) fn carried_vni(device: &Link) -> Option<Vni> {
     read_vxlan(device).vni
 }
 
-/// Returns the UDP port of a VXLAN device. A device that is down has no socket.
+/// Returns the UDP port that a VXLAN device has bound, or `None` if it is down and so has no
+/// socket.
 pub(crate) fn bound_port(device: &Link) -> Option<u16> {
     device.up.then(|| read_vxlan(device).port)
 }

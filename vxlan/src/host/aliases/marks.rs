@@ -1,7 +1,8 @@
 //! The host's `inet weft-aliases` table, which marks the packets that go to an IPv4 alias.
 //!
-//! The site may use the same addresses. Conntrack marks identify the site's connections, not weft's,
-//! so a connection that is older than the table keeps working.
+//! Other machines at the site may use the same addresses. Their connections get a conntrack mark,
+//! and all others count as weft's. A weft connection that predates the table therefore keeps
+//! working.
 //!
 //! The table is separate, so that it survives a rollback until 0.3.0 has restored its own routes.
 
@@ -168,10 +169,13 @@ fn clear_mark() -> String {
     format!("meta mark set meta mark & {:#x}", !TO_ALIAS)
 }
 
+/// Returns the rule that sets [`SITE_CLIENT`] on a new connection that did not come from an uplink.
 fn flag_site_client() -> String {
     format!("iifname != \"{HOST_PREFIX}*\" ct state new {}", flag(SITE_CLIENT))
 }
 
+/// Returns the rule that sets [`SITE_SERVER`] on a new connection that was translated without
+/// [`TO_ALIAS`], and so not by weft.
 fn flag_site_server() -> String {
     format!(
         "ct status & (dnat | confirmed) == dnat meta mark & {TO_ALIAS:#x} == 0 {}",

@@ -79,14 +79,21 @@ impl AliasRouting {
         self.probe(netlink).0 != self.is_shared
     }
 
-    /// Returns whether the range can be shared, and a part of it that has no route.
+    /// Returns whether the IPv4 range can be shared with the host's other traffic. If a missing
+    /// route prevents that, also returns the probed address. A failed lookup keeps the last result.
     ///
     /// The kernel routes the host's own replies before they are marked, and drops them if it finds
     /// no route. Every block therefore needs one.
     fn probe(&self, netlink: &mut Netlink) -> (bool, Option<IpNet>) {
-        let Some(range) = self.range_v4().filter(|_| self.may_share) else { return (false, None) };
-        let len = range.prefix_len() + 8;
-        let blocks = range.subnets(len.min(24).max(range.prefix_len())).into_iter().flatten();
+        if !self.may_share {
+            return (false, None);
+        }
+        let Some(range) = self.range_v4() else { return (false, None) };
+
+        // Split the range into at most 256 blocks, but not below a /24. Probe the last address of
+        // each.
+        let block_len = (range.prefix_len() + 8).min(24).max(range.prefix_len());
+        let blocks = range.subnets(block_len).into_iter().flatten();
         let probes: Vec<IpNet> = blocks.map(|block| block.broadcast().into()).collect();
 
         let mut has_route = false;
@@ -95,7 +102,7 @@ impl AliasRouting {
             match table_towards(netlink, probe) {
                 Err(_) => return (self.is_shared, self.gap),
                 Ok(None) => return (false, Some(probe)),
-                // The unmarked rule hides the usual route of a block that is in use.
+                // weft's own route now hides the known gap, so assume that the gap is still there.
                 Ok(Some(ALIAS_TABLE)) if self.gap == Some(probe) => return (false, self.gap),
                 Ok(Some(table)) => has_route |= table != ALIAS_TABLE,
             }

@@ -14,7 +14,7 @@ use weft_model::{CollectTree as _, Family, NetworkId, Protocol};
 
 use super::{
     firewalld, legacy,
-    ports::{Matcher, dropping_rule},
+    ports::{DroppedBy, Matcher, dropping_rule},
     ruleset::{Chain, Key, Rule, STATE_NEW, Table, Test, XT_DNAT, XT_SNAT},
 };
 use crate::{
@@ -35,8 +35,8 @@ pub(crate) struct Traffic {
 }
 
 impl Traffic {
-    /// IPv6 counts only where there is no IPv4, because many hosts have no IPv6 connectivity and
-    /// drop it on purpose.
+    /// Collects the published ports and egress of `desired`. IPv6 is included only where there is
+    /// no IPv4, because many hosts have no IPv6 connectivity and drop it on purpose.
     pub(crate) fn of(desired: &Desired, outside: &BTreeSet<String>) -> Self {
         let mut egress = BTreeMap::new();
         for (network, ip) in egress_sources(desired) {
@@ -58,8 +58,8 @@ impl Traffic {
         let v4 = ports.keys().filter(|at| at.family == Family::V4);
         let v4: BTreeSet<_> = v4.map(|at| (at.protocol, at.port)).collect_tree();
         ports.retain(|at, _| {
-            !at.address().is_loopback()
-                && (at.family == Family::V4 || !v4.contains(&(at.protocol, at.port)))
+            let duplicates_ipv4 = at.family != Family::V4 && v4.contains(&(at.protocol, at.port));
+            !at.address().is_loopback() && !duplicates_ipv4
         });
         Self { ports, egress, outside: outside.clone() }
     }
@@ -114,6 +114,7 @@ impl Traffic {
         for outside in &self.outside {
             for &protocol in protocols {
                 let flow = Flow { family, protocol, kind, outside, uplink: uplink.as_deref() };
+                // If one flow passes every filter, the traffic is not blocked.
                 let rule = filters.iter().find_map(|filter| filter.drops(flow))?;
                 first.get_or_insert(rule);
             }
@@ -163,6 +164,8 @@ impl<'a> Filter<'a> {
             .filter_map(move |(name, chain)| Self::of(table, name, chain, is_settled))
     }
 
+    /// Prepares `chain` for evaluation. Returns `None` if it is not a base chain, cannot drop
+    /// anything, or is in a managed table that has not settled.
     fn of(table: &'a Table, name: &'a str, chain: &'a Chain, is_settled: bool) -> Option<Self> {
         let (hook, priority) = chain.stage?;
         let mut rules: Vec<_> = chain.rules.iter().collect();
@@ -185,7 +188,8 @@ impl<'a> Filter<'a> {
     /// Returns the rule that drops the flow's first packet, or the reply to it.
     fn drops(&self, flow: Flow<'_>) -> Option<FirewallRule> {
         let Self { table, hook, priority, .. } = *self;
-        let directions: &[bool] = match (flow.kind, hook) {
+        // Check only the request of a proxied flow, but the request and reply of a forwarded one.
+        let is_reply_cases: &[bool] = match (flow.kind, hook) {
             _ if ![nfproto(flow.family), NFPROTO_INET].contains(&table.family) => &[],
             (Kind::Proxied(_), PREROUTING | NF_INET_LOCAL_IN) => &[false],
             (Kind::Proxied(_), _) => &[],
@@ -193,10 +197,13 @@ impl<'a> Filter<'a> {
             _ => &[],
         };
 
-        let rule = directions.iter().find_map(|&is_reply| {
+        let cause = is_reply_cases.iter().find_map(|&is_reply| {
             dropping_rule(table, &self.rules, self.drops, Packet { flow, is_reply, hook, priority })
         })?;
-        Some(self.describe(rule))
+        Some(match cause {
+            DroppedBy::Rule(rule) => self.describe(Some(rule)),
+            DroppedBy::Policy => self.describe(None),
+        })
     }
 
     /// Describes `rule`, or else the chain's policy.
@@ -234,7 +241,7 @@ impl<'a> Filter<'a> {
             },
             chain: chain.into(),
             rule: text,
-            delete: delete.filter(|_| !is_default && !is_managed),
+            delete: if is_default || is_managed { None } else { delete },
         }
     }
 }
@@ -271,28 +278,33 @@ struct Packet<'a> {
 impl Packet<'_> {
     /// Returns whether the packet comes from outside the host.
     fn is_inbound(self) -> bool {
-        matches!(self.flow.kind, Kind::Egress(_)) == self.is_reply
+        match self.flow.kind {
+            Kind::Egress(_) => self.is_reply,
+            Kind::Published(..) | Kind::Proxied(_) => !self.is_reply,
+        }
     }
 
     /// Returns the address and port of the flow's local end, where they are known.
     fn local(self) -> (Option<IpAddr>, Option<u16>) {
         let stage = (self.hook, self.priority);
-        let (is_outside, is_inside) = if self.is_inbound() {
+        // NAT swaps the two addresses. At NAT's own priority, the order is undefined.
+        let (has_host_address, has_network_address) = if self.is_inbound() {
             (stage < (PREROUTING, DSTNAT), stage > (PREROUTING, DSTNAT))
         } else {
             (false, stage < (POSTROUTING, SRCNAT))
         };
 
         match self.flow.kind {
-            Kind::Published(_, to) if is_inside => (Some(to.ip()), Some(to.port())),
-            Kind::Published(at, _) if is_outside => (at.ip, Some(at.port)),
+            Kind::Published(_, to) if has_network_address => (Some(to.ip()), Some(to.port())),
+            Kind::Published(at, _) if has_host_address => (at.ip, Some(at.port)),
             Kind::Proxied(at) => (at.ip, Some(at.port)),
-            Kind::Egress(ip) if is_inside => (Some(ip), None),
+            Kind::Egress(ip) if has_network_address => (Some(ip), None),
             Kind::Published(..) | Kind::Egress(_) => (None, None),
         }
     }
 
-    /// Returns the value that a match on a part of the IP header sees, if it is the local address.
+    /// Returns the address at `offset` in the IP header, if that field holds the flow's local end.
+    /// That is the source of an outbound packet, or the destination of an inbound one.
     fn address(self, offset: u32) -> Option<Vec<u8>> {
         match (self.local().0?, offset, self.is_inbound()) {
             (IpAddr::V4(ip), 12, false) | (IpAddr::V4(ip), 16, true) => Some(ip.octets().into()),
@@ -301,7 +313,8 @@ impl Packet<'_> {
         }
     }
 
-    /// Returns the conntrack state and NAT flags, in the encoding of iptables.
+    /// Returns the conntrack state and NAT flags, in the encoding of iptables. Returns `None` in a
+    /// chain that runs before conntrack.
     fn state(self) -> Option<u16> {
         let stage = (self.hook, self.priority);
         let nat = match self.flow.kind {
@@ -312,53 +325,70 @@ impl Packet<'_> {
         let state = if self.is_reply { STATE_ESTABLISHED } else { STATE_NEW };
         (stage > (PREROUTING, CONNTRACK)).then_some(state as u16 | nat)
     }
+
+    /// Returns the destination port before DNAT. It is unknown for egress, and before conntrack.
+    fn original_port(self) -> Option<u16> {
+        match self.flow.kind {
+            Kind::Published(at, _) | Kind::Proxied(at) if self.state().is_some() => Some(at.port),
+            _ => None,
+        }
+    }
+
+    /// Returns the name of the interface on which the packet arrived, if it is known at this hook.
+    fn input_interface(&self) -> Option<&str> {
+        if self.hook == POSTROUTING {
+            return None;
+        }
+        if self.is_inbound() { Some(self.flow.outside) } else { self.flow.uplink }
+    }
+
+    /// Returns the name of the interface on which the packet leaves, if it is known at this hook.
+    fn output_interface(&self) -> Option<&str> {
+        if !matches!(self.hook, NF_INET_FORWARD | POSTROUTING) {
+            return None;
+        }
+        if self.is_inbound() { self.flow.uplink } else { Some(self.flow.outside) }
+    }
 }
 
 impl Matcher for Packet<'_> {
+    /// Returns whether the packet satisfies `test`, or `None` if the tested value is unknown.
     fn passes(self, test: &Test) -> Option<bool> {
-        let Flow { family, protocol, kind, outside, uplink } = self.flow;
-        let has_interface = match self.hook {
-            NF_INET_FORWARD => true,
-            hook => test.is_output == (hook == POSTROUTING),
-        };
+        let tests_only_dnat = test.mask.as_deref() == Some(&IPS_DST_NAT.to_ne_bytes()[..]);
+        let tests_only_loopback = || test.constants().all(|index| index == LOOPBACK.to_ne_bytes());
 
         Some(match test.key {
-            Key::Family => test.holds(&[nfproto(family)]),
-            Key::Protocol => test.holds(&[protocol_number(protocol)]),
+            // Packet headers.
+            Key::Family => test.holds(&[nfproto(self.flow.family)]),
+            Key::Protocol => test.holds(&[protocol_number(self.flow.protocol)]),
             Key::Address(offset) => test.holds(&self.address(offset)?),
             Key::Port if self.is_inbound() => {
                 let (_, port) = self.local();
                 test.holds(&port?.to_be_bytes())
             }
-            Key::OriginalPort => match (kind, self.state()?) {
-                (Kind::Published(at, _) | Kind::Proxied(at), _) => {
-                    test.holds(&at.port.to_be_bytes())
-                }
-                (Kind::Egress(_), _) => return None,
-            },
-            Key::Direction => self.state().map(|_| test.holds(&[self.is_reply.into()]))?,
-            Key::State => {
-                test.holds(&u32::from(self.state()? & !(XT_DNAT | XT_SNAT)).to_ne_bytes())
-            }
+
+            // Conntrack.
+            Key::OriginalPort => test.holds(&self.original_port()?.to_be_bytes()),
+            Key::Direction if self.state().is_some() => test.holds(&[self.is_reply.into()]),
             Key::IptablesState => test.holds(&self.state()?.to_ne_bytes()),
-            Key::Status if test.mask.as_deref() == Some(&IPS_DST_NAT.to_ne_bytes()[..]) => {
+            Key::State => {
+                let without_nat_flags = self.state()? & !(XT_DNAT | XT_SNAT);
+                test.holds(&u32::from(without_nat_flags).to_ne_bytes())
+            }
+            Key::Status if tests_only_dnat => {
                 let status = if self.state()? & XT_DNAT == 0 { 0 } else { IPS_DST_NAT };
                 test.holds(&status.to_ne_bytes())
             }
-            Key::InterfaceName if has_interface => {
-                let name = if test.is_output == self.is_inbound() { uplink? } else { outside };
-                test.holds(name.as_bytes())
-            }
-            // The indexes are unknown, but none is that of `lo`.
-            Key::InterfaceIndex
-                if test.constants().all(|index| index == LOOPBACK.to_ne_bytes()) =>
-            {
-                test.negated
-            }
+
+            // Interfaces. Their indexes are unknown, but neither interface is `lo`.
+            Key::InterfaceName if test.is_output => test.holds(self.output_interface()?.as_bytes()),
+            Key::InterfaceName => test.holds(self.input_interface()?.as_bytes()),
+            Key::InterfaceIndex if tests_only_loopback() => test.negated,
+
             Key::Port
             | Key::Ports
+            | Key::Direction
             | Key::Status
-            | Key::InterfaceName
             | Key::InterfaceIndex
             | Key::Other => return None,
         })
@@ -371,7 +401,7 @@ const POSTROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
 const CONNTRACK: i32 = libc::NF_IP_PRI_CONNTRACK;
 const DSTNAT: i32 = libc::NF_IP_PRI_NAT_DST;
 const SRCNAT: i32 = libc::NF_IP_PRI_NAT_SRC;
-/// Like that for new connections, this bit is the same in nftables and iptables.
+/// The state bit of an established connection, in both nftables and iptables.
 const STATE_ESTABLISHED: u32 = 2;
 const IPS_DST_NAT: u32 = 1 << 5;
 const LOOPBACK: u32 = 1;

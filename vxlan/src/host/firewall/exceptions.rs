@@ -53,6 +53,8 @@ impl<'a> Update<'a> {
     }
 }
 
+/// Plans the changes that put both exceptions directly before the chain's default verdict, or that
+/// remove them if they are not `wanted`.
 fn plan_chain<'a>(table: &Table, name: &'a str, chain: &Chain, wanted: bool) -> Vec<Change<'a>> {
     let others: Vec<&Rule> = chain.rules.iter().filter(|rule| !rule.is_exception()).collect();
     let exceptions = chain.rules.iter().enumerate().filter(|(_, rule)| rule.is_exception());
@@ -60,7 +62,8 @@ fn plan_chain<'a>(table: &Table, name: &'a str, chain: &Chain, wanted: bool) -> 
 
     let default = table.default_verdict(chain, &others);
     let position = default.position;
-    // Existing rules stay, because a firewall accepts everything for a moment while it reloads.
+    // Keep existing exceptions even if the chain accepts by default, because a firewall does that
+    // for a moment while it reloads.
     let is_needed = wanted && (default.drops || !exceptions.is_empty());
     if is_needed && exceptions == [position, position + 1] {
         return Vec::new();

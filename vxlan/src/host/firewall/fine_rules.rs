@@ -23,8 +23,8 @@ struct Packets<'a> {
     port: u16,
 }
 
-/// Names a base chain of `table` that leads VXLAN packets to such a rule. `towards` are the
-/// interfaces that lead to the peers.
+/// Returns the description of a base chain in `table` from which VXLAN packets may reach a rule
+/// that must see each of them. `towards` has the interface that leads to each peer.
 pub(super) fn find(
     table: &Table,
     host: &HostRules,
@@ -72,36 +72,43 @@ enum Outcome {
 }
 
 impl Packets<'_> {
-    /// Follows the packets through `rules`. `is_fine` is whether a match on a rate, a length or the
-    /// payload has led there.
-    fn walk(self, table: &Table, rules: &[Rule], is_fine: bool, depth: u8) -> Outcome {
+    /// Follows the packets through `rules`, and through at most `depth` levels of jumps.
+    ///
+    /// `was_inspected` is whether a jump on the way here matched on a rate, a length or the
+    /// payload. Any verdict after such a match can differ from packet to packet.
+    fn walk(self, table: &Table, rules: &[Rule], was_inspected: bool, depth: u8) -> Outcome {
+        let is_base_chain = depth >= MAX_DEPTH;
         for rule in rules {
-            let is_certain = match self.matches(rule) {
+            let matches_all = match self.matches(rule) {
                 Some(false) => continue,
-                matches => matches.is_some(),
+                Some(true) => true,
+                None => false,
             };
-            let is_fine = is_fine || rule.inspects;
+            let varies_by_packet = was_inspected || rule.inspects;
 
             let outcome = match &rule.verdict {
                 _ if rule.alters => Outcome::Found,
                 // A rate limit on logging changes nothing for the packets.
                 Verdict::Continue => continue,
-                Verdict::Return if depth < MAX_DEPTH && !rule.inspects => Outcome::Returned,
-                Verdict::Accept | Verdict::Drop | Verdict::Return if is_fine => Outcome::Found,
+                Verdict::Return if !is_base_chain && !rule.inspects => Outcome::Returned,
+                Verdict::Accept | Verdict::Drop | Verdict::Return if varies_by_packet => {
+                    Outcome::Found
+                }
                 Verdict::Accept | Verdict::Drop | Verdict::Return => Outcome::Decided,
                 Verdict::Jump(name) | Verdict::Goto(name) => {
                     let rules = match table.chains.get(name) {
                         Some(chain) if depth > 0 => chain.rules.as_slice(),
                         _ => &[],
                     };
-                    match self.walk(table, rules, is_fine, depth.saturating_sub(1)) {
+                    match self.walk(table, rules, varies_by_packet, depth.saturating_sub(1)) {
                         Outcome::Returned if matches!(rule.verdict, Verdict::Jump(_)) => continue,
                         outcome => outcome,
                     }
                 }
             };
 
-            if is_certain || outcome == Outcome::Found {
+            // If only some packets may match, follow the others to the next rule.
+            if matches_all || outcome == Outcome::Found {
                 return outcome;
             }
         }
@@ -120,6 +127,7 @@ impl Matcher for Packets<'_> {
             Key::IptablesState => test.holds(&XT_UNTRACKED.to_ne_bytes()),
             // An untracked packet has no connection.
             Key::Status | Key::Direction | Key::OriginalPort => false,
+            // These are the offsets of the two addresses in the IPv4 header.
             Key::Address(12) => of_addresses(self.sources)?,
             Key::Address(16) => of_addresses(self.destinations)?,
             Key::InterfaceName => {

@@ -8,8 +8,8 @@
 //! only implicitly. The uplinks' addresses are therefore bound to that zone as sources. The policy's
 //! description records the zone, so that the agent moves only its own bindings to a new default zone.
 //!
-//! A new policy needs a reload. firewalld 1.x does without one if its table is writable: its zone
-//! chains end with the default verdict, so they take the ordinary [exceptions](super::exceptions).
+//! A new policy needs a reload. firewalld 1.x needs no policy if its table is writable. Its zone
+//! chains end with the default verdict, so the ordinary [exceptions](super::exceptions) work there.
 //!
 //! A reload discards runtime settings. The agent restores the zone bindings that programs such as
 //! Podman and libvirt make, and does not reload while any other setting would change.
@@ -141,12 +141,12 @@ impl Policy {
             Self::Idle | Self::Running(_) if is_open => "the agent is moving them",
             Self::Idle | Self::Running(_) => "the agent is adding it",
         };
-        match former.filter(|_| is_open) {
-            Some(former) => format!(
+        match former {
+            Some(former) if is_open => format!(
                 "containers' addresses are still in firewalld's former default zone {former}: \
                  {reason}"
             ),
-            None => format!(
+            _ => format!(
                 "firewalld rejects egress from containers until it loads the policy {FILE}: \
                  {reason}"
             ),
@@ -238,8 +238,8 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
     })
 }
 
-/// Writes the policy, and reloads firewalld unless that would change another setting. Returns that
-/// setting.
+/// Writes the policy, and reloads firewalld if it has not loaded it yet. If a reload would change
+/// another setting, skips the reload and returns that setting.
 fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, KernelError> {
     unbind_former_ranges(pools);
     write_policy(pools, zone)?;
@@ -392,7 +392,7 @@ fn bindings(zones: &str) -> BTreeSet<Setting<'_>> {
     listed.iter().copied().filter(is_binding).collect_tree()
 }
 
-/// Returns a setting that a reload would change for good, if there is one.
+/// Returns a setting that a reload would change and that the agent would not restore, if any.
 fn difference(runtime: &str, permanent: &str) -> Option<String> {
     let restored = bindings(runtime);
     let runtime = settings(runtime);

@@ -6,7 +6,7 @@
 //! 1, so it sets its `FORWARD` policy as it would without weft.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     time::{Duration, Instant},
 };
@@ -76,16 +76,16 @@ impl Confinement {
     /// IPv4 and IPv6.
     pub(crate) fn read(host: &Namespace, wanted: [bool; 2]) -> Result<Self, NamespaceError> {
         host.run(|| {
-            let is_confined = |path, wanted| {
-                value(path).is_some_and(|value| value == ENABLED_BY_WEFT || wanted && value == "0")
+            let is_confined = |path, is_wanted: bool| match value(path).as_deref() {
+                // Forwarding is off, so weft will be the one that enables it.
+                Some("0") => is_wanted,
+                current => current == Some(ENABLED_BY_WEFT),
             };
             let v4 = is_confined(SYSCTLS[0], wanted[0]);
             let v6 = is_confined(SYSCTLS[1], wanted[1]);
-            let links = v4.then(|| fs::read_dir("/proc/sys/net/ipv4/conf").ok()).flatten();
-            let links = links.into_iter().flatten();
-            let names = links.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
-            let exempt = names.filter(|name| value(&path_of(name)).as_deref() == Some("1"));
-            Ok(Self { v4, v6, exempt: exempt.collect_tree() })
+
+            let exempt = if v4 { operator_forwarding_interfaces() } else { BTreeSet::new() };
+            Ok(Self { v4, v6, exempt })
         })
     }
 
@@ -94,6 +94,13 @@ impl Confinement {
     pub(crate) fn restore(&self) -> impl Iterator<Item = Assign> {
         self.exempt.iter().map(|name| Assign { path: path_of(name), value: "1".into() })
     }
+}
+
+/// Lists the interfaces on which the operator or another program has enabled IPv4 forwarding.
+fn operator_forwarding_interfaces() -> BTreeSet<String> {
+    let entries = fs::read_dir("/proc/sys/net/ipv4/conf").into_iter().flatten();
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    names.filter(|name| value(&path_of(name)).as_deref() == Some("1")).collect_tree()
 }
 
 fn path_of(interface: &str) -> String {

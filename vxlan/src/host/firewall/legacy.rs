@@ -99,6 +99,7 @@ fn words(line: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
+/// Parses the options of an `-A` line. An unknown match or target becomes [`Test::OTHER`].
 fn parse_rule(options: &[&str], table: &Table) -> Rule {
     let mut rule = Rule { text: options.join(" "), ..Rule::default() };
     let mut words = options.iter().copied().peekable();
@@ -129,11 +130,13 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
                 // The remaining options belong to the target.
                 break;
             }
+            // These modules test nothing by themselves. Their options follow.
             "-m" if ["comment", "tcp", "udp", "multiport", "conntrack", "state"]
                 .contains(&value) => {}
             "--comment" => rule.is_marked = value.trim_matches('"') == MARK,
             "-i" | "-o" => {
                 rule.matches_output = option == "-o";
+                // A trailing `+` matches a prefix. An exact name includes its terminating NUL.
                 let name = value.strip_suffix('+').map_or_else(|| format!("{value}\0"), Into::into);
                 let test = Test::equals(Key::InterfaceName, name.as_bytes(), negated);
                 rule.tests.push(Test { is_output: rule.matches_output, ..test });
@@ -180,6 +183,7 @@ fn parse_match(option: &str, value: &str, negated: bool) -> Test {
 }
 
 fn address(subnet: IpNet, is_source: bool, negated: bool) -> Test {
+    // The offsets of the addresses in the IP header.
     let (source, destination) = if subnet.addr().is_ipv4() { (12, 16) } else { (8, 24) };
     let key = Key::Address(if is_source { source } else { destination });
     let mask = Some(octets(subnet.netmask()));

@@ -3,7 +3,6 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_desired::{Desired, Frontend, UplinkPools};
-use weft_model::CollectTree as _;
 
 use super::{
     blocks::egress_sources,
@@ -25,32 +24,29 @@ pub(crate) struct Hidden {
 impl Hidden {
     pub(crate) fn of(desired: &Desired) -> Self {
         let pools = UplinkPools(&desired.host.uplink_pools);
-        let mut routed = desired
+        let lacks_aliases = desired
             .networks
             .values()
-            .filter(|network| network.uplink.is_some() && !network.internal);
+            .filter(|network| network.uplink.is_some() && !network.internal)
+            .any(|network| pools.blocks_of(network).len() < network.gateways.len());
+        let is_not_private =
+            egress_sources(desired).any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private()));
 
-        let links = pools.links();
-        let targets = desired.services.host.ports.iter();
-        let hashed = targets.filter(|(_, to)| links.iter().any(|pool| pool.contains(&to.ip())));
-        let ports = hashed.filter_map(|(at, to)| {
-            let frontend = Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) };
-            let mut networks = desired.services.networks.values();
-            networks
-                .find_map(|balance| balance.frontends.get(&frontend))?
-                .backends
-                .values()
-                .next()?
-                .port
-        });
-
-        Self {
-            addresses: routed
-                .any(|network| pools.blocks_of(network).len() < network.gateways.len()),
-            is_not_private: egress_sources(desired)
-                .any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private())),
-            ports: ports.collect_tree(),
+        // A port that is translated to an uplink's address, and not to an alias, is hashed.
+        let link_pools = pools.links();
+        let mut ports = BTreeSet::new();
+        for (host_port, target) in &desired.services.host.ports {
+            if link_pools.iter().any(|pool| pool.contains(&target.ip())) {
+                let frontend = Frontend {
+                    ip: target.ip(),
+                    protocol: host_port.protocol,
+                    port: Some(target.port()),
+                };
+                ports.extend(container_port(desired, &frontend));
+            }
         }
+
+        Self { addresses: lacks_aliases, is_not_private, ports }
     }
 
     /// Names a chain of `table` with a rule that may deny forwarded traffic by a hidden property.
@@ -60,7 +56,10 @@ impl Hidden {
         let mut seen = BTreeSet::new();
 
         while let Some(name) = pending.pop() {
-            let Some(chain) = table.chains.get(name).filter(|_| seen.insert(name)) else {
+            if !seen.insert(name) {
+                continue;
+            }
+            let Some(chain) = table.chains.get(name) else {
                 continue;
             };
             for Rule { tests, verdict, .. } in &chain.rules {
@@ -77,6 +76,8 @@ impl Hidden {
         None
     }
 
+    /// Returns whether `test` depends on a hidden property: it distinguishes private addresses from
+    /// the one that a network appears under, or it lists a container port that is hashed.
     fn affects(&self, test: &Test) -> bool {
         match test.key {
             // The source and the destination in an IPv4 header.
@@ -89,6 +90,13 @@ impl Hidden {
             _ => false,
         }
     }
+}
+
+/// Returns the port of the first backend of `frontend`.
+fn container_port(desired: &Desired, frontend: &Frontend) -> Option<u16> {
+    let mut networks = desired.services.networks.values();
+    let service = networks.find_map(|balance| balance.frontends.get(frontend))?;
+    service.backends.values().next()?.port
 }
 
 /// A typical alias.

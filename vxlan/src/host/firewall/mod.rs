@@ -74,7 +74,10 @@ impl Firewalls {
 
     /// Reads the firewalls. Unless `full_resync`, does nothing while no rule has changed.
     pub(crate) fn refresh(&mut self, nft: &mut Nft, full_resync: bool) -> Result<(), KernelError> {
-        let known = self.transactions.take().filter(|_| !full_resync);
+        if full_resync {
+            self.transactions = None;
+        }
+        let known = self.transactions.take();
         let transactions = nft.foreign_transactions()?;
         if known.is_none() {
             self.poll();
@@ -89,7 +92,8 @@ impl Firewalls {
 
     /// Reads iptables-legacy, which sends no notifications. Returns whether its rules changed.
     pub(crate) fn poll(&mut self) -> bool {
-        // The agent's container image has no iptables. `weft check` reports that.
+        // Ignore a failure, because the agent's container image has no iptables. `weft check`
+        // reports that.
         let Ok(tables) = legacy::read(&self.namespace) else { return false };
         let has_changed = mem::replace(&mut self.legacy, tables) != self.legacy;
         if has_changed {
@@ -128,9 +132,9 @@ impl Firewalls {
             self.nftables.iter().chain(&self.legacy).filter(|table| table.family != NFPROTO_IPV6);
         tables.any(|table| {
             let rules = table.chains.values().flat_map(|chain| &chain.rules);
-            let late = table.rules_after_alias_mark().filter(|rule| rule.sets_mark);
-            let mut rules = rules.filter(|rule| rule.checks_source).chain(late);
-            rules.any(|rule| rule.tests.iter().all(admits_ipv4))
+            let source_checks = rules.filter(|rule| rule.checks_source);
+            let mark_writes = table.rules_after_alias_mark().filter(|rule| rule.sets_mark);
+            source_checks.chain(mark_writes).any(|rule| rule.tests.iter().all(admits_ipv4))
         })
     }
 
@@ -162,7 +166,8 @@ impl Firewalls {
                 continue;
             }
 
-            // An older agent's exceptions stay until the policy replaces them.
+            // Leave firewalld's table alone until the policy works, so that an older agent's
+            // exceptions stay in effect.
             if table.name == firewalld::TABLE
                 && let Some(problem) = self.policy.reconcile(table, pools, &self.namespace)
                 && wanted

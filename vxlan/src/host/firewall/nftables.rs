@@ -59,7 +59,8 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
     let hook = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
     let kind = string(body, NFTA_CHAIN_TYPE);
     // NAT chains do not see untracked packets.
-    let is_inbound = hook.filter(|_| kind != "nat").and_then(|hook| is_inbound(family, hook));
+    let is_inbound =
+        if kind == "nat" { None } else { hook.and_then(|hook| is_inbound(family, hook)) };
 
     let priority = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
     let priority = priority.map(u32::cast_signed);
@@ -68,10 +69,10 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
         && hook.is_some_and(|hook| precedes_routing.contains(&hook))
         && priority >= Some(FIRST_MARK_PRIORITY);
 
-    let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
+    let filter_hook = if kind == "filter" && family != NFPROTO_NETDEV { hook } else { None };
     Chain {
-        stage: hook.zip(priority),
-        hook: hook.filter(|hook| {
+        stage: filter_hook.zip(priority),
+        hook: filter_hook.filter(|hook| {
             [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
                 && table.name != USER_TABLE
         }),
@@ -94,6 +95,8 @@ fn read_rules(socket: &mut Netfilter, table: &mut Table) -> Result<(), Netfilter
     Ok(())
 }
 
+/// Returns whether a chain at `hook` sees the packets that the host receives (`true`) or sends
+/// (`false`). The forward hook sees neither.
 fn is_inbound(family: u8, hook: u32) -> Option<bool> {
     match (family, hook) {
         (NFPROTO_NETDEV, _) => Some(hook == libc::NF_NETDEV_INGRESS.cast_unsigned()),
@@ -116,6 +119,7 @@ fn dump(
 /// The elements of a set or verdict map.
 type Set = Vec<(Range, Verdict)>;
 
+/// Reads a set or verdict map. A single value becomes a range that contains only that value.
 fn read_set(
     socket: &mut Netfilter,
     family: u8,
@@ -133,7 +137,8 @@ fn read_set(
         })
         .collect();
 
-    // An interval is a start element, followed by the first value after it.
+    // The kernel stores an interval as two elements: its start and its exclusive end. Sorting puts
+    // each end after its start, and before an adjacent interval's start with the same key.
     elements.sort_unstable();
     let has_intervals = elements.iter().any(|(_, is_start, _)| !is_start);
     let starts = elements.iter().enumerate().filter(|(_, (_, is_start, _))| *is_start);
@@ -149,6 +154,9 @@ fn read_set(
 }
 
 /// Decodes a rule. A verdict map adds one rule for each of its entries.
+///
+/// The kernel stores a match as a load into a register, an optional mask, and a comparison. Each
+/// such sequence becomes one [`Test`].
 fn decode(
     body: &[u8],
     mut read_set: impl FnMut(&str) -> Result<Set, NetfilterError>,
@@ -204,12 +212,9 @@ fn decode(
             name => {
                 let key = loaded_key(name, data);
                 // Several loads in a row form a concatenation.
-                loaded = Test { key: if loads == 0 { key } else { Key::Other }, ..Test::OTHER };
-                loaded.is_output = name == "meta"
-                    && matches!(
-                        integer(data, NFTA_META_KEY),
-                        Some(NFT_META_OIF | NFT_META_OIFNAME)
-                    );
+                let tested_key = if loads == 0 { key } else { Key::Other };
+                let is_output = loads_output_interface(name, data);
+                loaded = Test { key: tested_key, is_output, ..Test::OTHER };
                 loads += usize::from(LOADS.contains(&name));
                 if key == Key::Other {
                     rule.tests.push(Test::OTHER);
@@ -272,12 +277,19 @@ fn decode_lookup(
     Ok(entries)
 }
 
+fn loads_output_interface(expression: &str, data: &[u8]) -> bool {
+    expression == "meta"
+        && matches!(integer(data, NFTA_META_KEY), Some(NFT_META_OIF | NFT_META_OIFNAME))
+}
+
 fn sets_mark(expression: &str, data: &[u8]) -> bool {
     expression == "meta"
         && integer(data, NFTA_META_KEY) == Some(NFT_META_MARK)
         && attribute(data, NFTA_META_SREG).is_some()
 }
 
+/// Returns whether an expression can treat the packets of one flow differently, because it depends
+/// on a rate, chance, the length or the payload.
 fn inspects(expression: &str, data: &[u8]) -> bool {
     match expression {
         "limit" | "quota" | "numgen" | "hash" | "inner" => true,
@@ -292,16 +304,21 @@ fn inspects(expression: &str, data: &[u8]) -> bool {
         "payload" => {
             let [base, offset, length] = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_LEN]
                 .map(|kind| integer(data, kind).unwrap_or(0));
-            // Anything after the ports, and the DSCP or length of an IPv4 packet.
-            base > NFT_PAYLOAD_TRANSPORT_HEADER
-                || (base == NFT_PAYLOAD_TRANSPORT_HEADER && offset + length > 4)
-                || (base == NFT_PAYLOAD_NETWORK_HEADER && offset < 4 && offset + length > 1)
+            let end = offset + length;
+            match base {
+                // Bytes 1 to 3 of an IPv4 header are the DSCP and the length.
+                NFT_PAYLOAD_NETWORK_HEADER => offset < 4 && end > 1,
+                // The ports are the first four bytes.
+                NFT_PAYLOAD_TRANSPORT_HEADER => end > 4,
+                _ => base > NFT_PAYLOAD_TRANSPORT_HEADER,
+            }
         }
         "match" => XT_INSPECTING.contains(&string(data, NFTA_MATCH_NAME).as_str()),
         _ => false,
     }
 }
 
+/// Returns whether an expression modifies, copies or diverts the packet.
 fn alters(expression: &str, data: &[u8]) -> bool {
     match expression {
         "queue" | "dup" | "fwd" | "tproxy" => true,
@@ -312,6 +329,7 @@ fn alters(expression: &str, data: &[u8]) -> bool {
     }
 }
 
+/// Returns whether an expression looks up the route to the packet's source.
 fn checks_source(expression: &str, data: &[u8]) -> bool {
     match expression {
         "fib" => {
@@ -328,6 +346,7 @@ fn checks_source(expression: &str, data: &[u8]) -> bool {
 /// The expressions that load a packet property into a register.
 const LOADS: [&str; 3] = ["meta", "ct", "payload"];
 
+/// Returns the packet property that an expression loads, or [`Key::Other`] if it is not modelled.
 fn loaded_key(expression: &str, data: &[u8]) -> Key {
     let payload = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_LEN];
     match expression {

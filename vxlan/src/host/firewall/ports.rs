@@ -78,6 +78,8 @@ impl PortFilter {
         Ok(filters.collect())
     }
 
+    /// Evaluates one chain for `ports`, and builds the commands that open the closed ones. Returns
+    /// `None` if the chain accepts those ports and also any other.
     fn of(
         table: &Table,
         name: &str,
@@ -85,9 +87,9 @@ impl PortFilter {
         packet: Packet<'_>,
         ports: &BTreeSet<u16>,
     ) -> Option<(Self, Option<PortDenial>)> {
-        let certain = ports_with(Access::Closed, table, chain, packet, ports);
+        let certainly_closed = ports_with(Access::Closed, table, chain, packet, ports);
         let uncertain = ports_with(Access::Uncertain, table, chain, packet, ports);
-        let closed = &certain | &uncertain;
+        let closed = &certainly_closed | &uncertain;
         // Port 0 stands for any port that no rule names.
         if closed.is_empty() && access(table, chain, Packet { port: 0, ..packet }) == Access::Open {
             return None;
@@ -106,13 +108,14 @@ impl PortFilter {
             ("ufw".into(), vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))], true)
         } else {
             // Any other firewall gets a rule before its default verdict, so only earlier rules deny.
-            let end = table.default_verdict(chain, &Vec::from_iter(&chain.rules)).position;
+            let default_position =
+                table.default_verdict(chain, &Vec::from_iter(&chain.rules)).position;
             let denies = |rule| packets().any(|packet| is_final(table, rule, packet));
-            denial = chain.rules[..end].iter().position(denies).map(|position| {
-                let (_, (command, _)) = rule_command(table, name, position, &certain);
-                PortDenial { command: (!certain.is_empty()).then_some(command) }
+            denial = chain.rules[..default_position].iter().position(denies).map(|position| {
+                let (_, (command, _)) = rule_command(table, name, position, &certainly_closed);
+                PortDenial { command: (!certainly_closed.is_empty()).then_some(command) }
             });
-            let (firewall, command) = rule_command(table, name, end, &closed);
+            let (firewall, command) = rule_command(table, name, default_position, &closed);
             (firewall, vec![command], false)
         };
 
@@ -151,7 +154,8 @@ fn is_denied_explicitly(table: &Table, chain: &Chain, packet: Packet<'_>) -> boo
     rule.tests.iter().any(|test| matches!(test.key, Key::Port | Key::Protocol))
 }
 
-/// Changes the runtime and the permanent settings, so that no reload is needed.
+/// Builds the commands that open `ports` in the packet's zone, each with the command that reverts
+/// it. They change both the runtime and the permanent settings, so that no reload is needed.
 fn firewalld_commands(
     table: &Table,
     packet: Packet<'_>,
@@ -179,12 +183,17 @@ fn firewalld_commands(
 
 /// Returns whether `packet` never reaches the rules after `rule`.
 fn is_final(table: &Table, rule: &Rule, packet: Packet<'_>) -> bool {
-    let leaves = matches!(rule.verdict, Verdict::Return | Verdict::Goto(_));
-    leaves && packet.matches(rule) == Some(true)
-        || !Evaluation::default().walk(table, [rule], packet, Path::START)
+    let leaves_chain = matches!(rule.verdict, Verdict::Return | Verdict::Goto(_));
+    if leaves_chain && packet.matches(rule) == Some(true) {
+        return true;
+    }
+    let may_continue = Evaluation::default().walk(table, [rule], packet, Path::START);
+    !may_continue
 }
 
-/// Returns the firewall's name, and a command that adds a rule to the chain `name` at `position`.
+/// Returns the firewall's name, with the commands that insert and delete an accept rule for `ports`
+/// at `position` in the chain `name`. Uses iptables for its own chains if it is installed, and
+/// otherwise `nft`.
 fn rule_command(
     table: &Table,
     name: &str,
@@ -238,8 +247,10 @@ pub(super) fn needs_tracking(table: &Table, host: &HostRules) -> bool {
     let needs = |chain: &Chain, family: u8, port: u16| {
         let [new, untracked] = [STATE_NEW, STATE_UNTRACKED]
             .map(|state| evaluate(table, chain, Packet { family, interface: None, port, state }));
-        untracked.access != Access::Open
-            && (new.access, new.accept_rules) > (untracked.access, untracked.accept_rules)
+        // With equal access, tracking still helps if more accept rules may match.
+        let tracking_helps =
+            (new.access, new.accept_rules) > (untracked.access, untracked.accept_rules);
+        untracked.access != Access::Open && tracking_helps
     };
 
     let ports = || host.sealed_ports.iter().copied().chain([host.vxlan_port]);
@@ -336,16 +347,25 @@ fn evaluate<'a>(table: &'a Table, chain: &'a Chain, packet: Packet<'_>) -> Evalu
     Evaluation::of(table, &chain.rules, chain.drops, packet)
 }
 
-/// Evaluates a base chain with `rules`, whose policy `drops` or accepts. If every path drops the
-/// packet, returns the rule that does so, or `Some(None)` for the policy.
+/// Evaluates a base chain with `rules`, whose policy `drops` or accepts. Returns the cause if every
+/// path drops the packet, and `None` if any may accept it.
 pub(super) fn dropping_rule<'a>(
     table: &'a Table,
     rules: &[&'a Rule],
     drops: bool,
     packet: impl Matcher,
-) -> Option<Option<&'a Rule>> {
+) -> Option<DroppedBy<'a>> {
     let result = Evaluation::of(table, rules.iter().copied(), drops, packet);
-    (result.access == Access::Closed).then_some(result.dropped_by)
+    if result.access != Access::Closed {
+        return None;
+    }
+    Some(result.dropped_by.map_or(DroppedBy::Policy, DroppedBy::Rule))
+}
+
+/// The part of a chain that drops a packet.
+pub(super) enum DroppedBy<'a> {
+    Rule(&'a Rule),
+    Policy,
 }
 
 /// The matches that led to a chain.
@@ -359,6 +379,16 @@ struct Path {
 
 impl Path {
     const START: Self = Self { is_certain: true, names_port: false, depth: MAX_DEPTH };
+
+    /// Extends the path by `rule`. `is_certain` is whether the packet is known to match it.
+    fn through(self, rule: &Rule, is_certain: bool) -> Self {
+        let names_port = rule.tests.iter().any(|test| test.key == Key::Port && !test.negated);
+        Self {
+            is_certain: self.is_certain && is_certain,
+            names_port: self.names_port || names_port,
+            depth: self.depth.saturating_sub(1),
+        }
+    }
 }
 
 impl<'a> Evaluation<'a> {
@@ -383,33 +413,29 @@ impl<'a> Evaluation<'a> {
         packet: impl Matcher,
         path: Path,
     ) -> bool {
-        let mut returns = false;
+        let mut may_return = false;
         for rule in rules {
             let is_certain = match packet.matches(rule) {
                 Some(false) => continue,
-                matches => matches.is_some(),
+                Some(true) => true,
+                None => false,
             };
 
-            let path = Path {
-                is_certain: path.is_certain && is_certain,
-                names_port: path.names_port
-                    || rule.tests.iter().any(|test| test.key == Key::Port && !test.negated),
-                depth: path.depth.saturating_sub(1),
-            };
+            let path = path.through(rule, is_certain);
             self.reaches_ufw |=
                 matches!(&rule.verdict, Verdict::Jump(to) if UFW_RULES.contains(&to.as_str()));
 
-            let mut enter = |name: &str| match table.chains.get(name) {
+            let mut may_return_from = |name: &str| match table.chains.get(name) {
                 Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
                 _ => true,
             };
             match &rule.verdict {
                 Verdict::Continue => continue,
-                Verdict::Jump(name) if enter(name) => continue,
+                Verdict::Jump(name) if may_return_from(name) => continue,
                 Verdict::Drop if path.is_certain => self.dropped_by = Some(rule),
                 Verdict::Jump(_) | Verdict::Drop => {}
-                Verdict::Goto(name) => returns |= enter(name),
-                Verdict::Return => returns = true,
+                Verdict::Goto(name) => may_return |= may_return_from(name),
+                Verdict::Return => may_return = true,
                 Verdict::Accept => {
                     let is_open = path.is_certain || path.names_port;
                     let access = if is_open { Access::Open } else { Access::Uncertain };
@@ -418,8 +444,9 @@ impl<'a> Evaluation<'a> {
                 }
             }
 
+            // If the rule only may match, also follow the case in which it does not.
             if is_certain {
-                return returns;
+                return may_return;
             }
         }
         true

@@ -69,7 +69,8 @@ pub(super) struct Chain {
     pub(super) hook: Option<u32>,
     /// The hook and priority of any base chain of type `filter`.
     pub(super) stage: Option<(u32, i32)>,
-    /// For a base chain that sees the host's own packets, whether it sees those that it receives.
+    /// Whether this base chain sees the packets that the host receives (`true`) or sends (`false`).
+    /// `None` if it sees neither.
     pub(super) is_inbound: Option<bool>,
     /// Whether a base chain runs after weft has marked a packet for an alias, and before it is routed.
     pub(super) follows_alias_mark: bool,
@@ -245,22 +246,30 @@ impl Table {
     pub(super) fn default_verdict(&self, chain: &Chain, rules: &[&Rule]) -> DefaultVerdict {
         let roles: Vec<_> = rules.iter().map(|rule| self.role(rule, MAX_DEPTH)).collect();
         let is_final = |role: &Role| matches!(role, Role::Accept | Role::Drop);
-        let end = match roles.iter().position(is_final) {
-            // A drop at the top of a chain that drops anyway is meant to block everything.
-            Some(0) if chain.drops && roles[0] == Role::Drop && roles.len() > 1 => roles.len(),
-            end => end.unwrap_or(roles.len()),
-        };
+        // A drop at the top of a chain that drops anyway is an explicit rule, which is meant to
+        // block everything.
+        let is_locked_down = chain.drops && matches!(roles[..], [Role::Drop, _, ..]);
+        let first_final = roles.iter().position(is_final).unwrap_or(roles.len());
+        let end = if is_locked_down { roles.len() } else { first_final };
 
-        let before = roles[..end].iter().enumerate().rev();
-        let passive = before.take_while(|(_, role)| matches!(role, Role::Empty | Role::Log));
-        let position = passive.filter(|(_, role)| **role == Role::Log).map(|(at, _)| at).min();
+        // Move back over the logging rules that lead up to the verdict.
+        let mut position = end;
+        for (index, role) in roles[..end].iter().enumerate().rev() {
+            match role {
+                Role::Log => position = index,
+                Role::Empty => {}
+                Role::Accept | Role::Drop | Role::Explicit => break,
+            }
+        }
 
         DefaultVerdict {
-            position: position.unwrap_or(end),
+            position,
             drops: roles.get(end).map_or(chain.drops, |role| *role == Role::Drop),
         }
     }
 
+    /// Classifies `rule`. An unconditional jump takes the role of the first rule in its target that
+    /// does more than log. Follows at most `depth` levels of jumps.
     fn role(&self, rule: &Rule, depth: u8) -> Role {
         match &rule.verdict {
             Verdict::Continue if rule.logs => Role::Log,

@@ -22,7 +22,8 @@ impl HostCheck {
         sent >= self.first_requested
     }
 
-    /// Returns the time of the one retry that each request gets, if that is still ahead.
+    /// Returns the time at which to repeat the probe, or `None` once it has passed. Each request
+    /// gets one retry.
     pub(super) fn retry(self, now: Instant) -> Option<Instant> {
         Some(self.last_requested + RETRY).filter(|retry| now < *retry)
     }

@@ -54,7 +54,7 @@ pub(crate) struct ProbeTask {
     pub(crate) liveness: watch::Receiver<BTreeMap<NodeId, AgentLiveness>>,
     /// The peers to probe for the failure detector.
     pub(crate) host_checks: mpsc::Receiver<NodeId>,
-    /// Those of them that have answered.
+    /// Reports the peers from `host_checks` that have answered.
     pub(crate) checked_hosts: broadcast::Sender<NodeId>,
     pub(crate) status: StatusWriter,
     pub(crate) programs: SharedPrograms,
@@ -115,6 +115,8 @@ impl Opened {
 }
 
 impl ProbeTask {
+    /// Sends probes, collects replies and publishes the results until `stop` is cancelled. The
+    /// probes use IPv6, so this returns at once on a kernel without it.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         if !crate::has_ipv6() {
             return;
@@ -228,7 +230,7 @@ impl ProbeTask {
         self.status.update(|status| {
             status.checksummed = checksummed;
             status.path_faults = Arc::new(faults);
-            // Keep an equal value, because a new one wakes the subscribers.
+            // Replace the paths only if they differ, because a new `Arc` wakes the subscribers.
             if *status.paths != paths {
                 status.paths = Arc::new(paths);
             }
@@ -254,7 +256,7 @@ impl ProbeTask {
 
         if !nodes.is_empty() {
             let host = self.host.clone();
-            // A fault is also reported without its route.
+            // Ignore a failed lookup. The fault is then reported without its route.
             if let Ok(Ok(found)) = spawn_blocking(move || RouteQuery::routes(&host, &queries)).await
             {
                 routes.extend(nodes.into_iter().zip(found));
@@ -298,7 +300,7 @@ impl ProbeTask {
             .filter(|network| network.id != PROBE_NETWORK && network.transport.vni().is_some());
         let plain: Vec<NetworkId> = plain.map(|network| network.id).collect();
         let directory = self.directory.clone();
-        // A network that cannot be read has no traffic, or has its own finding.
+        // Skip a network that cannot be read. It has no traffic, or another finding reports it.
         let used = move |network| {
             let namespace = directory.open(&namespace_name(network)).ok()?;
             used_vteps(&mut Netlink::open(&namespace).ok()?, ACTIVE_WINDOW).ok()

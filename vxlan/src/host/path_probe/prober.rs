@@ -240,8 +240,8 @@ impl Prober {
         self.peers.values().map(|peer| (peer.node, peer.path())).collect_tree()
     }
 
-    /// Returns the peers whose data plane is known to exist. An older reply from a peer that has
-    /// become unreachable may predate its reboot.
+    /// Returns the peers whose data plane is known to exist. A peer that has become unreachable
+    /// must answer a new probe first, because it may have rebooted.
     pub(super) fn forwarding(&self) -> BTreeSet<NodeId> {
         let working = self.peers.values().filter(|peer| peer.state == VxlanPathState::Works);
         working.filter(|peer| peer.suspected.is_none()).map(|peer| peer.node).collect_tree()
@@ -257,15 +257,19 @@ impl Prober {
             .collect_tree()
     }
 
-    /// Returns the peers whose path carries no connections. A path that still carries pings has the
-    /// time since which it loses TCP.
+    /// Returns the peers whose path cannot carry connections. The value is the time at which TCP
+    /// started to fail if pings still work, and `None` if pings fail too.
     pub(super) fn faults(&self) -> BTreeMap<NodeId, Option<Instant>> {
-        let fault = |peer: &Peer| match peer.state {
-            VxlanPathState::Unknown => None,
-            VxlanPathState::Works => peer.tcp.failed_since().map(Some),
-            VxlanPathState::NotReceived | VxlanPathState::NotDelivered => Some(None),
-        };
-        self.peers.values().filter_map(|peer| Some((peer.node, fault(peer)?))).collect_tree()
+        let mut faults = BTreeMap::new();
+        for peer in self.peers.values() {
+            let tcp_lost_since = match (peer.state, peer.tcp.failed_since()) {
+                (VxlanPathState::Unknown, _) | (VxlanPathState::Works, None) => continue,
+                (VxlanPathState::Works, Some(since)) => Some(since),
+                (VxlanPathState::NotReceived | VxlanPathState::NotDelivered, _) => None,
+            };
+            faults.insert(peer.node, tcp_lost_since);
+        }
+        faults
     }
 }
 
@@ -323,11 +327,13 @@ impl Peer {
         self.tcp.hasten(now + full_size);
     }
 
+    /// Records an echo reply. If it answers a known probe, the path works.
     fn replied(&mut self, now: Instant, sequence: u16) {
         self.answered = Some(now);
         self.loss.replied(sequence.into());
 
-        if !self.mtu.reply(now, sequence.into()) {
+        let was_mtu_probe = self.mtu.reply(now, sequence.into());
+        if !was_mtu_probe {
             let Some(sent) = self.take_send_time(sequence) else {
                 return;
             };
@@ -380,6 +386,8 @@ impl Peer {
         }
     }
 
+    /// Advances MTU discovery on a working path. Returns the sequence number and size of each probe
+    /// to send.
     fn due_mtu_probes(&mut self, now: Instant, pace: Pace) -> Vec<(u16, u16)> {
         if self.state != VxlanPathState::Works {
             return Vec::new();
@@ -421,6 +429,7 @@ impl Peer {
         self.sequence
     }
 
+    /// Returns whether to send a TCP probe now, and if so records it as sent.
     fn is_connection_due(&mut self, now: Instant, pace: Pace) -> bool {
         self.tcp.expire(now, self.answered);
         let is_ping_due = now >= self.next.min(self.mtu.deadline());
@@ -437,9 +446,13 @@ impl Peer {
         (self.rtt.unwrap_or_default() * 3 / 2).clamp(REPLY_TIMEOUT, FAILURE_TIMEOUT)
     }
 
+    /// Marks the path as failed once enough probes are lost and the failure timeout has passed.
+    /// `inbound` is the longest expected interval between the peer's own probes.
     fn check_failure(&mut self, now: Instant, inbound: Duration) {
-        let Some(unanswered_since) = self.unanswered_since.filter(|_| self.lost >= MAX_LOSSES)
-        else {
+        if self.lost < MAX_LOSSES {
+            return;
+        }
+        let Some(unanswered_since) = self.unanswered_since else {
             return;
         };
 
@@ -464,6 +477,7 @@ impl Peer {
         );
     }
 
+    /// Sets the state. A change from one kind of failure to the other keeps `since`.
     fn enter(&mut self, now: Instant, state: VxlanPathState) {
         let works = |state| state == VxlanPathState::Works;
         if works(state) != works(self.state) || self.state == VxlanPathState::Unknown {

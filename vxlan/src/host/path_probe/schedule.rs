@@ -45,7 +45,7 @@ pub(super) struct Interval {
 }
 
 impl Schedule {
-    /// Takes the class and the link MTU of every path.
+    /// Builds the schedule from the class and the link MTU of every path.
     pub(super) fn new(age: Duration, paths: impl Iterator<Item = (Class, u16)>) -> Self {
         let mut schedule = Self { age, peers: 0, busy: 0, watched: 0, bytes: 0 };
         for (class, mtu) in paths {
@@ -59,27 +59,31 @@ impl Schedule {
 
     /// Returns the intervals of the path at position `rank` among all paths.
     pub(super) fn pace(&self, rank: u32, class: Class) -> Pace {
-        let seconds = |count: u32, rate| Duration::from_secs(count.div_ceil(rate).into());
-        let turn = |period| self.turn(rank, period);
-
         let (small, full_size) = match class {
             Class::Watched if rotates(self.peers as usize) => {
-                let rotation = seconds(self.watched, WATCHED_RATE);
-                (turn(rotation.max(INTERVAL)), turn(rotation.max(FULL_SIZE_INTERVAL)))
+                let rotation = time_to_probe(self.watched, WATCHED_RATE);
+                let small = rotation.max(INTERVAL);
+                let full_size = rotation.max(FULL_SIZE_INTERVAL);
+                (self.turn(rank, small), self.turn(rank, full_size))
             }
             Class::Quiet if rotates(self.peers as usize) => {
-                let small = seconds(self.peers, QUIET_RATE).clamp(INTERVAL, MAX_QUIET_INTERVAL);
-                let full_size = Duration::from_secs(self.bytes.div_ceil(QUIET_BYTES_PER_SECOND));
-                (turn(small), turn(full_size.max(FULL_SIZE_INTERVAL)))
+                let rotation = time_to_probe(self.peers, QUIET_RATE);
+                let small = rotation.clamp(INTERVAL, MAX_QUIET_INTERVAL);
+                let budgeted = Duration::from_secs(self.bytes.div_ceil(QUIET_BYTES_PER_SECOND));
+                let full_size = budgeted.max(FULL_SIZE_INTERVAL);
+                (self.turn(rank, small), self.turn(rank, full_size))
             }
+            // With few peers, idle paths are probed as often as busy ones.
             Class::Busy | Class::Watched | Class::Quiet => {
-                let full_size = BUSY_FULL_SIZE_PACE.saturating_mul(self.busy);
-                let full_size = full_size.clamp(FULL_SIZE_INTERVAL, MAX_BUSY_FULL_SIZE_INTERVAL);
+                let budgeted = BUSY_FULL_SIZE_PACE.saturating_mul(self.busy);
+                let full_size = budgeted.clamp(FULL_SIZE_INTERVAL, MAX_BUSY_FULL_SIZE_INTERVAL);
                 (self.aligned(INTERVAL), self.aligned(full_size))
             }
         };
 
-        Pace { small, full_size, inbound: seconds(self.peers, WATCHED_RATE).max(INTERVAL) }
+        // At worst, the peer watches all of its paths.
+        let inbound = time_to_probe(self.peers, WATCHED_RATE).max(INTERVAL);
+        Pace { small, full_size, inbound }
     }
 
     /// Shortens `period` by up to a second, so that the busy paths are probed in batches.
@@ -95,9 +99,15 @@ impl Schedule {
         let now = self.age.as_secs();
         let length = period.as_secs();
         let turn = u64::from(rank) * length / u64::from(self.peers);
-        let next = now + length - (now + length - turn) % length;
+        let since_last_turn = (now + length - turn) % length;
+        let next = now + length - since_last_turn;
         Interval { period, delay: Duration::from_secs(next) - self.age }
     }
+}
+
+/// Returns the time that it takes to probe each of `paths` once, rounded up to whole seconds.
+fn time_to_probe(paths: u32, paths_per_second: u32) -> Duration {
+    Duration::from_secs(paths.div_ceil(paths_per_second).into())
 }
 
 /// Returns whether there are so many peers that idle paths are probed less often than busy ones.
@@ -112,8 +122,8 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(3);
 const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// The average interval between full-size probes, across all busy paths.
 const BUSY_FULL_SIZE_PACE: Duration = Duration::from_millis(100);
-/// A TCP probe can wait 3 s for a ping, and confirming its loss takes 8 s. A busy path thus reports
-/// it within 30 s.
+/// Chosen so that TCP loss on a busy path is reported within 30 s. On top of this interval, a TCP
+/// probe can wait 3 s for a ping, and confirming its loss takes 8 s.
 const MAX_BUSY_FULL_SIZE_INTERVAL: Duration = Duration::from_secs(18);
 /// The number of watched paths that get a probe of each kind each second.
 const WATCHED_RATE: u32 = 10;

@@ -3,8 +3,8 @@
 //! A ping is sent with each probe. A path drops TCP if several probes in a row get no response
 //! while their pings do, which random loss rarely causes.
 //!
-//! A probe leaves as the tunnel shortcut's packets do, without a UDP checksum. After several losses,
-//! the retries leave as the VXLAN device's packets do. A response to one of those shows that only
+//! A probe is first sent without a UDP checksum, like the tunnel shortcut's packets. After several
+//! losses, it is sent with one, like the VXLAN device's packets. A response then shows that only
 //! the shortcut fails.
 
 use std::time::{Duration, Instant};
@@ -27,7 +27,8 @@ impl TcpProbes {
         let Some((sent, _)) = self.pending.take_if(|(_, deadline)| now >= *deadline) else {
             return;
         };
-        self.lost = if answered >= Some(sent) { self.lost.saturating_add(1) } else { 0 };
+        let was_ping_answered = answered >= Some(sent);
+        self.lost = if was_ping_answered { self.lost.saturating_add(1) } else { 0 };
         if self.lost >= MAX_LOSSES {
             self.failed_since.get_or_insert(now);
         }
@@ -36,7 +37,8 @@ impl TcpProbes {
     /// Returns whether to send a probe. Unless it repeats a lost one, it waits until a ping is due.
     pub(super) fn is_due(&self, now: Instant, is_ping_due: bool) -> bool {
         let is_retry = self.lost > 0 && self.failed_since.is_none();
-        self.pending.is_none() && (is_retry || is_ping_due && self.next <= Some(now))
+        let is_scheduled = is_ping_due && self.next <= Some(now);
+        self.pending.is_none() && (is_retry || is_scheduled)
     }
 
     pub(super) fn sent(&mut self, now: Instant, timeout: Duration, interval: Duration) {

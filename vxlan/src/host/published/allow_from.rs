@@ -3,8 +3,9 @@
 //! The rules are in the same table as the DNAT maps. One transaction therefore opens a port and
 //! restricts it, and an older agent that replaces the table removes both.
 //!
-//! Other hosts see a container with its host's address. To reach the same verdict, its own host
-//! checks the underlay address that the container connects to.
+//! Other hosts see a container under its host's address, and check that address. For the same
+//! result on its own host, a container is admitted if the underlay address that it connects to is
+//! listed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +35,8 @@ pub(super) type Restrictions = BTreeMap<HostPort, Vec<Cidr>>;
 /// The addresses with which this host's own containers connect to its published ports.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Containers {
-    /// The alias ranges. An alias never admits a container, because no other host sees it.
+    /// The alias ranges. Listing an alias in `--allow-from` does not admit its container, because
+    /// no other host would see that address.
     pub(super) aliases: Vec<IpNet>,
     /// The ranges of the uplinks and aliases, which contain the target of every published port.
     pub(super) pools: Vec<IpNet>,
@@ -107,30 +109,32 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
         Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
     let mut container_rules = Vec::new();
 
-    for (at, port, ranges) in port_runs(restrictions) {
-        let Some(nets) = merged(ranges) else { continue };
-        let (ip, nfproto) = family_names(at.family);
-        let host = match at.ip {
+    for (host_port, port, ranges) in port_runs(restrictions) {
+        let Some(allowed) = merged(ranges) else { continue };
+        let (ip, nfproto) = family_names(host_port.family);
+        let host = match host_port.ip {
             Some(host) => format!("{ip} daddr {host}"),
             None => format!("meta nfproto {nfproto}"),
         };
-        let protocol = at.protocol;
+        let protocol = host_port.protocol;
         let drop_rule = |clients: String| {
             format!("{host} {protocol} dport {port} {clients}fib daddr type local counter drop")
         };
-        let others = except(ip, "saddr", &nets);
+        let from_unlisted = except(ip, "saddr", &allowed);
 
         // A container passes if it connects to a listed address of the host, but never by its alias.
-        let listed =
-            containers.host.iter().filter(|address| nets.iter().any(|net| net.contains(*address)));
-        let elsewhere = except(ip, "daddr", &listed.collect::<Vec<_>>());
+        let listed_host_ips = containers
+            .host
+            .iter()
+            .filter(|address| allowed.iter().any(|net| net.contains(*address)));
+        let to_unlisted = except(ip, "daddr", &listed_host_ips.collect::<Vec<_>>());
         let overlaps =
-            |range: &&IpNet| nets.iter().any(|net| net.contains(*range) || range.contains(net));
+            |range: &&IpNet| allowed.iter().any(|net| net.contains(*range) || range.contains(net));
         let aliases = containers.aliases.iter().filter(overlaps);
         container_rules
-            .extend(aliases.map(|range| drop_rule(format!("{elsewhere}{ip} saddr {range} "))));
-        container_rules.push(drop_rule(format!("{elsewhere}{others}")));
-        client_rules.push(drop_rule(others));
+            .extend(aliases.map(|range| drop_rule(format!("{to_unlisted}{ip} saddr {range} "))));
+        container_rules.push(drop_rule(format!("{to_unlisted}{from_unlisted}")));
+        client_rules.push(drop_rule(from_unlisted));
     }
     [Chain::new(TABLE, "allow-containers", container_rules), Chain::new(TABLE, CHAIN, client_rules)]
 }
@@ -141,11 +145,13 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
 /// conntrack would then admit the client's packets to the published port as replies.
 pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<String> {
     let udp = restrictions.iter().filter(|(at, _)| at.protocol == Protocol::Udp);
-    let unchanged = udp.filter_map(|(at, ranges)| {
-        Some((at, (ranges, ports.get(at).filter(|to| to.port() == at.port)?.ip())))
+    // Only a backend that listens on the published port number can reopen the flow.
+    let same_port = udp.filter_map(|(at, ranges)| {
+        let backend = ports.get(at)?;
+        (backend.port() == at.port).then_some((at, (ranges, backend.ip())))
     });
 
-    let rules = port_runs(unchanged).into_iter().filter_map(|(at, port, (ranges, backend))| {
+    let rules = port_runs(same_port).into_iter().filter_map(|(at, port, (ranges, backend))| {
         let (ip, _) = family_names(at.family);
         let nets = merged(ranges)?;
         Some(format!(

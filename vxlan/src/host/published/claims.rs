@@ -26,7 +26,7 @@ pub(crate) struct Claims {
     seen: BTreeMap<HostPort, Claim>,
     /// Whether the previous agent's claims have been imported.
     inherited: bool,
-    /// The sockets that never give rise to a claim.
+    /// The agent's own sockets, which do not count as claims.
     pub(super) own: OwnSockets,
 }
 
@@ -106,6 +106,8 @@ impl Claims {
         self.seen.insert(port, Claim { owner, last_seen: now, inherited: false });
     }
 
+    /// Describes the claim on `port`. If its owner is no longer seen, includes the time until the
+    /// claim expires.
     fn taken(&self, port: HostPort, now: Instant) -> Taken {
         let Claim { owner, last_seen, inherited } = &self.seen[&port];
         let has_ended = *inherited || *last_seen < now;

@@ -60,7 +60,8 @@ pub(crate) struct PublishedPorts {
     unreplied: Vec<(Instant, Connection)>,
     /// Whether a conntrack flush is pending.
     flush_pending: bool,
-    /// Whether this agent has flushed once. It does not know the ports that the previous one closed.
+    /// Whether this agent has flushed once. The first flush is never skipped, because the previous
+    /// agent may have closed ports without flushing.
     has_flushed: bool,
 }
 
@@ -159,6 +160,8 @@ impl PublishedPorts {
         before.symmetric_difference(&self.proxied).any(|port| desired.allow_from.contains_key(port))
     }
 
+    /// Writes the nftables table for the `open` ports, and adds the mappings that it replaced to
+    /// `gone`.
     fn reconcile_table(&mut self, nft: &mut Nft, open: &Ports) -> Pass {
         let elements: Elements = table::elements(open);
         let wanted = Some((&self.rules, &elements));
@@ -214,20 +217,23 @@ impl PublishedPorts {
         };
 
         let connections = conntrack::read(&mut nft.socket)?;
-        let misdirected = |connection: &&Connection| {
-            conntrack::is_misdirected(connection, ports, is_target, is_local)
-                || is_alias(connection.client.ip()) && conntrack::captures_port(connection, ports)
-                || is_local(connection.to.ip())
-                    && self.containers.is_revoked(connection, &self.restrictions)
+        let is_stale = |connection: &&Connection| {
+            if conntrack::is_misdirected(connection, ports, is_target, is_local) {
+                return true;
+            }
+            // A container's outbound flow occupies a published port.
+            if is_alias(connection.client.ip()) && conntrack::captures_port(connection, ports) {
+                return true;
+            }
+            is_local(connection.to.ip())
+                && self.containers.is_revoked(connection, &self.restrictions)
         };
-        let (tcp, flows): (Vec<&Connection>, _) = connections
-            .iter()
-            .filter(misdirected)
-            .partition(|entry| entry.protocol == Protocol::Tcp);
+        let (tcp, udp_flows): (Vec<&Connection>, _) =
+            connections.iter().filter(is_stale).partition(|entry| entry.protocol == Protocol::Tcp);
 
         let deadline = Instant::now() + REPLY_TIMEOUT;
         self.unreplied.extend(tcp.into_iter().map(|entry| (deadline, entry.clone())));
-        Ok(conntrack::delete(&mut nft.socket, &flows).map(drop)?)
+        Ok(conntrack::delete(&mut nft.socket, &udp_flows).map(drop)?)
     }
 
     /// Deletes the entries in `unreplied` that are due. After an error, a flush finds them again.

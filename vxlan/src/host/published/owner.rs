@@ -31,12 +31,7 @@ pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<Hos
     let mut uses = BTreeMap::new();
     let mut serving_inodes = BTreeMap::new();
     for port in ports {
-        let files: &[&str] = match (port.protocol, port.family) {
-            (Protocol::Tcp, Family::V4) => &["tcp", "tcp6"],
-            (Protocol::Tcp, Family::V6) => &["tcp6"],
-            (Protocol::Udp, Family::V4) => &["udp", "udp6"],
-            (Protocol::Udp, Family::V6) => &["udp6"],
-        };
+        let files = socket_tables(port);
         for file in files {
             tables.entry(*file).or_insert_with(|| Socket::table(file));
         }
@@ -49,13 +44,10 @@ pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<Hos
         let mut matching = matching.peekable();
 
         let agent_sockets = own.on(port.port);
-        let overlaps = |bound: &HostPort| {
-            bound.family == port.family
-                && bound.protocol == port.protocol
-                && bound.ip.zip(port.ip).is_none_or(|(bound, wanted)| bound == wanted)
-        };
-        // A TCP socket of the agent that is only bound is in no table.
-        let has_socket = matching.peek().is_some() || agent_sockets.values().any(overlaps);
+        // Also check the agent's records, because `/proc/net` omits TCP sockets that are
+        // only bound.
+        let has_socket =
+            matching.peek().is_some() || agent_sockets.values().any(|bound| overlaps(bound, port));
         if let Some(socket) =
             matching.find(|socket| socket.serves && !agent_sockets.contains_key(&socket.inode))
         {
@@ -72,6 +64,23 @@ pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<Hos
         uses.insert(port, PortUse::Serving(owners.get(&inode).cloned()));
     }
     uses
+}
+
+/// Returns the files in `/proc/net` that may list a socket on `port`. An IPv6 socket can also
+/// occupy an IPv4 port.
+fn socket_tables(port: &HostPort) -> &'static [&'static str] {
+    match (port.protocol, port.family) {
+        (Protocol::Tcp, Family::V4) => &["tcp", "tcp6"],
+        (Protocol::Tcp, Family::V6) => &["tcp6"],
+        (Protocol::Udp, Family::V4) => &["udp", "udp6"],
+        (Protocol::Udp, Family::V6) => &["udp6"],
+    }
+}
+
+/// Returns whether two host ports with the same number conflict. A missing address is a wildcard.
+fn overlaps(bound: &HostPort, wanted: &HostPort) -> bool {
+    let shares_address = bound.ip.is_none() || wanted.ip.is_none() || bound.ip == wanted.ip;
+    bound.family == wanted.family && bound.protocol == wanted.protocol && shares_address
 }
 
 /// An entry in `/proc/net/tcp` or a similar table (`proc_net_tcp.txt` in the kernel documentation).

@@ -110,7 +110,8 @@ impl Proxies {
         }
     }
 
-    /// Proxies exactly the ports in `wanted`.
+    /// Starts, updates and stops listeners to match `wanted`. Returns the ports that could not be
+    /// bound.
     pub(crate) async fn follow(
         &mut self,
         wanted: &HostPublish,
@@ -124,10 +125,9 @@ impl Proxies {
             containers: Arc::clone(&containers),
         };
 
-        let wanted = &wanted.proxies;
-        self.listeners.retain(|port, _| wanted.contains_key(port));
+        self.listeners.retain(|port, _| wanted.proxies.contains_key(port));
         let mut missing = Vec::new();
-        for &port in wanted.keys() {
+        for &port in wanted.proxies.keys() {
             match self.listeners.get(&port) {
                 Some(listening) => drop(listening.route.send_replace(route(port))),
                 None => missing.push(port),
@@ -235,9 +235,9 @@ async fn accept(
             }
         };
 
-        // Only a relay that completes closes the connection normally. Any other end resets it.
+        // Reset the connection if it is dropped. A relay that completes restores the normal close.
         let _ = client.set_zero_linger();
-        // The kernel drops other clients first, unless its rules are not installed yet.
+        // Check `--allow-from` here too, because the nftables rules may not be installed yet.
         if !client.local_addr().is_ok_and(|local| route.borrow().admits(peer.ip(), local.ip())) {
             continue;
         }

@@ -133,8 +133,10 @@ impl Reserver {
         Self { held: BTreeMap::new(), claims }
     }
 
-    /// Reserves the ports in `wanted` and no others. A large range must not use up the agent's
-    /// descriptors, so ports beyond half of them are only checked for other owners.
+    /// Reserves the ports in `wanted`, and releases all others.
+    ///
+    /// Reservations may use up to half of the agent's file descriptors. Any further ports are
+    /// checked for other owners, but not kept bound.
     pub(crate) fn follow(
         &mut self,
         namespace: &Namespace,

@@ -128,6 +128,9 @@ pub(super) fn ports(held: &ActualRules) -> Ports {
     ports
 }
 
+/// Decodes an element of a DNAT map. `bound` is the protocol of an address-specific map, whose keys
+/// start with the host address. The other maps' keys start with the protocol. Each field is padded
+/// to four bytes.
 fn decode(
     family: Family,
     bound: Option<Protocol>,

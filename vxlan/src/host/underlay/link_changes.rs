@@ -17,7 +17,7 @@ pub(crate) struct LinkChanges {
 }
 
 impl LinkChanges {
-    /// Must be called inside a tokio runtime.
+    /// Subscribes to changes in `host`. Must be called inside a tokio runtime.
     pub(crate) fn open(host: &Namespace) -> Self {
         let groups = [
             libc::RTNLGRP_LINK,
@@ -46,5 +46,6 @@ impl LinkChanges {
 
 /// Limits the rate of link dumps on a host where containers start and stop continuously.
 const DELAY: Duration = Duration::from_millis(500);
-/// Lets the route to a new network precede the start of its first container.
+/// The delay while an uplink is awaited. It is short, so that the host has its route to a new
+/// network before the first container starts.
 const SHORT_DELAY: Duration = Duration::from_millis(20);

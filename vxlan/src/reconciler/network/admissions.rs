@@ -16,7 +16,8 @@ pub(super) fn has_admissions(network: &OverlayNetwork) -> bool {
 }
 
 impl NetworkKernel {
-    /// Must follow the rules. If they have lost the maps, the admissions are gone with them.
+    /// Updates the admitted addresses, or discards them if the network no longer has domain
+    /// policies. Must run after the rules step, which creates and deletes the maps.
     pub(super) fn reconcile_admissions(
         &mut self,
         goal: &Goal<'_>,

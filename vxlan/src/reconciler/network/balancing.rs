@@ -30,10 +30,10 @@ impl NetworkKernel {
         fast_path.before_services(kernel, target.services.as_ref());
         let (pass, next_sweep) = self.reconcile_tables(target, scope);
 
-        let is_applied = target
-            .services
-            .as_ref()
-            .map_or(!self.has_services, |services| self.services.has(services));
+        let is_applied = match &target.services {
+            Some(services) => self.services.has(services),
+            None => !self.has_services,
+        };
         // Both branches empty the flow cache, so that conntrack sees the next packets of the
         // connections that it is to reset, or that are suspect.
         if is_applied && (pass.is_some() || self.fast_path.lacks_backends()) {
@@ -46,6 +46,8 @@ impl NetworkKernel {
         (pass, next_sweep)
     }
 
+    /// Writes or deletes the nftables service tables, then sweeps conntrack if `scope` requests it.
+    /// Returns the same as [`Self::reconcile_services`].
     fn reconcile_tables(
         &mut self,
         target: &Target,
@@ -65,9 +67,9 @@ impl NetworkKernel {
         let repaired = (scope.services || scope.all) && !self.services.is_untouched(&mut self.nft);
         let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
         let mut next_sweep = None;
-        let mut idle = true;
 
-        if repaired || !self.services.has(desired) {
+        let needs_write = repaired || !self.services.has(desired);
+        if needs_write {
             let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
             let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect_tree();
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
@@ -82,7 +84,6 @@ impl NetworkKernel {
                     return (Some(pass), None);
                 }
             }
-            idle = false;
         }
 
         if scope.connections {
@@ -96,9 +97,10 @@ impl NetworkKernel {
                 }
                 Err(error) => pass.error = Some(Chain(&error).to_string()),
             }
-            idle = false;
         }
-        ((!idle).then_some(pass), next_sweep)
+
+        let has_worked = needs_write || scope.connections;
+        (has_worked.then_some(pass), next_sweep)
     }
 
     /// Returns the traffic counters of the network's frontends, including those of the fast path.

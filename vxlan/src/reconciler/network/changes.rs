@@ -90,10 +90,14 @@ impl Baseline {
 /// Returns the excerpt for `scope`, unless its rules depend on the endpoints outside it.
 fn independent_excerpt(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> Option<Excerpt> {
     let excerpt = restrict(network, ports, scope);
-    let is_independent = has_policies(&excerpt.network) == has_policies(network)
-        && (excerpt.ports.is_empty()
-            || !targets_collide(ports.values().map(|port| &port.identity)));
-    is_independent.then_some(excerpt)
+    if has_policies(&excerpt.network) != has_policies(network) {
+        return None;
+    }
+    // The rules of ports with colliding targets can only be planned from all ports.
+    if !excerpt.ports.is_empty() && targets_collide(ports.values().map(|port| &port.identity)) {
+        return None;
+    }
+    Some(excerpt)
 }
 
 /// The network and its ports, before and after the change.
@@ -157,7 +161,8 @@ impl Addresses {
     }
 }
 
-/// Compares the fields that [`restrict`] does not filter by address, and the entries that need chains.
+/// Returns whether two versions of a network differ only in entries for single endpoints. The
+/// decisions on port blocks count as settings, because each needs its own chain.
 fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
     let none = Scope::Only { macs: BTreeSet::new(), ips: BTreeSet::new() };
     let settings = |network| restrict(network, &Ports::new(), &none).network;

@@ -38,9 +38,9 @@ impl NetworkKernel {
         &mut self,
         has_left: impl Fn(IpAddr) -> bool,
     ) -> Result<(), KernelError> {
-        for (set, width) in
-            [LISTS, LIMITED].into_iter().flat_map(|sets| sets.into_iter().zip([4, 16]))
-        {
+        let sets = [LISTS, LIMITED].into_iter().flat_map(|sets| sets.into_iter().zip([4, 16]));
+        // Each key starts with an IPv4 or IPv6 address of `width` bytes.
+        for (set, width) in sets {
             let mut stale = self.nft.keys(set)?;
             stale.retain(|key| key.get(..width).and_then(address_of).is_some_and(&has_left));
             self.nft.delete_expiring(set, stale)?;

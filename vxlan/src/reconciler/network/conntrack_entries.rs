@@ -57,8 +57,8 @@ impl NetworkKernel {
     }
 }
 
-/// Returns the owners of the local addresses, except for floating ones. An endpoint has left once it
-/// is neither desired nor has a port, or another endpoint is to get its address.
+/// Returns the owner of each local address, except floating ones. An endpoint owns its addresses
+/// while it is desired or still has a port. If two claim an address, the desired one wins.
 pub(super) fn local_owners(network: &OverlayNetwork, ports: &Ports) -> LocalOwners {
     let present = ports.iter().map(|(id, port)| (id, &port.identity));
     let mut owners = LocalOwners::new();

@@ -34,8 +34,12 @@ impl NetworkKernel {
         match self.read_present() {
             Ok(present) => {
                 let before = std::mem::replace(&mut self.present, present);
-                let gone = differences(&before, &self.present).filter(|(.., now)| now.is_none());
-                let gone = gone.filter_map(|(id, nsid, _)| Some((*id, *nsid?))).collect();
+                let gone = differences(&before, &self.present)
+                    .filter_map(|change| match change {
+                        (id, Some(nsid), None) => Some((*id, *nsid)),
+                        _ => None,
+                    })
+                    .collect();
                 lost = self.sandbox_states(gone);
             }
             Err(error) => {
@@ -61,7 +65,8 @@ impl NetworkKernel {
             let state = match nsid {
                 // The kernel releases an exited sandbox's nsid before it deletes the links.
                 Some(nsid) if !nsids.contains(&nsid) => SandboxState::Ended,
-                // A macvlan is missed earlier than that, because its sandbox can no longer be listed.
+                // A macvlan is found missing before the nsid is released, as soon as its sandbox's
+                // links can no longer be listed.
                 Some(nsid) if self.macvlan && self.inside.links_in(nsid).is_err() => {
                     SandboxState::Ended
                 }
@@ -154,11 +159,11 @@ impl NetworkKernel {
             return (ready.and_then(|()| self.attach_to_parent(parent, mode, mtu, spec)), passes);
         }
 
-        // After a clean pass the links exist. If they were deleted since, the next pass recreates
-        // them.
-        let ready = if self.settled { Passes::new() } else { self.reconcile(goal) };
-        if let Err(error) = self.readiness(&ready, &[Table::Links]) {
-            return (Err(error), ready);
+        // Create the network's links first, unless the last pass succeeded. If they were deleted
+        // since, the next pass recreates them.
+        let setup_passes = if self.settled { Passes::new() } else { self.reconcile(goal) };
+        if let Err(error) = self.readiness(&setup_passes, &[Table::Links]) {
+            return (Err(error), setup_passes);
         }
 
         let sandbox_link = SandboxLink::ensure(
@@ -174,7 +179,7 @@ impl NetworkKernel {
             // changed.
             Err(error) => {
                 self.cache.ports = None;
-                return (Err(error), merge(ready, self.reconcile(goal)));
+                return (Err(error), merge(setup_passes, self.reconcile(goal)));
             }
         };
         if ports::learn(&mut self.cache.ports, &sandbox_link.host_ifname, &mut self.inside).is_err()
@@ -182,17 +187,10 @@ impl NetworkKernel {
             self.cache.ports = None;
         }
 
-        let mut passes = self.reconcile(goal);
-        if self.readiness(&passes, PROTECTION).is_err() {
-            // Retry once: another sandbox that exits during a pass takes its port with it, which
-            // makes the operations on that port fail.
-            self.cache.ports = None;
-            passes = merge(passes, self.reconcile(goal));
-        }
-
+        let passes = self.protect_new_port(goal);
         let protected = self.readiness(&passes, PROTECTION);
         let result = protected.and_then(|()| sandbox_link.configure(spec, &mut self.inside));
-        let passes = merge(ready, passes);
+        let passes = merge(setup_passes, passes);
         match result {
             Ok(()) => {
                 let SandboxLink { ifname, host_ifname, .. } = sandbox_link;
@@ -207,6 +205,18 @@ impl NetworkKernel {
             }
             Err(error) => (Err(error), passes),
         }
+    }
+
+    /// Runs the pass that gives a new port its FDB entries and firewall rules.
+    fn protect_new_port(&mut self, goal: &Goal<'_>) -> Passes {
+        let mut passes = self.reconcile(goal);
+        if self.readiness(&passes, PROTECTION).is_err() {
+            // Retry once: another sandbox that exits during a pass takes its port with it, which
+            // makes the operations on that port fail.
+            self.cache.ports = None;
+            passes = merge(passes, self.reconcile(goal));
+        }
+        passes
     }
 
     /// Fails with the first error that `passes` have in `tables`.

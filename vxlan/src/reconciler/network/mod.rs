@@ -113,6 +113,7 @@ pub(crate) struct NetworkKernel {
     cache: KernelCache,
     /// Whether ingress routes may exist. Starts as `true`, so that leftovers are checked once.
     has_ingress: bool,
+    /// Whether the last pass had no errors.
     settled: bool,
     /// The network MTU at the last pass that verified it on all ports.
     mtu: Option<u16>,
@@ -462,8 +463,10 @@ impl NetworkKernel {
             }
             Remote::None => {}
             Remote::Sealed(mut wanted) => {
-                if let Some(before) = self.tunnel.last().filter(|_| network.provisional) {
-                    forwarding::keep(&mut wanted, before, ports, &network.floating);
+                if network.provisional
+                    && let Some(last_table) = self.tunnel.last()
+                {
+                    forwarding::keep(&mut wanted, last_table, ports, &network.floating);
                 }
                 self.tunnel.forward(wanted);
             }
@@ -479,7 +482,11 @@ impl NetworkKernel {
         }
     }
 
-    /// Returns the flow owners that the rules record, if the network has policies.
+    /// Applies the nftables rules and admissions of `part`. With `before`, only the set elements
+    /// that differ from it are planned.
+    ///
+    /// Returns the owners of UDP flows that the rules now record. That is `None` if the network has
+    /// no policies or the previous owners cannot be read.
     fn reconcile_rules(
         &mut self,
         part: Part<'_>,
@@ -503,7 +510,8 @@ impl NetworkKernel {
             let mut rules =
                 NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
             rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
-            // Go by the whole network, because a part lacks the classes that show if the map exists.
+            // `has_admissions` describes the whole network, because a part omits the egress classes
+            // from which it is derived.
             if has_admissions {
                 rules.elements.extend(admitted::senders(part.network));
             }
@@ -513,7 +521,8 @@ impl NetworkKernel {
             rules
         };
         let NetworkRules { ruleset, elements, keep } = rules(part, &owners);
-        let before = before.map(|before| rules(before, &self.udp_flows.owners_in(scope)).elements);
+        let old_elements =
+            before.map(|before| rules(before, &self.udp_flows.owners_in(scope)).elements);
 
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
@@ -530,8 +539,8 @@ impl NetworkKernel {
         };
         let mut is_reloaded = false;
         let pass = reconcile(&mut kernel, |held| {
-            let ops = match &before {
-                Some(before) => nft::plan_elements(before, &elements, held),
+            let ops = match &old_elements {
+                Some(old_elements) => nft::plan_elements(old_elements, &elements, held),
                 None => nft::plan(desired, held, &keep),
             };
             is_reloaded = matches!(ops[..], [RulesOp::Load { .. }]);
@@ -572,22 +581,25 @@ impl NetworkKernel {
     }
 
     fn reconcile_ingress(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
-        let wanted = PolicyRouting::of(network).filter(|_| self.is_connected(network));
-        if wanted.is_none() && !self.has_ingress {
+        let wanted = if self.is_connected(network) { PolicyRouting::of(network) } else { None };
+        let needs_ingress = wanted.is_some();
+        if !needs_ingress && !self.has_ingress {
             return;
         }
-        let desired = wanted.clone().unwrap_or_default();
+        let desired = wanted.unwrap_or_default();
         if self.cache.ingress.as_ref() == Some(&desired) {
             return;
         }
 
         let mut kernel = KernelPolicyRouting(&mut self.inside);
         let pass = reconcile(&mut kernel, |actual| ingress::plan(&desired, actual));
-        self.has_ingress = wanted.is_some() || !pass.errors.is_empty();
+        self.has_ingress = needs_ingress || !pass.errors.is_empty();
         self.cache.ingress = pass.errors.is_empty().then_some(desired);
         passes.insert(Table::Ingress, pass);
     }
 
+    /// Reconciles the veth pair that connects the network to the host, with its addresses and
+    /// routes.
     fn reconcile_uplink(&mut self, network: &OverlayNetwork, pools: &[IpNet], passes: &mut Passes) {
         let wanted = UplinkState::of(network, pools);
         if self.cache.uplink.as_ref() == Some(&wanted) {
@@ -624,7 +636,9 @@ impl NetworkKernel {
         network: Option<&OverlayNetwork>,
         full_resync: bool,
     ) -> Seen {
-        let network = network.filter(|_| !self.macvlan && self.settled);
+        if self.macvlan || !self.settled {
+            return Seen::default();
+        }
         let Some(network) = network else { return Seen::default() };
 
         let result = observed::floating(network, &mut self.inside).and_then(|floating| {

@@ -64,10 +64,10 @@ fn served<'a>(
     local: &'a BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = OpenFlow> + 'a {
     let requests = datagrams.iter().filter(|(from, to)| {
-        local.contains(&to.ip())
-            && (from.port() >= FIRST_EPHEMERAL_PORT || from.port() == to.port())
-            && to.port() < FIRST_EPHEMERAL_PORT
-            && datagrams.contains(&(*to, *from))
+        let is_to_local_server = local.contains(&to.ip()) && to.port() < FIRST_EPHEMERAL_PORT;
+        let is_from_client = from.port() >= FIRST_EPHEMERAL_PORT || from.port() == to.port();
+        let reply = (*to, *from);
+        is_to_local_server && is_from_client && datagrams.contains(&reply)
     });
     requests.map(|(from, to)| OpenFlow { from: from.ip(), to: *to, protocol: Protocol::Udp })
 }

@@ -18,7 +18,8 @@ use crate::{
     },
 };
 
-/// The counters that may outlive their policies. A starting agent may not know a policy yet.
+/// The number of counters of unknown policies that are tolerated before they are deleted. Some are
+/// kept, because a starting agent may not know all policies yet.
 const MAX_STALE_COUNTERS: usize = 256;
 
 /// An element of a dynamic set with counters.
@@ -51,7 +52,7 @@ impl NetworkKernel {
         Ok(denied)
     }
 
-    /// Returns whether the last pass had the kernel record flows.
+    /// Returns whether flow recording was enabled in the last pass.
     pub(crate) fn is_recording(&self) -> bool {
         self.last_desired.as_ref().is_some_and(|network| network.policy.record)
     }

@@ -21,12 +21,14 @@ impl NetworkKernel {
         }
     }
 
-    /// Writes the refused addresses, unless the kernel has them with this renewal.
+    /// Writes the refused addresses, which restarts their timeout in the kernel. Does so once for
+    /// each value of the renewal counter.
     pub(super) fn renew_refusal(&mut self, goal: &Goal<'_>, passes: &mut Passes) {
-        let Some(refusal) = goal.refusal.filter(|refusal| self.renewal != Some(refusal.renewal))
-        else {
+        let Some(refusal) = goal.refusal else { return };
+        if self.renewal == Some(refusal.renewal) {
             return;
-        };
+        }
+
         match self.nft.commit(&unreachable::renewal(&refusal.addresses)) {
             Ok(()) => self.renewal = Some(refusal.renewal),
             Err(error) => passes.entry(Table::Rules).or_default().errors.push(TableError::Apply {

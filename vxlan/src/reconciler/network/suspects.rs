@@ -13,7 +13,8 @@ impl NetworkKernel {
     /// Runs a pass for `goal`, which is derived from `target`, unless the last pass succeeded with
     /// the same inputs.
     pub(crate) fn reconcile_unless_applied(&mut self, goal: &Goal<'_>, target: &Target) -> Passes {
-        // A renewal alone needs no pass, which would also invalidate the flow cache.
+        // Copy the renewal counter, so that the comparison below ignores it. A renewal alone needs
+        // no pass, and a pass would invalidate the flow cache.
         let applied = self.applied.as_mut().and_then(|applied| applied.refusal.as_mut());
         if let Some((applied, wanted)) = applied.zip(goal.refusal) {
             applied.renewal = wanted.renewal;
@@ -25,7 +26,8 @@ impl NetworkKernel {
         }
 
         let passes = self.reconcile(goal);
-        // Skip no pass after a repair, because the port may have been damaged again meanwhile.
+        // After repairing a port, let the next pass run too, because the port may have been damaged
+        // again meanwhile.
         let is_intact = passes.get(&Table::Ports).is_some_and(|pass| pass.applied == 0);
         self.applied = (self.settled && is_intact).then(|| target.clone());
         passes
@@ -50,7 +52,7 @@ impl NetworkKernel {
                 return false;
             }
         }
-        !self.has_lost_fdb_entry(suspects) && self.are_neighbours_intact(suspects, network)
+        !self.has_lost_fdb_entry(suspects) && !self.has_lost_neighbour(suspects, network)
     }
 
     /// Returns whether one of the deleted FDB entries is still in the cache.
@@ -59,8 +61,8 @@ impl NetworkKernel {
 
         // The entry of a deleted port does not count, because the kernel deletes both together.
         let is_deleted = |name: &String| {
-            let ports = self.cache.ports.as_ref().filter(|_| suspects.ports.contains(name));
-            ports.is_some_and(|ports| ports.values().all(|port| port.name != *name))
+            let Some(ports) = &self.cache.ports else { return false };
+            suspects.ports.contains(name) && ports.values().all(|port| port.name != *name)
         };
         suspects.fdb.iter().any(|mac| {
             fdb.unicast.contains_key(mac)
@@ -68,21 +70,23 @@ impl NetworkKernel {
         })
     }
 
-    /// Returns whether the agent still wants none of the deleted neighbour entries.
-    fn are_neighbours_intact(
+    /// Returns whether one of the deleted neighbour entries is one that the agent maintains.
+    fn has_lost_neighbour(
         &mut self,
         suspects: &Suspects,
         network: Option<&OverlayNetwork>,
     ) -> bool {
-        let Some(network) = network.filter(|_| !suspects.neighbours.is_empty()) else {
-            return true;
-        };
+        let Some(network) = network else { return false };
+        if suspects.neighbours.is_empty() {
+            return false;
+        }
+
         let vxlan = self.inside.index(VXLAN).ok();
-        suspects.neighbours.iter().all(|&(link, ip)| {
+        suspects.neighbours.iter().any(|&(link, ip)| {
             if Some(link) == vxlan {
-                self.cache.neighbours.as_ref().is_none_or(|cached| !cached.contains_key(&ip))
+                self.cache.neighbours.as_ref().is_some_and(|cached| cached.contains_key(&ip))
             } else {
-                is_learnt(ip, network)
+                !is_learnt(ip, network)
             }
         })
     }

@@ -89,12 +89,12 @@ impl NetworkKernel {
         let departed = before.iter().filter(|(ip, owner)| owners.get(ip) != Some(owner));
         let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect_tree();
 
+        // The first time that all endpoints are known, also delete the flows of unused addresses.
         let sweeps = !self.udp_flows.is_swept && !network.provisional;
         if sweeps || !departed.is_empty() {
-            self.delete_udp_flows_of(|ip| {
-                departed.contains(&ip)
-                    || sweeps && !owners.contains_key(&ip) && is_endpoint_address(network, ip)
-            })?;
+            let is_unused =
+                |ip: IpAddr| !owners.contains_key(&ip) && is_endpoint_address(network, ip);
+            self.delete_udp_flows_of(|ip| departed.contains(&ip) || (sweeps && is_unused(ip)))?;
         }
 
         scope.replace(self.udp_flows.owners.get_or_insert_default(), owners);
@@ -102,6 +102,7 @@ impl NetworkKernel {
         Ok(())
     }
 
+    /// Deletes the tracked flows whose source or destination address `has_left`.
     fn delete_udp_flows_of(
         &mut self,
         has_left: impl Fn(IpAddr) -> bool,

@@ -29,7 +29,7 @@ pub(super) fn add(ruleset: &mut PolicyRules) -> Vec<String> {
         let key = format!("meta priority . {ip} daddr");
         let ports = [(" . inet_proto . inet_service", " . meta l4proto . th dport"), ("", "")];
         for (map, (port_kind, port)) in maps.into_iter().zip(ports) {
-            // The flag makes a reload keep the map.
+            // `flags dynamic` makes a reload keep the map's elements.
             ruleset.sets.push(Declaration::map(
                 map,
                 &format!("{kind}{port_kind} : mark\n\t\tflags dynamic"),
@@ -59,8 +59,9 @@ pub(crate) fn senders(network: &OverlayNetwork) -> Elements {
     [(SENDERS, elements.collect_tree())].into()
 }
 
-/// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the kernel
-/// and must not change between releases.
+/// Returns the number that identifies `endpoint` in the maps. Endpoint ids are random, so their
+/// first bytes serve as a hash. The result is stored in the kernel and must not change between
+/// releases.
 pub(crate) fn sender(endpoint: EndpointId) -> u32 {
     let [a, b, c, d, ..] = *endpoint.as_bytes();
     u32::from_be_bytes([a, b, c, d]).max(1)

@@ -29,6 +29,7 @@ pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     ruleset.declare_verdicts(VERDICTS, "classid . mark");
     let mut block_marks = BTreeSet::new();
     for (EgressConnection { group, class, port }, decision) in &egress.decisions {
+        // Domain policies are enforced through the admission maps instead.
         if *class >= EgressPolicy::DOMAIN_CLASS {
             continue;
         }
@@ -49,12 +50,7 @@ pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     ]);
     // The ranges are part of the rules, because kernels differ in how they update interval sets.
     for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
-        let ranges = ranges(&egress.classes, is_v6).into_iter().map(|(first, last, class)| {
-            let ends = if first == last { vec![first] } else { vec![first, last] };
-            let ends: Vec<_> = ends.into_iter().map(|end| address(end, is_v6)).collect();
-            format!("{} : {class}", ends.join("-"))
-        });
-        let ranges = ranges.collect::<Vec<_>>().join(", ");
+        let ranges = format_ranges(&egress.classes, is_v6);
         rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
     }
     rules.extend(look_up(|class| format!("meta priority . {class}"), VERDICTS));
@@ -64,15 +60,30 @@ pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check")
 }
 
+/// Formats the elements of an anonymous map from each range of an address family to its class.
+fn format_ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> String {
+    let elements = ranges(classes, is_v6).into_iter().map(|(first, last, class)| {
+        let start = address(first, is_v6);
+        if first == last {
+            format!("{start} : {class}")
+        } else {
+            format!("{start}-{} : {class}", address(last, is_v6))
+        }
+    });
+    elements.collect::<Vec<_>>().join(", ")
+}
+
 /// Splits an address family into disjoint ranges, each with the class of its longest prefix.
 /// Addresses outside all prefixes have class zero.
 fn ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> Vec<(u128, u128, u32)> {
     let max = if is_v6 { u128::MAX } else { u32::MAX.into() };
     let mut prefixes: Vec<_> =
         classes.iter().filter(|(prefix, _)| prefix.addr().is_ipv6() == is_v6).collect();
-    // Two prefixes are either nested or disjoint, so each one splits a single earlier range.
+    // Insert the widest prefixes first. Two prefixes are either nested or disjoint, so each one
+    // then splits a single earlier range.
     prefixes.sort_by_key(|(prefix, _)| prefix.prefix_len());
 
+    // Maps the first address of each range to its class. A range ends where the next one starts.
     let mut starts = BTreeMap::from([(0, 0)]);
     for (prefix, class) in prefixes {
         let (first, last) = match prefix {

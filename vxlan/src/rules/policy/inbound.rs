@@ -16,6 +16,8 @@ use crate::{
     tables::vtep::device,
 };
 
+/// Adds the bridge chains that track UDP flows and, if the network has policies, check new
+/// connections to local endpoints.
 pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
     let subnets: Vec<_> = network.subnets().map(|subnet| subnet.trunc()).collect();
     let is_checked = has_policies(network);
@@ -79,6 +81,7 @@ fn check(family: usize) -> Chain {
     Chain::new(BRIDGE_TABLE, CHECK[family], rules)
 }
 
+/// Declares and fills the sets and maps in which the inbound chains look up a connection.
 fn add_sets(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
     ruleset.declare(Declaration::set, GUARDED_MACS, "ether_addr");
     for (family, (_, address)) in FAMILIES.into_iter().enumerate() {

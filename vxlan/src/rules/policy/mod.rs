@@ -70,8 +70,8 @@ impl PolicyRules {
         self.declare(Declaration::map, any_port, &format!("{key} : mark"));
     }
 
-    /// Adds a verdict to the map for its kind of key. That of a block needs a
-    /// [chain](Self::add_marking_chains).
+    /// Adds a verdict to the map for one port, a block of ports or all ports. For a block, the
+    /// caller must also add the [chain](Self::add_marking_chains) that sets `mark`.
     fn insert_verdict(
         &mut self,
         [by_port, by_block, any_port]: VerdictMaps,
@@ -132,8 +132,9 @@ fn has_block_tag(group_or_class: u32) -> bool {
     group_or_class & PortBlock::TAGS != 0
 }
 
-/// Builds the rules that look up the verdict for a key and apply it. `key` formats the key for an
-/// expression that yields the packet's mark.
+/// Builds the rules that look up a connection's verdict and apply it. They try its port, then the
+/// blocks that contain the port, then all ports. `key` builds the start of the lookup key from an
+/// expression for the packet's mark.
 fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
     let decide = verdict::DECIDE;
     let [(_, by_port), (_, by_block), (_, any_port)] = maps;

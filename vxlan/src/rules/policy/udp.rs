@@ -1,8 +1,8 @@
 //! Tracks UDP flows on the bridge, where conntrack is not available on every kernel.
 //!
-//! Every network tracks its flows, so that they survive the network's first policy. Any container
-//! can fill that set. Protected endpoints therefore have a second set for the replies to their own
-//! datagrams.
+//! Every network tracks its flows, so that they keep working when its first policy is added. Any
+//! container can exhaust that set, so endpoints that a policy protects also record their datagrams
+//! in a second set, which admits the replies.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::IpAddr};
 

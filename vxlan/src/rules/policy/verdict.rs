@@ -43,6 +43,8 @@ fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
     })
 }
 
+/// Adds the [`RECORD`] chain, which counts each flow in the set for its family and verdict. If that
+/// set is full, the packet is counted in [`UNRECORDED`].
 fn add_recording(ruleset: &mut PolicyRules, table: Table) {
     let mut declare = |name, key: &str| {
         let size = Flows::CAPACITY;
@@ -54,12 +56,14 @@ fn add_recording(ruleset: &mut PolicyRules, table: Table) {
 
     let mut rules = Vec::new();
     for ((ip, address), names) in FAMILIES.into_iter().zip(RECORDED) {
-        for (name, is_allowed) in names.into_iter().zip(["==", "!="]) {
+        // The first set takes allowed flows, whose verdict bits are zero.
+        for (name, verdict_operator) in names.into_iter().zip(["==", "!="]) {
             declare(name, &format!("{address} . {address} . inet_proto . inet_service . mark"));
             // Other protocols have no port, and get zero instead.
-            for (has_port, port) in [("", "th dport"), ("!= ", "th dport & 0")] {
+            for (negation, port) in [("", "th dport"), ("!= ", "th dport & 0")] {
                 rules.push(format!(
-                    "meta mark & {VERDICT_BITS:#x} {is_allowed} 0 meta l4proto {has_port}{{ tcp, udp }} \
+                    "meta mark & {VERDICT_BITS:#x} {verdict_operator} 0 \
+                     meta l4proto {negation}{{ tcp, udp }} \
                      update @{name} {{ {ip} saddr . {ip} daddr . meta l4proto . {port} . meta mark \
                      counter }} return"
                 ));

@@ -20,7 +20,8 @@ pub(super) const DURATION: Duration = Duration::from_secs(10);
 #[doc(hidden)]
 pub const DNS_HEARTBEAT_PORT: u16 = 9;
 const SET: &str = "alive";
-/// The kernel rounds an expiration down to its clock tick, and takes zero for the full timeout.
+/// The shortest keepalive that is started. The kernel rounds an expiration down to its clock tick,
+/// and would treat zero as the full timeout.
 const MIN_REMAINING: Duration = Duration::from_millis(100);
 
 /// Builds the empty set in `table`.

@@ -73,7 +73,7 @@ impl Target {
 
             // Send a query to the agent's port, and accept it if a socket listens there.
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
-            // `nft` can load its listing of the original port only after a match on the header.
+            // Match the header's port first, or `nft` could not load its own listing of this rule.
             self.while_alive(take.not_to_port(port).originally_to_port(DNS_PORT));
             take.source_port(client).destination_port(server).remember(&map, client, Some(server));
             take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
@@ -189,6 +189,8 @@ pub(super) fn drop_while_alive(table: Table, resolver: Ipv4Addr) -> Vec<Request>
     [Protocol::Udp, Protocol::Tcp].map(rule).into()
 }
 
+/// Builds the input chain that drops queries to port 53, and the errors from the resolver's closed
+/// ports.
 fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     let chain = match table.family {
         nft::Family::Netdev => nft::new_ingress_chain(table, "input", LOOPBACK, 0),
@@ -229,7 +231,7 @@ pub(super) fn translated_query(
     protocol: Protocol,
 ) -> Expressions {
     let mut rule = packet(table, DADDR_OFFSET, resolver, protocol_number(protocol));
-    // `nft` can load its listing of the original port only after a match on the header.
+    // Match the header's port first, or `nft` could not load its own listing of this rule.
     rule.not_to_port(0).originally_to_port(DNS_PORT);
     rule
 }

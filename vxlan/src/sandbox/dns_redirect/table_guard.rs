@@ -61,8 +61,8 @@ impl TableGuard {
 
     /// Replaces the withheld names. Blocks.
     pub(super) fn withhold(&self, withheld: Withheld) {
-        if let Some(Err(error)) =
-            lock(&self.0.tables).as_mut().map(|tables| tables.withhold(withheld))
+        if let Some(tables) = &mut *lock(&self.0.tables)
+            && let Err(error) = tables.withhold(withheld)
         {
             tracing::warn!(error = %Chain(&error), "failed to update a container's DNS rules");
         }
@@ -122,14 +122,16 @@ impl Kept {
         *count > MAX_RESTORES
     }
 
-    /// The event fires once, so that a sandbox has at most one check at a time.
+    /// Returns the sandbox's epoll registration. It is one-shot, so that at most one check runs at
+    /// a time.
     fn next_event(&self) -> EpollEvent {
         EpollEvent::new(EpollFlags::EPOLLIN | EpollFlags::EPOLLONESHOT, self.token)
     }
 }
 
 impl Watcher {
-    /// All redirects share one watcher, because their released constructors take no handle.
+    /// Returns the process-wide watcher, and starts it on first use. It is global because the
+    /// released functions that create redirects take no handle to it.
     fn of_process() -> io::Result<Arc<Self>> {
         static WATCHER: Mutex<Option<Arc<Watcher>>> = Mutex::new(None);
         let mut slot = lock(&WATCHER);

@@ -1,7 +1,7 @@
 //! Installs and deletes the tables of one sandbox's redirect.
 //!
-//! A table with an owner (`NFT_TABLE_F_OWNER`) would survive `nft flush ruleset`, but the container
-//! could not load a saved ruleset that lists it.
+//! The tables have no owner (`NFT_TABLE_F_OWNER`). An owned table would survive `nft flush
+//! ruleset`, but the container could not load a saved ruleset that lists it.
 
 use std::{
     os::fd::{AsFd as _, BorrowedFd},
@@ -33,7 +33,8 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// Fails if the sandbox has an active redirect. Each installation deletes `replaced` first.
+    /// Opens the sockets and locks the sandbox's redirect, which fails if another one is active.
+    /// Each later installation first deletes the tables in `replaced`.
     pub(super) fn open(
         sandbox: &Namespace,
         replaced: &'static [Table],
@@ -56,8 +57,8 @@ impl Tables {
         })
     }
 
-    /// Replaces the tables with `contents`, atomically. An earlier agent's keepalive keeps its end, so
-    /// that an agent that fails during each start does not renew it.
+    /// Replaces the tables with `contents`, atomically. An earlier agent's keepalive keeps its
+    /// expiry time, so that an agent in a crash loop cannot extend it for ever.
     pub(super) fn install(&mut self, contents: Vec<Request>) -> Result<(), NetlinkError> {
         self.contents = contents;
         let remaining = self.remaining_keepalive()?;

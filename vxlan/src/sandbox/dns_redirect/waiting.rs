@@ -64,6 +64,7 @@ fn port_unreachable(client: SocketAddrV4, resolver: Ipv4Addr) -> Vec<u8> {
     message.extend([client.ip().octets(), resolver.octets()].concat());
     message.extend([client.port(), DNS_PORT, 8, 0].map(u16::to_be_bytes).concat());
 
+    // Compute the Internet checksum (RFC 1071).
     let words = message.chunks(2).map(|word| u16::from_be_bytes([word[0], word[1]]));
     let sum = words.fold(0_u16, |sum, word| {
         let (sum, carry) = sum.overflowing_add(word);

@@ -210,6 +210,8 @@ fn read(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, MacvlanPort>, Netli
 }
 
 fn label(link: &Link) -> Option<Label> {
-    let macvlan = link.kind == Some(InfoKind::MacVlan);
-    Label::parse(link.alias.as_deref()?).filter(|_| macvlan)
+    if link.kind != Some(InfoKind::MacVlan) {
+        return None;
+    }
+    Label::parse(link.alias.as_deref()?)
 }

@@ -42,10 +42,13 @@ fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request,
     let server = address(original, DESTINATION)?;
     let mark = attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default();
     let is_ingress = mark & ROUTER_BIT != 0;
+    // An entry is masqueraded if only its source was translated.
     let is_masqueraded =
         !is_ingress && address(reply, SOURCE)? == server && address(reply, DESTINATION)? != client;
 
-    // A masqueraded entry may also be the host's direct connection to an endpoint, which is its server.
+    // The local endpoint is the server of an ingress connection, and otherwise the client. The
+    // host's direct connections are the exception: they look masqueraded, and the endpoint is their
+    // server.
     let endpoint = if is_ingress { server } else { client };
     let is_departed = has_left(endpoint) || (is_masqueraded && has_left(server));
     if !is_departed {
@@ -53,7 +56,7 @@ fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request,
     }
 
     let delete = |identity| request(IPCTNL_MSG_CT_DELETE, family_of(client), identity);
-    let outside = is_masqueraded.then(|| inverse(reply)).flatten();
+    let outside = if is_masqueraded { inverse(reply) } else { None };
     Some((delete(identity(body, original)), outside.map(delete)))
 }
 

@@ -96,7 +96,8 @@ fn identity(entry: &Message<'_>) -> u64 {
     /// The position of `ifi_index` in `struct ifinfomsg`.
     const IFI_INDEX: std::ops::Range<usize> = 4..8;
     let payload = entry.payload();
-    let index = payload.get(IFI_INDEX).filter(|_| entry.message_type() == libc::RTM_NEWLINK);
+    let index =
+        if entry.message_type() == libc::RTM_NEWLINK { payload.get(IFI_INDEX) } else { None };
     let mut hasher = DefaultHasher::new();
     hasher.write(index.unwrap_or(payload));
     hasher.finish()

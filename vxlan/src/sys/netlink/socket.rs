@@ -113,6 +113,7 @@ impl Socket {
             });
             match received {
                 Ok(()) => {}
+                // The queue is empty, so all errors have been read.
                 Err(NetlinkError::Unanswered) => return result,
                 Err(error) => return Err((0, error)),
             }
@@ -312,8 +313,8 @@ fn status(message: &Message<'_>) -> Result<(), NetlinkError> {
         return Ok(());
     }
 
-    let attributes =
-        rest.get(attributes_offset..).filter(|_| message.flags() & NLM_F_ACK_TLVS != 0);
+    let has_attributes = message.flags() & NLM_F_ACK_TLVS != 0;
+    let attributes = if has_attributes { rest.get(attributes_offset..) } else { None };
     let text = NlasIterator::new(attributes.unwrap_or_default())
         .map_while(Result::ok)
         .find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG)

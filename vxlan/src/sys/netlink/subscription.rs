@@ -20,7 +20,7 @@ use crate::sys::{namespace::Namespace, receive_buffer::ReceiveBuffer};
 pub(crate) struct Subscription(TokioSocket);
 
 impl Subscription {
-    /// Must be called inside a tokio runtime.
+    /// Subscribes to `groups` in `namespace`. Must be called inside a tokio runtime.
     pub(crate) fn open(
         namespace: &Namespace,
         protocol: isize,
@@ -60,10 +60,9 @@ impl Subscription {
                 if ready!(self.0.poll_recv(context, &mut free)).is_err() {
                     return Poll::Ready(Some(lost));
                 }
-                let free = free.len();
-                Poll::Ready(
-                    messages(&buffer[..buffer.len() - free]).filter_map(&mut classify).max(),
-                )
+                let unused = free.len();
+                let datagram = &buffer[..buffer.len() - unused];
+                Poll::Ready(messages(datagram).filter_map(&mut classify).max())
             });
             let first = first.await;
             if let Some(class) = first.max(drain(self.0.socket_ref(), lost, &mut classify)) {

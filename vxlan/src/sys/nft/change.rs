@@ -61,7 +61,8 @@ pub(crate) struct Change {
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Edit {
     pub(crate) key: Vec<u8>,
-    /// A map element cannot be updated in place, so a changed value is deleted and added again.
+    /// Whether to delete the existing element first. A map element cannot be updated in place, so a
+    /// changed value is deleted and added again.
     pub(crate) gone: bool,
     pub(crate) new: Option<Value>,
 }
@@ -121,39 +122,48 @@ impl ActualRules {
         wanted: Objects,
         keeps: impl Fn(&Name) -> bool,
     ) -> Option<Change> {
-        let labels = ruleset.labels();
-        let declared = ruleset.set_names();
-        let has_rules = labels.iter().all(|(chain, labels)| self.chains.get(chain) == Some(labels));
-        if !has_rules || !declared.is_subset(&self.sets) {
+        let fixed_chains = ruleset.labels();
+        let fixed_sets = ruleset.set_names();
+        let has_fixed_chains =
+            fixed_chains.iter().all(|(chain, labels)| self.chains.get(chain) == Some(labels));
+        if !has_fixed_chains || !fixed_sets.is_subset(&self.sets) {
             return None;
         }
 
-        let Objects { mut sets, mut chains, elements } = wanted;
-        let is_surplus = |name: &&Name| !labels.contains_key(name) && !chains.contains_key(name);
-        let gone_chains = self.chains.keys().filter(is_surplus).cloned().collect();
-        let undeclared = self.sets.difference(&declared);
-        let gone_sets = undeclared.filter(|name| !sets.contains_key(name)).cloned().collect();
+        // Delete the chains and sets that are neither in the ruleset nor wanted.
+        let mut change = Change::default();
+        for chain in self.chains.keys() {
+            if !fixed_chains.contains_key(chain) && !wanted.chains.contains_key(chain) {
+                change.gone_chains.push(chain.clone());
+            }
+        }
+        for set in &self.sets {
+            if !fixed_sets.contains(set) && !wanted.sets.contains_key(set) {
+                change.gone_sets.push(set.clone());
+            }
+        }
 
         // Write only the sets that are missing, and the chains that are missing or modified.
-        sets.retain(|name, _| !self.sets.contains(name));
-        chains.retain(|chain @ (_, name), rules| {
-            let labels = (0..rules.len()).map(|index| Some(rule_label(name, index)));
-            self.chains.get(chain).is_none_or(|actual| !labels.eq(actual.iter().cloned()))
-        });
+        change.new_sets = wanted.sets;
+        change.new_sets.retain(|set, _| !self.sets.contains(set));
+        change.new_chains = wanted.chains;
+        change.new_chains.retain(|chain, rules| !self.has_intact_chain(chain, rules.len()));
 
-        let mut change = Change {
-            new_sets: sets,
-            new_chains: chains,
-            gone_chains,
-            gone_sets,
-            ..Change::default()
-        };
-        for (set, wanted) in elements {
-            let actual = self.elements.get(&set);
-            let keep = keeps(&set);
-            change.edit(set, actual.unwrap_or(&Contents::new()), &wanted, keep);
+        let no_elements = Contents::new();
+        for (set, wanted_elements) in wanted.elements {
+            let actual_elements = self.elements.get(&set).unwrap_or(&no_elements);
+            let keeps_surplus = keeps(&set);
+            change.edit(set, actual_elements, &wanted_elements, keeps_surplus);
         }
         Some(change)
+    }
+
+    /// Returns whether `chain` exists and has exactly the `rule_count` rules that weft labelled.
+    fn has_intact_chain(&self, chain: &Name, rule_count: usize) -> bool {
+        let Some(actual_labels) = self.chains.get(chain) else { return false };
+        let (_, name) = chain;
+        let expected_labels = (0..rule_count).map(|index| Some(rule_label(name, index)));
+        expected_labels.eq(actual_labels.iter().cloned())
     }
 
     /// Updates the elements with an applied change.

@@ -133,7 +133,7 @@ pub(crate) fn delete_elements(
     )
 }
 
-/// Builds the copies of `empty` that add `items` to one set or delete them.
+/// Splits `items` into requests, each a copy of `empty` with up to [`ELEMENTS_EACH`] elements.
 fn change_elements(empty: &Request, items: &[(Vec<u8>, Value)]) -> Vec<Request> {
     let encode = |element: &mut Writer, (key, value): &(Vec<u8>, Value)| {
         element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
@@ -191,7 +191,8 @@ pub(crate) fn request(kind: u16, family: u8) -> Request {
     Request { kind: NFNL_SUBSYS_NFTABLES << 8 | kind, flags: 0, family, body: Writer::default() }
 }
 
-/// Builds a request about `table` or an object in it. All object types name their table alike.
+/// Builds a request about `table` or an object in it. Every object type uses the same attribute
+/// number for its table's name.
 pub(crate) fn about(kind: u16, table: Table) -> Request {
     request(kind, table.number()).text(NFTA_TABLE_NAME, table.name)
 }

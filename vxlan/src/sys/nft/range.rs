@@ -15,7 +15,7 @@ pub(crate) enum Side {
 /// check that `nft` adds to an `inet` rule. Testing the first bytes before that halves the cost for
 /// other packets.
 pub(crate) fn in_range(side: Side, range: IpNet) -> String {
-    let (field, first_two, offset) = match (range, side) {
+    let (field, leading_bits, bit_offset) = match (range, side) {
         (IpNet::V4(range), Side::Source) => ("ip saddr", range.addr().to_bits() >> 16, 96),
         (IpNet::V4(range), Side::Destination) => ("ip daddr", range.addr().to_bits() >> 16, 128),
         (IpNet::V6(range), Side::Source) => ("ip6 saddr", range.addr().segments()[0].into(), 64),
@@ -23,9 +23,12 @@ pub(crate) fn in_range(side: Side, range: IpNet) -> String {
             ("ip6 daddr", range.addr().segments()[0].into(), 192)
         }
     };
+    // Test only the whole bytes of the prefix, and at most two.
     match range.prefix_len().min(16) / 8 * 8 {
         0 => format!("{field} {range}"),
-        bits => format!("@nh,{offset},{bits} {:#x} {field} {range}", first_two >> (16 - bits)),
+        bits => {
+            format!("@nh,{bit_offset},{bits} {:#x} {field} {range}", leading_bits >> (16 - bits))
+        }
     }
 }
 

@@ -42,7 +42,8 @@ pub(crate) fn plan(
     };
     let keeps = |(table, name): &Name| keep.contains(&(*table, name.as_str()));
     match actual.compare(ruleset, elements.into(), keeps) {
-        // A reload also deletes the chains and sets of other programs.
+        // Edit in place only if no chain or set must be deleted. Otherwise reload, which removes
+        // them.
         Some(change) if change.gone_chains.is_empty() && change.gone_sets.is_empty() => {
             transaction(change)
         }
@@ -59,14 +60,17 @@ pub(crate) fn plan_elements(
 ) -> Vec<RulesOp> {
     let former = Objects::from(before);
     let wanted = Objects::from(after);
-    let mut found = Objects::default();
-    for (set, contents) in &wanted.elements {
-        let Some(held) = actual.elements.get(set) else { continue };
-        let keys = former.elements.get(set).into_iter().chain([contents]).flat_map(BTreeMap::keys);
-        let held = keys.filter_map(|key| Some((key.clone(), held.get(key)?.clone())));
-        found.elements.insert(set.clone(), held.collect_tree());
+
+    // Compare only the kernel's elements whose keys are in `before` or `after`.
+    let mut affected = Objects::default();
+    for (set, wanted_elements) in &wanted.elements {
+        let Some(installed) = actual.elements.get(set) else { continue };
+        let former_keys = former.elements.get(set).into_iter().flat_map(BTreeMap::keys);
+        let keys = former_keys.chain(wanted_elements.keys());
+        let elements = keys.filter_map(|key| Some((key.clone(), installed.get(key)?.clone())));
+        affected.elements.insert(set.clone(), elements.collect_tree());
     }
-    transaction(Change::between(found, wanted))
+    transaction(Change::between(affected, wanted))
 }
 
 fn transaction(change: Change) -> Vec<RulesOp> {
@@ -110,6 +114,7 @@ impl KernelTable for KernelRules<'_> {
 }
 
 impl KernelRules<'_> {
+    /// Applies `op`, and updates the cached contents of the tables to match.
     fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
         // Taking the cache forces the next pass to reread the kernel if this operation fails.
         let Some((foreign, mut actual)) = self.known.0.take() else { return Ok(()) };

@@ -37,16 +37,22 @@ pub(super) async fn relay(client: TcpStream, backend: TcpStream) -> io::Result<(
     [client, backend].iter().try_for_each(|side| side.socket().set_linger(None))
 }
 
-/// Handles everything that `from` sends. Returns when the whole connection has ended.
+/// Forwards the data of `from` to `to`, followed by its FIN. Succeeds if that closes the last open
+/// direction.
+///
+/// If `from` fails, waits up to [`FLUSH_TIMEOUT`] for its earlier data to be sent, and then returns
+/// an error, which resets both connections.
 async fn forward(from: &Side, to: &Side) -> io::Result<()> {
     let deliver = async {
-        if copy(from, to).await.is_ok() && !from.was_reset.load(Ordering::Relaxed) {
+        let has_sent_fin = copy(from, to).await.is_ok() && !from.was_reset.load(Ordering::Relaxed);
+        if has_sent_fin {
             // This fails only if `to` has failed, which the other direction handles.
             let _ = to.socket().shutdown(std::net::Shutdown::Write);
             from.has_closed.store(true, Ordering::Relaxed);
             if to.has_closed.load(Ordering::Relaxed) {
                 return Ok(());
             }
+            // The other direction is still open, and ends the relay unless `from` fails first.
             from.failure().await;
         }
 
@@ -123,7 +129,8 @@ impl Side {
         }
     }
 
-    /// Returns the next bytes, or none at the end of the stream. An idle connection has no buffer.
+    /// Reads the next bytes. The result is empty at the end of the stream. The buffer is allocated
+    /// only once data arrives, so that idle connections need none.
     async fn read(&self) -> io::Result<Vec<u8>> {
         loop {
             self.stream.readable().await?;

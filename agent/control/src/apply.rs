@@ -36,7 +36,8 @@ const DEFAULT_OWNER: &str = "default";
 pub struct Manifest {
     pub owner: Option<Label>,
     pub networks: Vec<NetworkEntry>,
-    /// The audit and learning policies that the file came from, and that applying it removes.
+    /// The audit and learning policies whose flows the file was generated from. Applying the file
+    /// removes them.
     pub ends: Vec<Audit>,
 }
 

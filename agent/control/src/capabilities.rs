@@ -80,7 +80,7 @@ pub fn outdated(cluster: &Cluster, has_statements: bool) -> Vec<(&Node, Vec<Capa
 
 /// Returns the capabilities that other nodes need for a network definition.
 pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
-    shared(
+    needed_by_peers(
         network,
         [
             (Capability::Policies, network.options.isolated),
@@ -115,7 +115,7 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         .iter()
         .flat_map(|egress| of_egress(rule, egress))
         .map(|needed| (needed, true));
-    shared(network, general.into_iter().chain(special), None)
+    needed_by_peers(network, general.into_iter().chain(special), None)
 }
 
 /// Returns the capabilities for one of the external destinations of `rule`.
@@ -144,7 +144,7 @@ pub(crate) fn of_endpoint(
     let forwards = labels.get("weft.forward").is_some_and(|value| value == "true");
     let of_service = ServiceLabels::parse(labels).ok().flatten().unwrap_or_default();
 
-    shared(
+    needed_by_peers(
         network,
         [
             (Capability::Forwarding, forwards || floating_addresses(labels).next().is_some()),
@@ -161,7 +161,7 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
         check.slow_start > 0
             || matches!(&check.probe, Probe::Http(http) if http.tls || !http.headers.is_empty())
     });
-    shared(
+    needed_by_peers(
         network,
         [
             (Capability::ServiceOptions, has_check_options || service.reset_after.is_some()),
@@ -181,7 +181,7 @@ pub(crate) fn of_settings(
     settings: &NetworkSettings,
     extensions: Option<&Extensions>,
 ) -> Vec<Capability> {
-    shared(
+    needed_by_peers(
         network,
         [
             (Capability::LabelServices, !settings.label_ports.is_empty()),
@@ -191,22 +191,29 @@ pub(crate) fn of_settings(
     )
 }
 
-/// Returns the `needs` that are true, and those of the `extensions`. A host-local network needs none,
-/// because other nodes never see it.
-fn shared(
+/// Returns the capabilities that other nodes need: each one in `needs` whose condition is true, and
+/// those that the `extensions` require. The result is empty for a host-local network, because other
+/// nodes never see it.
+fn needed_by_peers(
     network: &Network,
     needs: impl IntoIterator<Item = (Capability, bool)>,
     extensions: Option<&Extensions>,
 ) -> Vec<Capability> {
+    if network.driver.is_local() {
+        return Vec::new();
+    }
+
     let needs = needs.into_iter().filter_map(|(capability, needed)| needed.then_some(capability));
     let kinds = extensions.into_iter().flat_map(Extensions::kinds);
-    needs.chain(kinds.map(|kind| kind.capability)).filter(|_| !network.driver.is_local()).collect()
+    needs.chain(kinds.map(|kind| kind.capability)).collect()
 }
 
+/// Returns whether `label` is valid only on nodes with [`Capability::RelaxedNames`].
 fn is_relaxed(label: &str) -> bool {
     label.ends_with(['-', '_'])
 }
 
+/// Returns the capabilities that the cluster's current records require.
 fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     let mut used = BTreeSet::new();
     if present(cluster.members()).any(|node| is_relaxed(node.name.as_str())) {
@@ -236,11 +243,13 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     used
 }
 
+/// Returns the node records of the members that have not left.
 fn present<'a>(members: impl Iterator<Item = &'a Member>) -> impl Iterator<Item = &'a Node> {
     let members = members.filter(|member| member.liveness != Liveness::Left);
     members.filter_map(|member| member.node.as_ref())
 }
 
+/// Fails if any of `members` lacks `capability`, unless that member has left.
 fn check<'a>(
     members: impl Iterator<Item = &'a Member>,
     capability: Capability,

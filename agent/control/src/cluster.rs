@@ -63,8 +63,9 @@ pub struct Cluster {
 
 /// The derived state of one network.
 ///
-/// Successive [`Cluster`] snapshots share this value until a record of the network or of a node
-/// changes, or the reach to one of its hosts, so pointer equality detects changes.
+/// Successive [`Cluster`] snapshots share this value, so pointer equality detects changes. It is
+/// rebuilt when a record of the network or of a node changes, or when the reachability of one of
+/// its hosts changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
     /// The endpoints, sorted by id.
@@ -139,7 +140,8 @@ impl Cluster {
         self.renew_reaching(view, known, ended, &Reachability::default())
     }
 
-    /// Like [`renew`](Self::renew), with this host's reach to the members of `view`.
+    /// Like [`renew`](Self::renew), but also records which members of `view` this host cannot
+    /// reach.
     pub(crate) fn renew_reaching(
         &self,
         view: Arc<ClusterView>,
@@ -158,11 +160,10 @@ impl Cluster {
             let before = self.parts.get(&network.id);
             let impaired = reachability.impaired_in(&view, network);
             let unchanged = before.filter(|before| {
-                before.impaired == impaired
-                    && self.network(network.id) == Some(network)
-                    && self.conflict(network.id)
-                        == conflicts.get(&network.id).map(|id| &networks[id])
-                    && !changes.affect(network.id)
+                let winner = conflicts.get(&network.id).map(|id| &networks[id]);
+                let is_same_network = self.network(network.id) == Some(network)
+                    && self.conflict(network.id) == winner;
+                is_same_network && before.impaired == impaired && !changes.affect(network.id)
             });
 
             let state = match unchanged {
@@ -260,15 +261,17 @@ impl Cluster {
             return self.network(*id);
         }
         let mut matches = self.networks.values().filter(|network| wanted.is_id(network.id));
-        matches.next().filter(|_| matches.next().is_none())
+        let first = matches.next()?;
+        let is_ambiguous = matches.next().is_some();
+        if is_ambiguous { None } else { Some(first) }
     }
 
     pub fn is_removed(&self, id: NetworkId) -> bool {
         self.removed.contains(&id)
     }
 
-    /// Returns whether no member defines the network. That is certain only with every member's
-    /// records.
+    /// Returns whether it is certain that no member defines the network. The result is `false`
+    /// until the records of all members have arrived.
     #[doc(hidden)]
     pub fn is_undefined(&self, id: NetworkId) -> bool {
         self.network(id).is_none() && self.has_all_members()
@@ -328,8 +331,8 @@ impl Cluster {
         self.endpoint_records(network).map(|(placed, _)| placed)
     }
 
-    /// Like [`endpoints`](Self::endpoints), with each record, which stays the same allocation until
-    /// the endpoint's bucket changes.
+    /// Like [`endpoints`](Self::endpoints), but also returns the `Arc` of each record. The pointer
+    /// stays the same until the endpoint's bucket changes.
     #[doc(hidden)]
     pub fn endpoint_records(
         &self,
@@ -378,7 +381,8 @@ impl Cluster {
     /// Returns the floating addresses of `network`, each with its current holder, if any.
     pub(crate) fn floating(&self, network: &Network) -> BTreeMap<IpAddr, Option<FloatingHolder>> {
         let mut floating: BTreeMap<IpAddr, Option<FloatingHolder>> = BTreeMap::new();
-        if self.part(network.id).is_none_or(|part| !part.has_floating) {
+        let has_floating = self.part(network.id).is_some_and(|part| part.has_floating);
+        if !has_floating {
             return floating;
         }
 
@@ -403,7 +407,8 @@ impl Cluster {
     }
 }
 
-/// Derives the state of `network`, which was `before` until the `changes`.
+/// Derives the state of `network`. `before` is its previous state, and `changes` are the
+/// differences between the previous view and `view`.
 ///
 /// Every host that uses a network has a copy of each service and policy. Merging them is the most
 /// expensive step, so it is repeated only if a copy has changed.
@@ -423,16 +428,22 @@ fn part(
     let has_floating =
         endpoints.iter().any(|granted| granted.endpoint.may_take(network).next().is_some());
 
-    let same = before.filter(|_| changes.keep(network.id, |member| &member.services));
-    let merged = same.map(|before| &before.services);
+    let merged = match before {
+        Some(before) if changes.keep(network.id, |member| &member.services) => {
+            Some(&before.services)
+        }
+        _ => None,
+    };
     let mut services = derive_services(view, network, &ipam_records, &places, &impaired, merged);
     if let Some(before) = before {
         services.keep_last(&before.services, view, network.id);
     }
 
-    let policies = match before.filter(|_| changes.keep(network.id, |member| &member.policies)) {
-        Some(same) => Arc::clone(&same.policies),
-        None => Arc::new(merge_policies(view, network.id)),
+    let policies = match before {
+        Some(before) if changes.keep(network.id, |member| &member.policies) => {
+            Arc::clone(&before.policies)
+        }
+        _ => Arc::new(merge_policies(view, network.id)),
     };
 
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
@@ -521,18 +532,20 @@ fn resolve_conflicts(
 
     for network in shared.into_iter().chain(local) {
         // Each name, VNI and tag belongs to the first network that has it.
-        let name = *names.entry(network.name.clone()).or_insert(network.id);
-        let vni = if network.driver.is_local() {
+        let name_owner = *names.entry(network.name.clone()).or_insert(network.id);
+        let vni_owner = if network.driver.is_local() {
             network.id
         } else {
             *vnis.entry(network.vni).or_insert(network.id)
         };
-        let tag = match sealed_tag(network) {
+        let tag_owner = match sealed_tag(network) {
             Some(tag) => *tags.entry(tag).or_insert(network.id),
             None => network.id,
         };
 
-        if let Some(winner) = [vni, tag, name].into_iter().find(|id| *id != network.id) {
+        if let Some(winner) =
+            [vni_owner, tag_owner, name_owner].into_iter().find(|id| *id != network.id)
+        {
             conflicts.insert(network.id, winner);
         }
     }

@@ -5,9 +5,9 @@
 //!
 //! Requests and gossip updates change the in-memory state immediately, but a change becomes visible
 //! only after it is persisted. Gossip records, the desired kernel state, kernel operations and
-//! responses are all derived from [`Durable`](crate::Durable) state. Only the health and the exits of
-//! containers do not wait for the disk. DNS returns an endpoint's address
-//! only after the data plane reports a path to the endpoint.
+//! responses are all derived from [`Durable`](crate::Durable) state. The exceptions are the health
+//! and the exits of containers, which are published without waiting for the disk. DNS returns an
+//! endpoint's address only after the data plane reports a path to the endpoint.
 
 mod address_space;
 mod record_limits;
@@ -257,6 +257,7 @@ impl Controller {
         mem::take(&mut self.effects)
     }
 
+    /// Updates the in-memory state for `event`, and returns which outputs must be recomputed.
     fn apply_event(&mut self, event: Event) -> Scope {
         match event {
             Event::Request(id, request) => self.request(id, request),
@@ -296,7 +297,8 @@ impl Controller {
         Scope::Everything
     }
 
-    /// Records a new status of the data plane. Most of them affect only DNS.
+    /// Records a new status of the data plane, and returns which outputs must be recomputed. Most
+    /// status changes affect only DNS.
     fn follow_data_plane(&mut self, status: Arc<Status>) -> Scope {
         let before = mem::replace(&mut self.host.data_plane, status);
         self.resync_ports();
@@ -457,17 +459,28 @@ impl Controller {
     /// (twice a second) would be too expensive.
     fn is_due(&self) -> bool {
         let last_pass = self.outputs.last_pass;
+        let is_idle_pass_due =
+            self.now.uptime.saturating_sub(last_pass.uptime) >= MAX_IDLE_INTERVAL;
         last_pass.warming_up
-            || self.cache.has_reach_timeout(self.now.uptime)
-            || self.store.is_lagging(self.now.uptime)
-            || self.probation.is_due(self.now.uptime)
-            || self.requests.is_waiting()
-            || self.has_unused_vips()
+            || is_idle_pass_due
+            || self.has_pending_work()
+            || self.has_expired_timer()
+    }
+
+    /// Returns whether a request, a released address or an unused VIP awaits the next pass.
+    fn has_pending_work(&self) -> bool {
+        self.requests.is_waiting() || self.spaces.has_released() || self.has_unused_vips()
+    }
+
+    /// Returns whether any deadline that a reconcile pass handles has passed.
+    fn has_expired_timer(&self) -> bool {
+        let uptime = self.now.uptime;
+        self.cache.has_reach_timeout(uptime)
+            || self.store.is_lagging(uptime)
+            || self.probation.is_due(uptime)
             || self.state().endpoints.stopping.values().any(|until| *until < self.now.unix)
             || !self.expired_learning().is_empty()
-            || self.spaces.has_released()
-            || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused)
-            || self.now.uptime.saturating_sub(last_pass.uptime) >= MAX_IDLE_INTERVAL
+            || self.outputs.has_expired_idle_network(uptime, self.config.keep_unused)
     }
 
     /// Updates all outputs from the local state and the cluster's records.
@@ -505,11 +518,12 @@ impl Controller {
             self.emit_outputs();
 
             let ports_cleared = self.answer_port_changes();
-            if !self.acknowledge()
-                && !self.cache.is_stale()
-                && !self.spaces.has_released()
-                && !ports_cleared
-            {
+            let has_new_acks = self.acknowledge();
+            let needs_another_round = ports_cleared
+                || has_new_acks
+                || self.cache.is_stale()
+                || self.spaces.has_released();
+            if !needs_another_round {
                 break;
             }
         }
@@ -517,8 +531,9 @@ impl Controller {
         self.emit_dns();
         self.resync_ports();
         self.start_kernel_work();
-        // A response is held until all earlier changes are on disk. The last round may have queued
-        // a response after its own write, and no other event would trigger that write.
+        // Write once more, because a response is held until all earlier changes are on disk. The
+        // last round may have queued a response after its own write, and no other event would start
+        // the next write.
         self.write();
         // Publish the snapshot first, because a client may query the state as soon as it has its
         // response.

@@ -57,7 +57,8 @@ pub enum Reach {
 }
 
 impl Reach {
-    /// Returns whether the peer's backends have their own states. Otherwise they are unreachable.
+    /// Returns whether the peer counts as up, so that the health that it reports for its backends
+    /// applies. Otherwise all its backends count as unreachable.
     pub fn is_up(self) -> bool {
         matches!(self, Self::Works | Self::PathFailed)
     }
@@ -67,7 +68,8 @@ impl Reach {
         matches!(self, Self::Lost { .. })
     }
 
-    /// Returns the state that follows this one, apart from any outage of a stopped agent.
+    /// Returns the state that follows this one. The transition to
+    /// [`AgentStopped`](Self::AgentStopped) is left to the caller.
     fn next(self, agent: AgentLiveness, path: Option<PathState>, now: Duration) -> Self {
         if agent != AgentLiveness::Unreachable {
             return if path == Some(PathState::Failed) { Self::PathFailed } else { Self::Works };
@@ -153,6 +155,7 @@ impl Reachability {
         impaired
     }
 
+    /// Returns the state of `node` at the last update.
     fn previous(&self, impaired: &Impaired, node: NodeId) -> Reach {
         if self.known.contains(&node) {
             impaired.get(&node).copied().unwrap_or_default()
@@ -161,6 +164,8 @@ impl Reachability {
         }
     }
 
+    /// Returns the next state of the tunnel to `node`. Unlike VXLAN, the tunnel needs a running
+    /// agent, so a peer whose agent stays stopped becomes [`Reach::AgentStopped`].
     fn next_encrypted(
         &self,
         view: &ClusterView,
@@ -168,6 +173,7 @@ impl Reachability {
         node: NodeId,
         now: Duration,
     ) -> Reach {
+        // After a restart, resume from the stored failovers.
         let previous = match self.previous(&self.encrypted, node) {
             Reach::Unseen if failovers.contains(&tunnel_id(node)) => Reach::AgentStopped,
             Reach::Unseen if failovers.contains(&node) => Reach::Unreachable,
@@ -202,8 +208,9 @@ impl Reachability {
     }
 }
 
-/// Returns the ID under which a failover from the tunnel of `node` is stored. The node's own ID would
-/// make a restarted agent of any release leave its backends on plain networks too.
+/// Returns the ID under which a failover from the tunnel of `node` is stored. If the node's own ID
+/// were stored, a restarted agent of any release would also stop using that node's backends on
+/// unencrypted networks.
 pub(crate) fn tunnel_id(node: NodeId) -> NodeId {
     let digest = node.digest(b"weft lost tunnel");
     NodeId::from(*digest.first_chunk::<16>().expect("SHA-256 has 32 bytes"))

@@ -112,7 +112,8 @@ pub enum Request {
     /// Publishes the names of this host's projects.
     #[doc(hidden)]
     SetProjectList(weft_zone::ProjectList),
-    /// Makes the floating address claims of local endpoints match their interfaces.
+    /// Corrects the floating address claims of local endpoints to match the addresses on their
+    /// interfaces.
     CorrectFloating(Vec<FloatingReading>),
     Detach {
         endpoint: String,
@@ -131,7 +132,8 @@ pub enum Request {
     /// Records a state of the container of an endpoint. The response does not wait for the disk.
     #[doc(hidden)]
     Mark(EndpointId, Mark),
-    /// Returns the endpoints whose ready containers can succeed this drained host's in the Docker API.
+    /// Returns the endpoints on other hosts whose containers may replace this drained host's
+    /// containers in the Docker API.
     #[doc(hidden)]
     ListedSuccessors,
     /// Publishes host ports for a container engine's endpoint and marks the endpoint as its
@@ -182,7 +184,8 @@ pub enum Mark {
     Paused(bool),
     /// The container has exited, although its engine keeps the sandbox.
     Exited,
-    /// The container that has taken over in the Docker API, if any. It ends with the host's drain.
+    /// Another container has replaced this one in the Docker API, or with `None` no longer does.
+    /// The withdrawal ends with the host's drain.
     Withdrawal {
         role: String,
         successor: Option<EndpointId>,
@@ -236,8 +239,8 @@ pub struct Description {
 #[doc(hidden)]
 pub struct Requester {
     pub description: Description,
-    /// Whether the engine starts a container that has run before. The pending part of
-    /// its description is then unchanged.
+    /// Whether the container has run before. The details that the engine has not reported yet are
+    /// then the same as in that run.
     pub is_restart: bool,
 }
 
@@ -565,10 +568,11 @@ impl Attach {
     ///
     /// Fails if the label's value is not a valid service name.
     pub fn service(&self) -> Result<Option<Label>, Refusal> {
-        let is_unset = self.service.is_none() && !self.is_from_engine();
-        let Some(text) = self.labels.get(SERVICE_LABEL).filter(|_| is_unset) else {
+        if self.service.is_some() || self.is_from_engine() {
             return Ok(self.service.clone());
-        };
+        }
+
+        let Some(text) = self.labels.get(SERVICE_LABEL) else { return Ok(None) };
         text.parse().map(Some).map_err(|error| {
             Refusal::field("labels", format!("invalid label {SERVICE_LABEL}={text}: {error}"))
         })

@@ -23,6 +23,7 @@ pub fn publication(text: &str) -> Result<Publication, String> {
     unset(protocol).with_ports(port.parse()?, target.parse()?)
 }
 
+/// Parses the `KEY=VALUE,…` form of a published port.
 fn long_publication(text: &str) -> Result<Publication, String> {
     let mut port: Option<PortSpan> = None;
     let mut target = None;
@@ -134,7 +135,7 @@ pub fn probe(text: &str) -> Result<Probe, String> {
         }
         Some(("exec", command)) if !command.trim().is_empty() => {
             let command: Vec<String> = command.split_whitespace().map(String::from).collect();
-            if command.iter().take(1).any(|program| program.contains('/')) {
+            if command.first().is_some_and(|program| program.contains('/')) {
                 Err("expected a program name without a path: each host runs only programs from \
                  its health check directory"
                     .into())

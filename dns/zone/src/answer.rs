@@ -112,6 +112,8 @@ pub fn answer_with_collision(
     (reply(packet, asker, view.as_ref(), ttl, rng), view.and_then(View::into_collision))
 }
 
+/// Decides the reply to `packet`. `view` is `None` if the directory does not know the client's
+/// network yet, in which case a valid query waits.
 fn reply(
     packet: &[u8],
     asker: &Asker,
@@ -255,6 +257,8 @@ impl<'a> Query<'a> {
         Self::parse_sections(message).ok_or(Rejection::Rcode(Rcode::FORMERR))
     }
 
+    /// Parses the question and the EDNS record. Returns `None` unless the message has exactly one
+    /// question, no answer or authority records, at most one OPT record, and no trailing bytes.
     fn parse_sections(message: &'a Message<[u8]>) -> Option<Self> {
         let counts = message.header_counts();
         if (counts.qdcount(), counts.ancount(), counts.nscount()) != (1, 0, 0) {
@@ -262,8 +266,8 @@ impl<'a> Query<'a> {
         }
 
         let question = message.sole_question().ok()?;
-        // The question holds the first name in the packet, so a compression pointer has no valid
-        // target.
+        // Reject a compressed name. The question holds the first name in the packet, so a
+        // compression pointer has no valid target.
         if question.qname().is_compressed() {
             return None;
         }
@@ -277,7 +281,8 @@ impl<'a> Query<'a> {
                 if edns.is_some() || !record.owner().is_root() {
                     return None;
                 }
-                let opt = OptRecord::from_record(record.to_record::<Opt<_>>().ok()??);
+                let Ok(Some(parsed)) = record.to_record::<Opt<_>>() else { return None };
+                let opt = OptRecord::from_record(parsed);
                 edns = Some(Edns {
                     offset,
                     payload: opt.udp_payload_size(),
@@ -287,7 +292,9 @@ impl<'a> Query<'a> {
             }
             offset = additional.pos();
         }
-        (offset == message.as_slice().len()).then_some(Self { message, question, edns })
+
+        let has_trailing_bytes = offset != message.as_slice().len();
+        if has_trailing_bytes { None } else { Some(Self { message, question, edns }) }
     }
 
     fn key(&self) -> Key {
@@ -311,6 +318,7 @@ impl<'a> Query<'a> {
         }
     }
 
+    /// Returns the maximum size in bytes of an answer that the client accepts.
     fn limit(&self, transport: Transport) -> usize {
         match (transport, self.edns) {
             (Transport::Tcp, _) => usize::from(u16::MAX),
@@ -364,7 +372,8 @@ impl ResponseBuilder<'_> {
             return self.negative_reply(&lookup, domain);
         }
 
-        // Only a UDP client can get a larger answer by retrying over TCP.
+        // Set the TC bit only over UDP, where the client can get a larger answer by retrying over
+        // TCP.
         let truncated = pushed.is_err() && transport == Transport::Udp;
         answer.header_mut().set_tc(truncated);
 

@@ -5,15 +5,15 @@
 pub struct Cutoff<R>(Option<R>);
 
 impl<R: Ord> Cutoff<R> {
-    /// Adds a replica, which replaces all those of a worse rank. One of weight 0 takes no
-    /// connections, so it replaces none.
+    /// Adds a replica, which excludes all replicas of a worse rank. A replica of weight 0 takes no
+    /// connections, so it excludes none.
     pub fn add(&mut self, rank: R, weight: u16) {
         if weight > 0 && self.admits(&rank) {
             self.0 = Some(rank);
         }
     }
 
-    /// Returns whether no replica replaces those of `rank`.
+    /// Returns whether replicas of `rank` are in use, because no better one has been added.
     pub fn admits(&self, rank: &R) -> bool {
         self.0.as_ref().is_none_or(|best| rank <= best)
     }

@@ -30,7 +30,8 @@ pub struct Directory {
     pub host: Vec<IpAddr>,
     /// Names that recently belonged to containers. Queries for these names are never forwarded.
     pub former: FormerNames,
-    /// The short names that never lead a client to another project.
+    /// The short names that belong to each local project. A client's query for one of its project's
+    /// names never resolves to another project's container.
     #[doc(hidden)]
     pub owned: Arc<OwnedNames>,
     domain: DnsName,

@@ -26,6 +26,8 @@ impl FormerNames {
         self.0
     }
 
+    /// Reserves `keys`, except for short ids, until the Unix time `until`. Evicts the oldest names
+    /// if the network has too many.
     pub(crate) fn add<'a>(
         &mut self,
         network: NetworkId,

@@ -40,10 +40,9 @@ impl NameHistory {
                 continue;
             }
 
-            let gone = before
-                .keys()
-                .filter(|key| names.is_none_or(|names| names.entries(key).next().is_none()));
-            let gone: Vec<&str> = gone.collect();
+            let still_exists =
+                |key: &str| names.is_some_and(|names| names.entries(key).next().is_some());
+            let gone: Vec<&str> = before.keys().filter(|key| !still_exists(key)).collect();
             has_removals |= !gone.is_empty();
             self.former.add(id, gone.into_iter(), now + DAY);
         }

@@ -151,7 +151,8 @@ impl NetworkNames {
         Self { metrics, ..self }
     }
 
-    /// Chooses among the addresses of one answer, if any of them is impaired.
+    /// Removes all but the best-ranked addresses from an answer, if any of its addresses is
+    /// impaired.
     ///
     /// A service's backends have passed the same [`Cutoff`] already, so they all stay.
     pub(crate) fn retain_best(&self, ips: &mut Vec<IpAddr>) {
@@ -233,8 +234,8 @@ impl NetworkNames {
             || below(key, self.name.as_str()).is_some_and(|rest| rest.is_empty() || is_parent(rest))
     }
 
-    /// Returns the name for the PTR record of `ip`: its entry's first name, or if that is shared, the
-    /// last one that is not.
+    /// Returns the name for the PTR record of `ip`. That is the first name of its entry, unless
+    /// another container shares that name. The last unshared name is then used, if there is one.
     pub(crate) fn canonical(&self, ip: IpAddr) -> Option<&DnsName> {
         let at = self.pointers.binary_search_by_key(&ip, |(ip, _)| *ip).ok()?;
         let (_, entry) = self.pointers[at];
@@ -331,13 +332,15 @@ impl Entry {
         entry
     }
 
-    /// Returns whether the entry of a [replica](Self::replica) is certainly current for `node`.
+    /// Returns whether the last name of this [replica](Self::replica) is exactly
+    /// `<name>-on-<node>`, so that the entry can be reused. The result is `false` if that name had
+    /// to be shortened.
     #[doc(hidden)]
     pub fn is_named_after(&self, node: Option<&Label>) -> bool {
-        let node_in_name = || {
-            self.names.last()?.as_str().strip_prefix(self.names[0].as_str())?.strip_prefix("-on-")
-        };
-        node.is_some_and(|node| node_in_name() == Some(node.as_str()))
+        let Some(node) = node else { return false };
+        let [name, .., last] = self.names.as_slice() else { return false };
+        let Some(suffix) = last.as_str().strip_prefix(name.as_str()) else { return false };
+        suffix.strip_prefix("-on-") == Some(node.as_str())
     }
 
     /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and

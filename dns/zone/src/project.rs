@@ -33,6 +33,8 @@ pub(crate) enum Distance {
 }
 
 impl Distance {
+    /// Returns the distance between two projects. A client that is not a Nomad job counts as part
+    /// of the default namespace.
     pub(crate) fn between(client: Option<&str>, entry: Option<&str>) -> Self {
         let client_namespace =
             client.and_then(job).map_or(DEFAULT_NAMESPACE, |(namespace, _)| namespace);

@@ -83,10 +83,15 @@ fn ipv6(digits: &[&str]) -> (IpNet, usize) {
     let nibbles: Vec<u128> = digits
         .iter()
         .take(32)
-        .map_while(|text| u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 1))
+        .take_while(|text| text.len() == 1)
+        .map_while(|text| u128::from_str_radix(text, 16).ok())
         .collect();
 
-    let value = (0..).zip(&nibbles).fold(0, |value, (at, nibble)| value | nibble << (124 - 4 * at));
+    // The first nibble is the most significant one.
+    let mut value = 0_u128;
+    for (position, nibble) in nibbles.iter().enumerate() {
+        value |= nibble << (124 - 4 * position);
+    }
     let bits = u8::try_from(nibbles.len() * 4).expect("an IPv6 address has at most 32 nibbles");
     (
         Ipv6Net::new(value.into(), bits).expect("an IPv6 prefix has at most 128 bits").into(),

@@ -185,6 +185,8 @@ impl<'a> View<'a> {
         self.directory.domain()
     }
 
+    /// Looks up `name` for any query type except SRV. Returns [`Lookup::Pending`] if the answer may
+    /// change once the client's own names or the peers' records have arrived.
     pub(crate) fn find(&self, name: &Key, rng: &mut impl Rng) -> Lookup {
         if name.as_str() == METRICS_KEY
             && let Some(listener) = self.names().find_map(|network| network.metrics)
@@ -219,8 +221,9 @@ impl<'a> View<'a> {
     /// Returns the target of `name` if it is one of the client's link aliases.
     fn linked(&self, name: &Key) -> Option<Key> {
         let links = self.links.filter(|links| !links.is_empty())?;
-        let name = links.get(&name.as_str().parse::<Label>().ok()?)?;
-        Some(Key::of([name.as_str()].into_iter()))
+        let alias: Label = name.as_str().parse().ok()?;
+        let target = links.get(&alias)?;
+        Some(Key::of([target.as_str()].into_iter()))
     }
 
     /// Returns the host's addresses, or no records if the client has only internal networks.
@@ -256,24 +259,41 @@ impl<'a> View<'a> {
 
         // The network in `<name>.<network>` or `tasks.<name>.<network>`.
         let network = self.names().find(|network| {
-            below(text, network.name().as_str())
-                .is_some_and(|rest| !rest.is_empty() && (labels == 2 || rest.ends_with(".tasks")))
+            let Some(rest) = below(text, network.name().as_str()) else { return false };
+            let has_container_form = labels == 2 || rest.ends_with(".tasks");
+            !rest.is_empty() && has_container_form
         });
         let zone = if network.is_some() { 1 } else { labels };
         if let Some(lookup) = self.look_up(self.source(text, Search::WithEngine), text, zone, rng) {
             return lookup;
         }
 
-        // No entry has the name. Deny it if it belongs to the cluster, and otherwise forward it.
+        self.without_entry(text, network, zone)
+    }
+
+    /// Decides the answer for a name outside the cluster domain that no entry has. It is denied if it
+    /// belongs to the cluster, and otherwise forwarded. `network` is the network that the name ends in.
+    fn without_entry(&self, key: &str, network: Option<&NetworkNames>, zone: usize) -> Lookup {
+        if self.exists_without_port(key) {
+            return Lookup::Empty { zone };
+        }
+
+        let is_former = self.is_former_name(key);
+        let may_be_cluster_name = network.is_some() || is_former;
+        if may_be_cluster_name && self.exists(key) {
+            return Lookup::Empty { zone };
+        }
+        if is_former {
+            return Lookup::Missing { zone, former: true };
+        }
+        if self.is_starting_in_other_project(key) {
+            return Lookup::Pending;
+        }
+
         match network {
-            _ if self.exists_without_port(text) => Lookup::Empty { zone },
-            Some(_) if self.exists(text) => Lookup::Empty { zone },
-            None if self.is_former_name(text) && self.exists(text) => Lookup::Empty { zone },
-            _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
-            _ if self.is_starting_in_other_project(text) => Lookup::Pending,
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
-            None if is_single(text) => Lookup::External(Scope::Single),
+            None if is_single(key) => Lookup::External(Scope::Single),
             None => Lookup::External(Scope::Public),
         }
     }
@@ -310,7 +330,8 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Returns the addresses that `source` has for `key`, in random order.
+    /// Returns the answer that `source` has for `key`, with its addresses in random order. Returns
+    /// `None` if there is no source, because no attached network has the name.
     fn look_up(
         &self,
         source: Option<Source<'a>>,

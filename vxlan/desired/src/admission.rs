@@ -1,4 +1,4 @@
-//! The addresses that DNS answers open under domain policies.
+//! The addresses that a container may connect to because DNS returned them under a domain policy.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -12,7 +12,7 @@ pub struct Admission {
     pub address: IpAddr,
     pub name: String,
     pub policy: Label,
-    /// Whether the answer is an earlier one. It then does not count as a use of the address.
+    /// Whether this repeats an earlier answer. A replay does not count as a use of the address.
     pub is_replay: bool,
 }
 
@@ -23,13 +23,15 @@ pub const MAX_ADMITTED: usize = 4096;
 /// Selects the entries to evict from a table of answers, so that `keep` remain. Each entry has a key,
 /// a name and the time of its last use.
 ///
-/// The most recent entries stay, because their clients may be about to connect. The others are shared
-/// evenly between the names, so a name with rotating addresses cannot displace a stable one.
+/// Half of the space goes to the most recent entries, because their clients may be about to
+/// connect. The rest is shared evenly between the names, so a name with rotating addresses cannot
+/// displace a stable one.
 #[doc(hidden)]
 pub fn surplus<K, N: Ord, T: Ord>(mut entries: Vec<(K, N, T)>, keep: usize) -> Vec<K> {
     entries.sort_by(|(_, _, time), (_, _, other_time)| other_time.cmp(time));
 
-    // The newest entries rank first. Any other ranks by its position among those of its name.
+    // The most recent entries get rank 0. Any other entry gets rank N if it is the Nth newest of
+    // its name.
     let mut counts: BTreeMap<N, usize> = BTreeMap::new();
     let mut ranked = Vec::with_capacity(entries.len());
     for (position, (key, name, _)) in entries.into_iter().enumerate() {

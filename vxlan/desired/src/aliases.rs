@@ -38,27 +38,41 @@ impl UplinkPools<'_> {
 
     /// Returns the blocks of `network`.
     pub fn blocks_of(self, network: &OverlayNetwork) -> Vec<AliasBlock> {
+        let Some(uplink) = &network.uplink else { return Vec::new() };
+        if network.internal {
+            return Vec::new();
+        }
+
         let subnets: Vec<_> = network.subnets().collect();
-        let uplink = network.uplink.as_ref().filter(|_| !network.internal);
-        uplink.map(|uplink| self.blocks(uplink, &subnets)).unwrap_or_default()
+        self.blocks(uplink, &subnets)
     }
 
     /// Returns the blocks of the network with `uplink` and `subnets`. A family has none if its
     /// range is exhausted, or if the block would overlap a subnet.
     pub fn blocks(self, uplink: &Uplink, subnets: &[IpNet]) -> Vec<AliasBlock> {
-        let block = |via: IpAddr| {
-            let (range, links) = self.of_family(via.is_ipv4())?;
-            let slot = bits(via).checked_sub(bits(links.network()))? / 2;
-            let size = block_bits(range);
-            let offset = (slot < Self::capacity(range).into()).then(|| slot << size)?;
-            let first = with_bits(via, bits(range.network()) + offset);
-            let net = IpNet::new(first, range.max_prefix_len() - size).ok()?;
-            let overlaps = |subnet: &IpNet| subnet.contains(&net) || net.contains(subnet);
-            (!subnets.iter().any(overlaps)).then_some(AliasBlock { net, via })
+        let is_usable = |block: &AliasBlock| {
+            !subnets.iter().any(|subnet| subnet.contains(&block.net) || block.net.contains(subnet))
         };
+
         let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
         let v6 = uplink.v6.map(|pair| IpAddr::V6(pair.network));
-        v4.into_iter().chain(v6).filter_map(block).collect()
+        v4.into_iter().chain(v6).filter_map(|via| self.block_via(via)).filter(is_usable).collect()
+    }
+
+    /// Returns the block of the uplink whose network end is `via`. The Nth address pair of the link pool
+    /// gets the Nth block of the alias range. Returns `None` if there is no such block.
+    fn block_via(self, via: IpAddr) -> Option<AliasBlock> {
+        let (range, links) = self.of_family(via.is_ipv4())?;
+        let position = bits(via).checked_sub(bits(links.network()))?;
+        let slot = position / 2;
+        if slot >= u128::from(Self::capacity(range)) {
+            return None;
+        }
+
+        let host_bits = block_bits(range);
+        let first = with_bits(via, bits(range.network()) + (slot << host_bits));
+        let net = IpNet::new(first, range.max_prefix_len() - host_bits).ok()?;
+        Some(AliasBlock { net, via })
     }
 
     /// Returns the number of blocks in the alias range `range`.

@@ -1,4 +1,5 @@
-//! The rules of the host's own firewall that drop all of some traffic that weft forwards.
+//! The rules in the host's own firewall that completely block a published port or a network's
+//! egress.
 
 use std::collections::BTreeMap;
 

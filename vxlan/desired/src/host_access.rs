@@ -29,6 +29,7 @@ impl NetworkPolicy {
 
     /// Returns whether the host may connect to any address.
     pub fn admits_host(&self) -> bool {
+        // `HOST_ACCESS` sorts first in the gateway's group, so an open address directly follows it.
         self.allowed
             .range(Self::HOST_ACCESS..)
             .nth(1)
@@ -39,12 +40,15 @@ impl NetworkPolicy {
     pub fn has_policies(&self) -> bool {
         let Self { groups, denied, audited, allowed, allowed_by, egress, verdicts, record, owners } =
             self;
+
+        // The set is sorted by group, so any other group appears at one of its ends.
         let mut ends = allowed.first().into_iter().chain(allowed.last());
-        *record
-            || ends.any(|entry| entry.group != Self::GATEWAY)
-            || [denied, audited, allowed_by].iter().any(|entries| !entries.is_empty())
-            || !(groups.is_empty() && verdicts.is_empty() && owners.is_empty())
-            || *egress != EgressPolicy::default()
+        let allows_endpoints = ends.any(|entry| entry.group != Self::GATEWAY);
+        let has_entries = allows_endpoints
+            || [denied, audited, allowed_by].iter().any(|entries| !entries.is_empty());
+        let has_metadata = !groups.is_empty() || !verdicts.is_empty() || !owners.is_empty();
+
+        *record || has_entries || has_metadata || *egress != EgressPolicy::default()
     }
 }
 

@@ -43,7 +43,8 @@ pub struct PlaneStatus {
     /// The forwarding sysctls that another program has turned off recently.
     pub forwarding_resets: Vec<String>,
     pub aliases: AliasStatus,
-    /// The reason that all VXLAN packets pass the host's IP stack, if any network could bypass it.
+    /// The reason why the tunnel shortcut is off, so that all VXLAN packets pass through the host's
+    /// IP stack. Set only if some network could use the shortcut.
     pub tunnel_shortcut_off: Option<String>,
     /// The peers to which the tunnel shortcut is off, because their path requires a UDP checksum.
     pub checksummed: BTreeSet<weft_model::VtepAddr>,
@@ -63,6 +64,7 @@ pub struct AliasStatus {
     pub is_shared: bool,
     /// A source address of each network's egress, in each family.
     pub sources: Vec<(NetworkId, IpAddr)>,
-    /// The chain of a forward rule that misses containers because they have no alias.
+    /// The firewall chain with a forward rule that fails to match containers, because they have no
+    /// alias.
     pub missed_rule: Option<String>,
 }

@@ -65,7 +65,8 @@ pub struct EgressConnection {
     pub port: Option<PolicyPort>,
 }
 
-/// The size of an entry that covers several ports, starting at a multiple of that size.
+/// An aligned block of ports that one kernel entry covers. Its first port is a multiple of its
+/// size.
 ///
 /// Such an entry has the block's tag in its [`Connection::group`] or [`EgressConnection::class`], and
 /// the first port in its `port`. Any range needs fewer than 200 entries, and none overlap.
@@ -145,7 +146,8 @@ impl EgressPolicy {
         hosts.map(|(prefix, _)| prefix.addr())
     }
 
-    /// Iterates over the ports that domain policies open for `group`, in the order of their names.
+    /// Iterates over the ports that domain policies open for `group`, in the order of the policies'
+    /// names.
     #[doc(hidden)]
     pub fn domain_decisions(
         &self,
@@ -174,7 +176,9 @@ impl PortBlock {
         iter::from_fn(move || {
             let port = next.filter(|port| *port <= last.port)?;
             let fits = |block: &Self| {
-                port.get() % block.size == 0 && last.port.get() - port.get() >= block.size - 1
+                let is_aligned = port.get() % block.size == 0;
+                let ends_in_range = last.port.get() - port.get() >= block.size - 1;
+                is_aligned && ends_in_range
             };
             let block = Self::ALL.into_iter().rfind(fits)?;
             next = port.checked_add(block.size);

@@ -137,21 +137,35 @@ impl fmt::Display for HostPort {
 pub fn port_runs<'a, T: PartialEq>(
     sorted: impl IntoIterator<Item = (&'a HostPort, T)>,
 ) -> Vec<(HostPort, String, T)> {
-    let mut runs: Vec<(HostPort, u16, T)> = Vec::new();
+    let mut runs: Vec<PortRun<T>> = Vec::new();
     for (&at, value) in sorted {
         match runs.last_mut() {
-            Some((first, last, same))
-                if last.checked_add(1).map(|port| HostPort { port, ..*first }) == Some(at)
-                    && *same == value =>
-            {
-                *last = at.port;
-            }
-            _ => runs.push((at, at.port, value)),
+            Some(run) if run.next_port() == Some(at) && run.value == value => run.last = at.port,
+            _ => runs.push(PortRun { first: at, last: at.port, value }),
         }
     }
-    let text =
-        |first, last| if first == last { format!("{first}") } else { format!("{first}-{last}") };
-    runs.into_iter().map(|(first, last, value)| (first, text(first.port, last), value)).collect()
+    runs.into_iter().map(|run| (run.first, run.numbers(), run.value)).collect()
+}
+
+/// Consecutive host ports that have the same value.
+struct PortRun<T> {
+    first: HostPort,
+    last: u16,
+    value: T,
+}
+
+impl<T> PortRun<T> {
+    /// Returns the port that would extend the run.
+    fn next_port(&self) -> Option<HostPort> {
+        let port = self.last.checked_add(1)?;
+        Some(HostPort { port, ..self.first })
+    }
+
+    /// Formats the port numbers as `FIRST[-LAST]`.
+    fn numbers(&self) -> String {
+        let first = self.first.port;
+        if first == self.last { first.to_string() } else { format!("{first}-{}", self.last) }
+    }
 }
 
 /// The error for a host port that another process is using.

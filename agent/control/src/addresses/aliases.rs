@@ -1,4 +1,5 @@
-//! The host's alias range, from which its firewall sees containers and services.
+//! The host's alias range. The host's firewall sees containers and services under NAT addresses
+//! from this range.
 
 use std::{
     collections::BTreeMap,

@@ -91,9 +91,9 @@ impl AddressPlan {
 
     /// Returns the best subnet of the default size. The search starts at the candidate `start`.
     ///
-    /// An overlay network gets a /20 while other networks leave more than half of the first pool,
-    /// and any other network a /24. The subnet is part of the network's ID, so a /20 also needs
-    /// every node to choose one, including those that have stopped.
+    /// An overlay network gets a /20 while more than half of the first pool is free. Any other
+    /// network gets a /24. The subnet is part of the network's ID, so a /20 is chosen only if every
+    /// node, running or stopped, would choose one too.
     pub(crate) fn subnet(
         &self,
         cluster: &Cluster,
@@ -130,7 +130,7 @@ impl AddressPlan {
         IpNet::V4(self.best(candidates)?).try_into().ok()
     }
 
-    /// Returns the first of the candidates that fit best.
+    /// Returns the first of the candidates that fit best, or `None` if all of them are taken.
     fn best(&self, candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {
         let mut best = None;
         let mut best_fit = Fit::Taken;
@@ -154,10 +154,11 @@ impl AddressPlan {
     }
 }
 
-/// Returns the subnet for the new overlay network `name`, if other hosts may create networks at the
-/// same time and all of them derive subnets from names.
+/// Derives the subnet of a new overlay network from its name. Returns `None` if the cluster has
+/// only one node, if a node lacks this feature, or if no subnet is free.
 ///
-/// Different names then rarely get the same subnet, and one name still gets the same everywhere.
+/// Hosts may create networks at the same time. With this rule, different names rarely get the same
+/// subnet, and one name gets the same subnet on every host.
 pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> {
     let has_peers = Carriers::All.nodes(cluster).nth(1).is_some();
     if !has_peers
@@ -191,7 +192,9 @@ impl Carriers {
 }
 
 impl Fit {
-    /// Like [`under`](Self::under), but a LAN of `node` is taken however wide it is.
+    /// Returns the fit of a range that overlaps `route` on `node`. Unlike in
+    /// [`under`](Self::under), the node's LAN counts as taken even if it is as wide as a summary
+    /// route.
     fn on(node: &Node, route: IpNet) -> Self {
         match Self::under(route) {
             Self::Summarised if is_lan(node, route) => Self::Taken,

@@ -73,12 +73,15 @@ pub fn default_mac(
     candidates.find(is_free).expect("there are more MAC addresses than endpoints")
 }
 
-/// Describes `endpoint` for IPAM. `is_partial` omits the details that Docker reports only after
-/// the container has started.
+/// Builds the summary that IPAM stores with the address of `endpoint`: its identity, a digest of
+/// its description, and a digest of the results of the policies' selectors.
+///
+/// `is_partial` omits the details that Docker reports only after the container has started.
 pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Predecessor {
     // Leave out the labels that the agent adds after the attach, because a new container lacks them.
-    let late = if is_partial { "weft." } else { "weft.engine.shared." };
-    let labels: Vec<_> = endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late)).collect();
+    let late_prefix = if is_partial { "weft." } else { "weft.engine.shared." };
+    let labels: Vec<_> =
+        endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late_prefix)).collect();
     let aliases = (!is_partial).then_some(&endpoint.aliases);
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 
@@ -101,8 +104,10 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
     }
 }
 
-/// Returns the addresses that a container may reclaim, the best first. The container is one of
-/// `requesters`, so policies must treat all of them alike.
+/// Returns the addresses that a container may reclaim, the best first.
+///
+/// The caller knows only that the container is one of `requesters`. The result is therefore empty
+/// unless the same policy selectors match all of them.
 pub(crate) fn reclaimable<'a>(
     cluster: &Cluster,
     network: NetworkId,
@@ -111,7 +116,7 @@ pub(crate) fn reclaimable<'a>(
     requesters: &[Requester],
 ) -> Vec<Previous<'a>> {
     let mut addresses = Vec::new();
-    let mut treatments = BTreeSet::new();
+    let mut selector_digests = BTreeSet::new();
     for requester in requesters {
         let pending = Pending::of(&requester.description.labels);
         let new = predecessor(cluster, &requester.endpoint(network), pending.is_some());
@@ -125,10 +130,10 @@ pub(crate) fn reclaimable<'a>(
         addresses.extend(previous.filter(|address| {
             address.predecessor.selectors == new.selectors || is_unchanged(address.predecessor)
         }));
-        treatments.insert(new.selectors);
+        selector_digests.insert(new.selectors);
     }
 
-    if treatments.len() == 1 { addresses } else { Vec::new() }
+    if selector_digests.len() == 1 { addresses } else { Vec::new() }
 }
 
 /// Returns the container's name. If that is not a valid or unique DNS label, the endpoint is named
@@ -136,19 +141,29 @@ pub(crate) fn reclaimable<'a>(
 fn name(endpoint: &Endpoint) -> &str {
     let name = endpoint.name.as_str();
     let is_id = name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    endpoint.aliases.first().filter(|_| is_id).map_or(name, |alias| alias.as_str())
+    match endpoint.aliases.first() {
+        Some(alias) if is_id => alias.as_str(),
+        _ => name,
+    }
 }
 
-/// Returns the identity that outlasts the container's name. Nomad passes no index to CNI plugins,
-/// so the allocations of a group share one identity.
+/// Returns the identity of a Compose replica or a Nomad allocation, which survives a change of the
+/// container's name. Returns `None` for other containers.
+///
+/// Nomad passes no index to CNI plugins, so the allocations of a group share one identity.
 fn replica(endpoint: &Endpoint) -> Option<String> {
     let project = endpoint.project()?;
     let labels = &endpoint.labels;
     if labels.contains_key(NOMAD_JOB) {
         return Some(format!("{project}/{}", endpoint.service.as_ref()?));
     }
-    let number = labels.get(COMPOSE_NUMBER).filter(|_| !endpoint.is_one_off())?;
-    Some(format!("{project}/{}/{number}", labels.get(COMPOSE_SERVICE)?))
+    if endpoint.is_one_off() {
+        return None;
+    }
+
+    let number = labels.get(COMPOSE_NUMBER)?;
+    let service = labels.get(COMPOSE_SERVICE)?;
+    Some(format!("{project}/{service}/{number}"))
 }
 
 fn digest(network: NetworkId, value: &impl Serialize) -> u64 {

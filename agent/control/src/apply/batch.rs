@@ -20,9 +20,9 @@ pub struct Batch {
 impl Batch {
     /// Returns the batch that `changes` start with, or `None` if the first is not about a policy.
     ///
-    /// Peers may receive the policies of a batch in any order, so a batch has only one action: no
-    /// deny overtakes the allows before it. Its size fits in the room that the record limits
-    /// leave for unpublished records.
+    /// All policies in a batch have the same action. Peers may receive them in any order, so a deny
+    /// could otherwise take effect before the allows that precede it. A batch is also limited to
+    /// `MAX_RECORD_BYTES`, which fits in the space that is reserved for unpublished records.
     pub fn first_of(changes: &[Change]) -> Option<Self> {
         let fitting = changes.iter().scan(0, |bytes, change| {
             *bytes += json_bytes(change);

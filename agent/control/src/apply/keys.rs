@@ -30,6 +30,7 @@ pub fn of_network(network: &Network) -> Keys {
     of_definition(&network).unless_default("docker", docker)
 }
 
+/// Returns the keys of a network's definition, which is fixed when the network is created.
 pub(super) fn of_definition(network: &Network) -> Keys {
     let NetworkOptions { mtu, multicast, isolated, transient, macvlan } = &network.options;
     let pools = || network.pools.iter();
@@ -85,6 +86,7 @@ pub fn of_service(service: &ServiceEntry) -> Keys {
     service.check.iter().fold(keys, with_check).labels(&service.labels)
 }
 
+/// Appends the keys of a health check, except those that have the probe's default value.
 fn with_check(mut keys: Keys, check: &Check) -> Keys {
     let Check { probe, interval, timeout, rise, fall, slow_start } = check;
     let default = Check::new(probe.clone());

@@ -248,22 +248,24 @@ impl<'a> Planner<'a> {
         Ok(created)
     }
 
-    /// Adds an existing network to Docker. Only `docker = false` undoes that, because a file
-    /// without the key may rely on `weft docker network create`.
+    /// Plans a change of the network's Docker mode. The mode is raised if the file requests a
+    /// higher one. It is cleared only for an explicit `docker = false`, because a file without the
+    /// key may rely on `weft docker network create`.
     fn docker(&mut self, entry: &NetworkEntry, network: &Network) {
         let mode = DockerMode::of(&entry.request.labels);
         let mode = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        let is_due = match mode {
+        let must_change = match mode {
             Some(_) => mode > DockerMode::of(&network.labels),
             None => entry.place.keys.contains_key("docker") && DockerMode::is_full(network),
         };
-        if is_due {
+        if must_change {
             let change = Change::SetDockerMode { network: network.name.clone(), mode };
             let step = Step::new(&network.name, Some(entry.place.line), change);
             self.steps.push((Phase::Networks, step.changing(vec!["docker"])));
         }
     }
 
+    /// Plans an update of the network's settings, if they differ from those in the file.
     fn settings(&mut self, entry: &NetworkEntry, existing: Option<&Existing>) {
         let from = existing.map(|existing| existing.settings.clone()).unwrap_or_default();
         // Several files can declare services on one network. Only its owner resets omitted keys.
@@ -313,7 +315,8 @@ impl<'a> Planner<'a> {
         };
 
         let is_adopted = self.options.adopt && owner_of(&from).is_none();
-        if let Some(owner) = owner_of(&from).or_else(|| is_adopted.then(|| self.manifest.owner())) {
+        let owner = if is_adopted { Some(self.manifest.owner()) } else { owner_of(&from) };
+        if let Some(owner) = owner {
             to.labels.insert(OWNER_LABEL.to_owned(), owner.to_owned());
         }
         if has_vips(&from.vip, &to.vip) {
@@ -333,9 +336,9 @@ impl<'a> Planner<'a> {
             port.is_restricted()
                 && to.published.iter().any(|new| new.listens_like(port) && !new.is_restricted())
         };
-        let from = self.release_ports(network, line, from, loses_ranges);
-        if is_adopted || of_service(&to) != of_service(&from) {
-            let step = Step::update_service(network, line, &from, to);
+        let after_release = self.release_ports(network, line, from, loses_ranges);
+        if is_adopted || of_service(&to) != of_service(&after_release) {
+            let step = Step::update_service(network, line, &after_release, to);
             self.steps.push((Phase::Services, step.changing(keys)));
         }
     }
@@ -379,10 +382,12 @@ impl<'a> Planner<'a> {
         let (adopted, others): (Vec<_>, Vec<_>) =
             copies.partition(|name| adopt && Policy::owner(name).is_none());
 
-        // A named owner gets its own copy of a policy that another file could prune.
-        let suffices = |name: &&Label| {
-            let is_shared = self.manifest.owner.is_none() && adopted.is_empty();
-            is_shared || Policy::owner(name).is_none_or(|other| other == owner)
+        // An equal policy that belongs to another file disappears when that file is pruned. Rely on
+        // it only if this file names no owner and does not adopt the policy.
+        let accepts_any_owner = self.manifest.owner.is_none() && adopted.is_empty();
+        let suffices = |name: &&Label| match Policy::owner(name) {
+            Some(other) => other == owner || accepts_any_owner,
+            None => true,
         };
 
         let phase = if policy.action == PolicyAction::Allow { Phase::Allow } else { Phase::Deny };
@@ -397,8 +402,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Reports the VIPs that the file assigns twice. The agent's dry run would miss those that
-    /// another host has to delegate first.
+    /// Reports each VIP that the file assigns to two services. The agent's dry run does not detect
+    /// a duplicate if another host must delegate the address first.
     fn check_vips(&mut self, entry: &NetworkEntry) {
         let mut holders = BTreeMap::new();
         for (place, service) in &entry.services {
@@ -437,7 +442,9 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Removes or lists the objects on a network that the file does not declare.
+    /// Handles the services and policies on `existing` that the file does not declare: each is
+    /// either removed or listed as undeclared. With `--prune`, also removes the network itself if
+    /// the file owns it and no longer declares it.
     fn prune(&mut self, existing: &Existing) {
         let name = &existing.network.name;
         let entry = self.index.entries.get(name.as_str()).copied();
@@ -451,25 +458,26 @@ impl<'a> Planner<'a> {
             return;
         }
 
-        let mut kept: Vec<_> =
+        let mut obstacles: Vec<_> =
             kept.iter().map(|object| format!("{} {}", object.kind, object.name)).collect();
         if existing.endpoints > 0 {
-            kept.push("attached containers".to_owned());
+            obstacles.push("attached containers".to_owned());
         }
-        if kept.is_empty() {
+        if obstacles.is_empty() {
             let change = Change::RemoveNetwork { network: name.clone() };
             self.steps.push((Phase::RemoveNetworks, Step::new(name, None, change)));
         } else {
             let message = format!(
                 "cannot prune network {name}: it still has {}; remove them, or keep \
                  [network.{name}] in the file",
-                kept.join(", ")
+                obstacles.join(", ")
             );
             self.problems.push(Problem { line: None, message });
         }
     }
 
-    /// Returns the undeclared services that stay.
+    /// Plans the removal of the undeclared services that `--prune` covers, and returns the other
+    /// undeclared services.
     fn prune_services(
         &mut self,
         existing: &Existing,
@@ -507,7 +515,8 @@ impl<'a> Planner<'a> {
         kept
     }
 
-    /// Returns the undeclared policies that stay.
+    /// Plans the removal of the undeclared policies that `--prune` covers or that the file ends,
+    /// and returns the other undeclared policies.
     fn prune_policies(
         &mut self,
         existing: &Existing,
@@ -557,6 +566,7 @@ impl<'a> Planner<'a> {
         self.index.declared.contains(&(service.network.as_str(), &service.name))
     }
 
+    /// Returns whether the plan neither declares nor prunes the existing `service`.
     fn is_left_alone(&self, service: &ServiceEntry) -> bool {
         let is_in_file = self.index.entries.contains_key(service.network.as_str());
         let is_pruned = self.options.prune && self.may_remove(owner_of(service), is_in_file);
@@ -631,9 +641,8 @@ fn with_omitted_keys(given: &CreateNetwork, place: &Place, network: &Network) ->
 
     let has_v6_subnet = given.subnets.iter().any(|subnet| subnet.family() == Family::V6);
     for pool in &network.pools {
-        let is_automatic = given.subnets.is_empty()
-            || pool.subnet.family() == Family::V6 && given.ipv6 && !has_v6_subnet;
-        if is_automatic {
+        let is_automatic_v6 = pool.subnet.family() == Family::V6 && given.ipv6 && !has_v6_subnet;
+        if given.subnets.is_empty() || is_automatic_v6 {
             request.subnets.push(pool.subnet);
         }
     }

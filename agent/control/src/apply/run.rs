@@ -62,7 +62,8 @@ impl Run {
         }
     }
 
-    /// Plans again from `current`, which omits the steps that a concurrent run has made.
+    /// Plans again from `current` and returns the next action. The new plan omits the steps that
+    /// this run or a concurrent one has already executed.
     ///
     /// # Errors
     ///
@@ -76,8 +77,8 @@ impl Run {
         }
 
         let is_stuck = self.retries > MAX_RETRIES;
-        if let Some((step, may_pass)) = self.failed.take()
-            && (is_stuck || !may_pass)
+        if let Some((step, is_retryable)) = self.failed.take()
+            && (is_stuck || !is_retryable)
             && plan.steps.iter().any(|other| other.is_like(&step))
         {
             return Err(Failure::Refused(Box::new(step)));
@@ -103,9 +104,10 @@ impl Run {
         self.done.push(step);
     }
 
-    /// Records that `step` failed. `may_pass` is whether a concurrent change can cause the error.
-    pub fn failed(&mut self, step: Step, may_pass: bool) {
-        self.failed = Some((step, may_pass));
+    /// Records that `step` failed. `is_retryable` means that a concurrent change may have caused
+    /// the error.
+    pub fn failed(&mut self, step: Step, is_retryable: bool) {
+        self.failed = Some((step, is_retryable));
     }
 
     /// Returns the steps that the agent has accepted.

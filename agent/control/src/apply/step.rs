@@ -114,7 +114,7 @@ impl Step {
         from: &ServiceEntry,
         to: ServiceEntry,
     ) -> Self {
-        // The API cannot unset this field, so set it to its default instead.
+        // The API cannot unset `reset_after`. If `to` omits it, set it to its default instead.
         let default = from.reset_after.map(|_| RESET_AFTER.as_secs() as u32);
         let Extended { base: to, mut more } = to;
         let service = to.name.clone();

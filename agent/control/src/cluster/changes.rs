@@ -28,17 +28,22 @@ impl<'a> Changes<'a> {
         Self { members, affects_all }
     }
 
-    /// Returns whether any input of the state of `network` has changed. Drain acks are no input.
+    /// Returns whether the state of `network` must be derived again. Changed drain acks are
+    /// ignored.
     pub(super) fn affect(&self, network: NetworkId) -> bool {
-        self.affects_all
-            || !(self.keep(network, |member| &member.endpoints)
-                && self.keep(network, |member| &member.loans)
-                && self.keep(network, |member| &member.holds)
-                && self.keep(network, |member| &member.wants)
-                && self.keep(network, |member| &member.services)
-                && self.keep(network, |member| &member.conditions)
-                && self.keep(network, |member| &member.listings)
-                && self.keep(network, |member| &member.policies))
+        if self.affects_all {
+            return true;
+        }
+
+        let has_same_records = self.keep(network, |member| &member.endpoints)
+            && self.keep(network, |member| &member.loans)
+            && self.keep(network, |member| &member.holds)
+            && self.keep(network, |member| &member.wants)
+            && self.keep(network, |member| &member.services)
+            && self.keep(network, |member| &member.conditions)
+            && self.keep(network, |member| &member.listings)
+            && self.keep(network, |member| &member.policies);
+        !has_same_records
     }
 
     /// Returns whether every node has the same `records` for `network` in both views.

@@ -5,8 +5,8 @@ use weft_model::{DockerMode, Network, NetworkId, reserved::host_access};
 use super::Cluster;
 
 impl Cluster {
-    /// Returns `network` with the labels that have the effect of its Docker setting, and without
-    /// the reserved one.
+    /// Returns a copy of `network` in which labels express its Docker setting. The reserved label
+    /// for host access is removed.
     #[doc(hidden)]
     pub fn with_docker_labels(&self, network: &Network) -> Network {
         let mut network = network.clone();
@@ -27,8 +27,8 @@ impl Cluster {
 
     /// Returns whether every agent creates `network` in Docker.
     ///
-    /// The setting gives a transient network only the gateway. Compose would refuse a Docker
-    /// network that lacks its labels.
+    /// For a transient network, the Docker setting only enables the gateway. Compose creates such a
+    /// network itself, and would refuse an existing one that lacks Compose's labels.
     #[doc(hidden)]
     pub fn is_synced_to_docker(&self, network: &Network) -> bool {
         DockerMode::of(&network.labels).is_some()

@@ -6,13 +6,14 @@ use weft_model::{EndpointId, ListingPart, NetworkId, NodeId, Pending, Prefer};
 
 use super::{BackendState, Cluster, Placed, RunState, Tier};
 
-/// The state that an endpoint's drain and services give its containers.
+/// The state of an endpoint's containers, as derived from its drain and from the services that it
+/// backs.
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Standing {
     /// The least usable state that any of its services gives the endpoint, ignoring its tier.
     pub state: RunState,
-    /// The tier apart from a pause, which each container has in its listing.
+    /// The endpoint's tier. It ignores pauses, which each container reports in its own listing.
     pub tier: Tier,
     /// Whether no service needs the endpoint. A Traefik service may still need it.
     pub is_spare: bool,
@@ -35,8 +36,8 @@ impl Cluster {
         ready.map(|(placed, _, parts)| (placed, parts))
     }
 
-    /// Returns the containers of `network` on hosts that are up, each with the parts of its listing that have
-    /// arrived.
+    /// Returns the containers of `network` whose host is up and whose identity is complete. Each
+    /// comes with its standing and the parts of its listing that have arrived.
     #[doc(hidden)]
     pub fn listed_containers(
         &self,
@@ -66,6 +67,7 @@ impl Cluster {
         };
 
         match (tier, in_services) {
+            // A draining endpoint without a tier receives no connections at all.
             (None, _) => Standing { state: RunState::Stopped, tier: Tier::Regular, is_spare: true },
             (Some(tier), Some(standing)) => Standing { tier, ..*standing },
             (Some(tier), None) => {

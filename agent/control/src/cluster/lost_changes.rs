@@ -40,6 +40,7 @@ impl Cluster {
     }
 }
 
+/// Returns the lost changes to `record`. `object` formats the record's name for the user.
 fn describe<T: Definition>(
     record: &Revised<T>,
     object: impl Fn(&Label) -> String,

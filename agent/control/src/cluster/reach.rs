@@ -1,4 +1,4 @@
-//! This host's reach to the peers of each network.
+//! Reports which peers this host can reach in each network.
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,8 @@ impl Cluster {
             .values()
             .flat_map(|part| &part.impaired)
             .filter(|(node, reach)| {
-                **reach == Reach::AgentStopped || reach.is_in_grace() && self.is_alive(**node)
+                let is_alive_in_grace = reach.is_in_grace() && self.is_alive(**node);
+                **reach == Reach::AgentStopped || is_alive_in_grace
             })
             .map(|(node, _)| tunnel_id(*node))
     }

@@ -1,8 +1,9 @@
 //! Decides which tombstones an absent member may still need.
 //!
-//! A member can return after any time with the records that it had when its agent stopped. An old
-//! definition would revive a removed object. An old tombstone would remove a network that was
-//! created again with the same ID, which no node does while it knows the tombstone.
+//! A member can return at any time, with the records that it had when its agent stopped. Its old
+//! definition would revive a removed object. Its old tombstone would remove a network that was
+//! created again with the same ID. Keeping the tombstone prevents both, because no node reuses the
+//! ID of a network that it knows to be removed.
 //!
 //! A tombstone is therefore *retained* while a member that may have seen the object is absent, whether
 //! or not the member has seen the removal. An object that was created after the member left needs
@@ -58,9 +59,14 @@ impl Absence {
         if is_running || self.back_since.is_some() {
             self.last_seen = now;
         }
-        self.back_since = is_running.then(|| self.back_since.unwrap_or(now));
+        if !is_running {
+            self.back_since = None;
+        } else if self.back_since.is_none() {
+            self.back_since = Some(now);
+        }
     }
 
+    /// Returns whether the member has been back for long enough to have received every record.
     fn has_ended(&self, now: u64) -> bool {
         self.back_since.is_some_and(|since| since + CONVERGENCE_SECONDS <= now)
     }
@@ -81,7 +87,7 @@ struct Objects {
 struct Created(u64);
 
 impl Created {
-    /// Converts the Unix time at which the object was `written`.
+    /// Converts `written`, the Unix time at which the object was written, to this agent's uptime.
     fn at(written: u64, now: Now) -> Self {
         let age = now.unix.saturating_sub(written);
         Self(now.uptime.as_secs().saturating_sub(age))
@@ -120,7 +126,8 @@ impl Absences {
         self.absent.retain(|id, absence| !absence.has_ended(now) && !cluster.is_node_removed(*id));
     }
 
-    /// Returns the absent members to persist, given those that are `stored` already.
+    /// Returns the absent members to persist: those that are `stored` already, and those that have
+    /// been away for long or since before this agent started.
     pub(super) fn lasting(&self, stored: &BTreeSet<NodeId>, now: Now) -> BTreeSet<NodeId> {
         let lasts = |absence: &Absence| {
             let is_long = absence.since + PERSIST_AFTER_SECONDS <= now.uptime.as_secs();
@@ -168,7 +175,8 @@ impl Absences {
     }
 }
 
-/// Makes `times` list exactly the `records`. Known objects keep their creation time.
+/// Replaces `times` with the creation time of each of `records`. An object that is already in
+/// `times` keeps its time.
 fn observe<'a, T: 'a>(
     times: &mut BTreeMap<Label, Created>,
     records: impl Iterator<Item = &'a Revised<T>>,

@@ -37,7 +37,7 @@ pub(crate) struct AddressSpaces {
     released: bool,
     /// The network state and the Unix time of each machine's last step. An entry is removed when
     /// its machine changes outside a step.
-    advanced: BTreeMap<NetworkId, (Arc<NetworkState>, u64)>,
+    last_steps: BTreeMap<NetworkId, (Arc<NetworkState>, u64)>,
     /// The networks whose [records](Self::ipam_records) may have changed.
     changed: BTreeSet<NetworkId>,
 }
@@ -76,7 +76,7 @@ impl AddressSpaces {
             machines,
             writing: Vec::new(),
             released: false,
-            advanced: BTreeMap::new(),
+            last_steps: BTreeMap::new(),
             changed: BTreeSet::new(),
         })
     }
@@ -90,10 +90,10 @@ impl AddressSpaces {
         let mut fenced = Vec::new();
         for network in cluster.networks() {
             let part = cluster.part(network.id).expect("every network has derived state");
-            let is_same = |(known, at): &(Arc<NetworkState>, u64)| {
+            let is_up_to_date = |(known, at): &(Arc<NetworkState>, u64)| {
                 Arc::ptr_eq(known, part) && at.abs_diff(now) < IDLE_STEP_SECONDS
             };
-            if self.advanced.get(&network.id).is_some_and(is_same) {
+            if self.last_steps.get(&network.id).is_some_and(is_up_to_date) {
                 continue;
             }
 
@@ -109,9 +109,9 @@ impl AddressSpaces {
             // Keep stepping while leases are fenced, so that they are reported until their
             // endpoints are gone.
             if step.fenced.is_empty() {
-                self.advanced.insert(network.id, (Arc::clone(part), now));
+                self.last_steps.insert(network.id, (Arc::clone(part), now));
             } else {
-                self.advanced.remove(&network.id);
+                self.last_steps.remove(&network.id);
             }
             fenced.extend(step.fenced);
         }
@@ -123,7 +123,7 @@ impl AddressSpaces {
     fn inherit(&mut self, network: NetworkId, loans: &LoanRecord, view: &View<'_>) {
         if let Some(machine) = self.machines.get_mut(&network) {
             machine.inherit(loans, view);
-            self.advanced.remove(&network);
+            self.last_steps.remove(&network);
         }
     }
 
@@ -132,7 +132,7 @@ impl AddressSpaces {
     }
 
     pub(crate) fn of_mut(&mut self, network: NetworkId) -> Option<&mut Ipam> {
-        self.advanced.remove(&network);
+        self.last_steps.remove(&network);
         self.machines.get_mut(&network)
     }
 
@@ -149,7 +149,7 @@ impl AddressSpaces {
     pub(crate) fn remove(&mut self, network: NetworkId) {
         self.changed.insert(network);
         self.machines.remove(&network);
-        self.advanced.remove(&network);
+        self.last_steps.remove(&network);
     }
 
     pub(crate) fn has_released(&self) -> bool {
@@ -164,7 +164,7 @@ impl AddressSpaces {
         for (id, machine) in &mut self.machines {
             if network.is_none_or(|network| network == *id) {
                 machine.release(endpoint, now);
-                self.advanced.remove(id);
+                self.last_steps.remove(id);
                 self.released = true;
             }
         }
@@ -191,16 +191,20 @@ impl AddressSpaces {
         }
     }
 
-    /// Discards the IPAM changes that are not on disk. A release stays if the durable `state` lacks its
-    /// endpoint, because a completed detach is not rolled back, and nothing would repeat the release.
+    /// Discards the IPAM changes that are not on disk.
+    ///
+    /// An address that was released is released again if the durable `state` lacks its endpoint. A
+    /// completed detach is not rolled back, so the address would otherwise leak.
     pub(crate) fn revert(&mut self, state: &LocalState, now: u64) {
         self.writing.clear();
-        self.advanced.clear();
+        self.last_steps.clear();
         for machine in self.machines.values_mut() {
-            let in_use = holders(machine);
+            let before_revert = holders(machine);
             machine.revert();
-            for endpoint in holders(machine).difference(&in_use).filter(|id| !is_known(state, **id))
-            {
+            let after_revert = holders(machine);
+
+            let revived = after_revert.difference(&before_revert);
+            for endpoint in revived.filter(|id| !is_known(state, **id)) {
                 machine.release(*endpoint, now);
             }
         }
@@ -219,9 +223,9 @@ impl Controller {
     /// Inherits the delegations of nodes that were members in `before` and have since been removed.
     pub(super) fn inherit_from_removed(&mut self, before: &Cluster) {
         let successors = self.cache.successors();
-        for lender in successors.keys().filter_map(|node| before.member(*node)) {
+        for owner in successors.keys().filter_map(|node| before.member(*node)) {
             let view = View { successors: successors.clone(), ..View::default() };
-            for (network, loans) in &lender.loans {
+            for (network, loans) in &owner.loans {
                 self.spaces.inherit(*network, loans, &view);
             }
         }
@@ -371,7 +375,8 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
     }
 }
 
-/// Formats an IPAM error. If an unreachable node has the address, only its removal frees it.
+/// Formats an IPAM error. If an unreachable node has the address, adds the command that removes the
+/// node, because nothing else frees the address.
 fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
     use weft_ipam::Refusal::{HolderUnreachable, InUse, LenderUnreachable};
     let (problem, node) = match why {

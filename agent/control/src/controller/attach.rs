@@ -27,7 +27,8 @@ use crate::{
     state::{EndpointState, LocalEndpoint},
 };
 
-/// Waits for the definition of a network that another host may just have created.
+/// Returns the reason that makes a request wait briefly for an unknown network, which another host
+/// may just have created.
 pub(super) fn wait_for_network(name: &str) -> WaitReason {
     let message = format!(
         "network {name} not found; list networks with `weft network ls`, or create it with `{}`",
@@ -37,7 +38,8 @@ pub(super) fn wait_for_network(name: &str) -> WaitReason {
     WaitReason::Waits { reason, timeout: NETWORK_TIMEOUT }
 }
 
-/// Refuses `field` unless all of `ips` are in `network`. `noun` names one in the message.
+/// Refuses `field` unless all of `ips` are in `network`. `noun` is the message's word for such an
+/// address.
 pub(super) fn check_subnets(
     network: &Network,
     ips: &[IpAddr],
@@ -56,6 +58,7 @@ pub(super) fn check_subnets(
 }
 
 impl Controller {
+    /// Reserves an address in `network` under the ID `id`, before the container is attached.
     pub(super) fn grant_address(
         &mut self,
         id: EndpointId,
@@ -113,8 +116,9 @@ impl Controller {
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
-        // A container engine keeps the first route that it sets, so the first endpoint gets the flag.
-        // For any other sandbox, `elect_default_routes` corrects it before it is persisted.
+        // Give the default route to the sandbox's first endpoint, because a container engine keeps
+        // the first route that it sets. For any other sandbox, `elect_default_routes` corrects this
+        // choice before it is persisted.
         let is_holder = |local: &LocalEndpoint| local.default_route && local.route_rank().is_some();
         let default_route =
             may_have_route && !self.state().endpoints.in_sandbox(sandbox).any(is_holder);
@@ -157,10 +161,12 @@ impl Controller {
     /// Returns the requested ports that the sandbox does not publish yet. A runtime passes all of a
     /// container's ports to each of its networks, and may attach those concurrently.
     fn unpublished(&self, request: &Attach, sandbox: &SandboxId) -> Vec<PortRequest> {
+        if !request.is_from_engine() {
+            return request.ports.clone();
+        }
+
         let siblings = self.state().endpoints.by_id.values().filter(|local| {
-            request.is_from_engine()
-                && local.endpoint.sandbox == *sandbox
-                && local.state != EndpointState::Detaching
+            local.endpoint.sandbox == *sandbox && local.state != EndpointState::Detaching
         });
         let published: BTreeSet<_> = siblings
             .flat_map(|local| &local.ports)
@@ -173,8 +179,11 @@ impl Controller {
         request.ports.iter().filter(is_new).copied().collect()
     }
 
+    /// Fails if this host cannot use `network`, because the host lacks encryption or a conflict has
+    /// disabled the network.
     pub(super) fn check_network(&self, network: &Network) -> Result<(), Refusal> {
-        if let Some(missing) = self.config.encryption_missing.as_ref().filter(|_| network.encrypted)
+        if network.encrypted
+            && let Some(missing) = &self.config.encryption_missing
         {
             return Err(Refusal {
                 field: Some("network"),
@@ -314,6 +323,7 @@ impl Controller {
         Ok(())
     }
 
+    /// Fails if `mac` belongs to the gateway of `network`, or to an endpoint in it other than `id`.
     pub(super) fn check_mac(
         &self,
         network: &Network,
@@ -365,7 +375,7 @@ impl Controller {
         let orphan = self.state().endpoints.orphans.get(&id);
         let orphan_ips = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
         // Allocate only the addresses that Docker names, because it configures no others.
-        let is_complete =
+        let is_chosen_by_engine =
             matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();
 
         let Attach { name, aliases, labels, .. } = request.clone();
@@ -383,15 +393,16 @@ impl Controller {
                 .find(|ip| Family::of(*ip) == family);
             grants.push(match fixed {
                 // Do not mark Docker's address as static. Its reservation has recorded whether it is.
-                Some(ip) if is_complete => self.reclaim(network, id, ip)?,
+                Some(ip) if is_chosen_by_engine => self.reclaim(network, id, ip)?,
                 Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
-                None if is_complete => continue,
+                None if is_chosen_by_engine => continue,
                 None => self.allocate_for(network, id, waited, family, &requesters)?,
             });
         }
         Ok(grants)
     }
 
+    /// Allocates an uplink slot for `network`, unless it has one or needs no external connectivity.
     pub(super) fn allocate_uplink(&mut self, network: &Network) -> Result<(), Refusal> {
         if network.internal || !network.driver.has_gateway() {
             return Ok(());
@@ -402,13 +413,16 @@ impl Controller {
 
         let pool = self.config.host.uplink_pool;
         let capacity = uplink_capacity(pool);
-        let aliased =
+        let alias_capacity =
             self.aliases.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
 
         // Start in the middle if there are orphans. Networks left in the kernel by a previous identity
         // of this host may still use the lowest uplink slots.
-        let first =
-            if self.state().endpoints.orphans.is_empty() { 0 } else { aliased.min(capacity) / 2 };
+        let first = if self.state().endpoints.orphans.is_empty() {
+            0
+        } else {
+            alias_capacity.min(capacity) / 2
+        };
 
         if self.store.state_mut().networks.allocate_uplink(network.id, capacity, first) {
             return Ok(());

@@ -25,8 +25,9 @@ use crate::{
 /// no kernel entries. Warm-up lasts up to `MAX_WARM_UP` while cached peers have not been seen.
 const MIN_WARM_UP: Duration = Duration::from_secs(2);
 const MAX_WARM_UP: Duration = Duration::from_secs(10);
-/// The time that probes get to find the hosts that were alive before the restart. Peers relay the
-/// records of a stopped agent sooner.
+/// The maximum time that the warm-up waits for probes to confirm the hosts that were alive before
+/// the restart. Receiving a host's records is not enough, because peers also relay the records of a
+/// stopped agent.
 const PROBING: Duration = Duration::from_secs(5);
 /// The age up to which a service or policy undoes the automatic removal of its network. An older
 /// one comes from a host that has missed its deletion.
@@ -44,7 +45,7 @@ pub(crate) struct ClusterCache {
     /// This node's public and private records. They take effect locally without a round trip
     /// through gossip.
     own: OwnRecords,
-    /// The member that has the records in `own`. `None` after they have changed.
+    /// The records in `own`, cached as a [`Member`]. `None` after they have changed.
     member: Option<Arc<Member>>,
     reachability: Reachability,
     pub(crate) cluster: Arc<Cluster>,
@@ -99,7 +100,7 @@ impl ClusterCache {
         self.stale = true;
     }
 
-    /// Returns whether time alone may have changed the reach to a peer.
+    /// Returns whether a timeout has expired that may change the reachability of a peer.
     pub(crate) fn has_reach_timeout(&self, uptime: Duration) -> bool {
         self.reachability.is_due(uptime)
     }
@@ -188,7 +189,8 @@ fn replace(
             changed.push(*key);
             return false;
         };
-        // An equal record stays, so that its endpoints compare by pointer.
+        // Keep the old record if the new one is equal, so that its endpoints still compare by
+        // pointer.
         if new != *record {
             changed.push(*key);
             *record = new;
@@ -210,12 +212,13 @@ fn without_unused_tombstones(
 ) -> Arc<ClusterView> {
     let records = view.members.values().flat_map(|member| &member.networks);
     let unused = records.filter(|(_, record)| **record == NetworkRecord::Unused);
-    let mut used: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect_tree();
-    let active = state.endpoints.networks();
-    used.retain(|id| active.contains(id) || has_recent_declaration(&view, state, id, now));
+    let mut revived: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect_tree();
+    let with_endpoints = state.endpoints.networks();
+    revived
+        .retain(|id| with_endpoints.contains(id) || has_recent_declaration(&view, state, id, now));
 
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
-        *record == NetworkRecord::Unused && used.contains(id)
+        *record == NetworkRecord::Unused && revived.contains(id)
     };
     let mistaken = view.members.values().filter(|member| member.networks.iter().any(is_wrong));
     let mistaken: Vec<Arc<Member>> = mistaken.map(Arc::clone).collect();
@@ -251,7 +254,8 @@ impl Controller {
     /// Derives the cluster again if it is stale, and updates the networks, services and policies
     /// that this node replicates.
     pub(super) fn refresh_cluster(&mut self) {
-        if !mem::take(&mut self.cache.stale) && !self.cache.has_reach_timeout(self.now.uptime) {
+        let was_stale = mem::take(&mut self.cache.stale);
+        if !was_stale && !self.cache.has_reach_timeout(self.now.uptime) {
             return;
         }
         let me = self.config.host.me;
@@ -282,9 +286,9 @@ impl Controller {
     pub(super) fn is_warming_up(&self) -> bool {
         let age = self.now.uptime;
         let ClusterCache { view, peers, awaited, .. } = &self.cache;
-        age < MIN_WARM_UP
-            || (age < PROBING && !awaited.is_empty())
-            || (age < MAX_WARM_UP && !peers.are_all_in(view))
+        let awaits_probes = age < PROBING && !awaited.is_empty();
+        let awaits_records = age < MAX_WARM_UP && !peers.are_all_in(view);
+        age < MIN_WARM_UP || awaits_probes || awaits_records
     }
 }
 

@@ -1,4 +1,4 @@
-//! Derives each sandbox's default routes from its endpoints, and keeps the kernel in line.
+//! Derives each sandbox's default routes from its endpoints, and applies them to the kernel.
 //!
 //! For each address family, the route uses the connected endpoint with the highest
 //! [rank](LocalEndpoint::route_rank). The routes follow the working state, because they must match
@@ -77,13 +77,16 @@ impl Routes {
 }
 
 impl Controller {
-    /// Marks the highest-ranking endpoint of each sandbox as its default route, and records the
-    /// sandboxes whose routes can differ from those of their first attach.
+    /// Gives the default route of each sandbox to its highest-ranking endpoint.
+    ///
+    /// Also updates `rerouted`, the sandboxes whose routes the agent must maintain. Any other
+    /// sandbox keeps the routes that its first attach installed.
     pub(super) fn elect_default_routes(&mut self) {
         let revision = self.store.revision();
-        if self.routes.elected.replace(revision) == Some(revision) {
+        if self.routes.elected == Some(revision) {
             return;
         }
+        self.routes.elected = Some(revision);
 
         let endpoints = &self.state().endpoints;
         let mut changed = Vec::new();
@@ -93,8 +96,9 @@ impl Controller {
             let holder = best(siblings.iter().copied()).map(|local| local.endpoint.id);
             let mut is_rerouted = siblings.len() > 1 || endpoints.rerouted.contains(sandbox);
             for local in siblings {
-                if local.default_route != (holder == Some(local.endpoint.id)) {
-                    changed.push((local.endpoint.id, !local.default_route));
+                let is_holder = holder == Some(local.endpoint.id);
+                if local.default_route != is_holder {
+                    changed.push((local.endpoint.id, is_holder));
                     // Set the route now, because release 0.2.0 could leave a sandbox's only endpoint
                     // without it.
                     is_rerouted |= local.state == EndpointState::Attached;
@@ -166,14 +170,19 @@ impl Controller {
         let mut gateways = self.gateways_of(local);
         let mut displaced = Vec::new();
         if local.is_routed_by_engine() {
-            gateways.retain(|_| local.default_route);
+            if !local.default_route {
+                return None;
+            }
         } else {
             gateways.retain(|gateway| self.wins_route(id, Family::of(*gateway), siblings));
             let others = siblings.iter().filter(|other| other.endpoint.id != id);
             displaced.extend(others.flat_map(|other| self.gateways_of(other)));
         }
 
-        (!gateways.is_empty()).then(|| DefaultRoute {
+        if gateways.is_empty() {
+            return None;
+        }
+        Some(DefaultRoute {
             sandbox: local.sandbox.clone(),
             id: local.endpoint.sandbox.clone(),
             ifname: local.ifname.clone(),
@@ -205,6 +214,8 @@ impl Controller {
         local.state == EndpointState::Attached && !self.kernel_ops.is_lost(local.endpoint.id)
     }
 
+    /// Returns the gateways of the endpoint's network, for the families in which the endpoint has
+    /// an address.
     fn gateways_of(&self, local: &LocalEndpoint) -> Vec<IpAddr> {
         let mut gateways = self.endpoint_network(local).map_or_else(Vec::new, gateway_ips);
         gateways.retain(|gateway| local.endpoint.ips().any(|ip| ip.is_ipv4() == gateway.is_ipv4()));
@@ -224,6 +235,7 @@ fn is_same_sandbox(one: &&LocalEndpoint, other: &&LocalEndpoint) -> bool {
     one.endpoint.sandbox == other.endpoint.sandbox
 }
 
+/// Returns the endpoint with the highest route rank, or `None` if none may have the default route.
 fn best<'a>(endpoints: impl Iterator<Item = &'a LocalEndpoint>) -> Option<&'a LocalEndpoint> {
     endpoints.filter(|local| local.route_rank().is_some()).max_by_key(|local| local.route_rank())
 }

@@ -31,7 +31,8 @@ impl Controller {
         Ok(endpoints)
     }
 
-    /// Drains those of `endpoints` that exist for the next `seconds`, in place of an earlier period.
+    /// Drains `endpoints` for the next `seconds`, replacing any earlier deadline. Unknown endpoints
+    /// are ignored, and the others are returned.
     pub(super) fn drain_stopping(
         &mut self,
         mut endpoints: BTreeSet<EndpointId>,

@@ -80,8 +80,8 @@ impl DryRun {
         Self { core, now, requests: 0 }
     }
 
-    /// Makes the first of `changes` on the copy, with those that a [`Batch`] adds to it. Returns
-    /// their number.
+    /// Applies the first of `changes` to the copy, together with the following ones that fit in the
+    /// same [`Batch`]. Returns the number of changes that it applied.
     ///
     /// # Errors
     ///
@@ -94,7 +94,7 @@ impl DryRun {
         }
     }
 
-    /// Makes `change` on the copy. A VIP that depends on another host counts as available.
+    /// Applies `change` to the copy. A VIP that another host must delegate counts as available.
     ///
     /// # Errors
     ///
@@ -131,6 +131,8 @@ impl DryRun {
         self.ask(change.into(), inspect).map(|answer| answer.map(drop))
     }
 
+    /// Sends `request` to the copy. Returns its response, or `None` if the request is still
+    /// waiting.
     fn ask(&mut self, request: Request, inspect: Inspect<'_>) -> Option<Result<Answer, Refusal>> {
         self.requests += 1;
         self.step(Event::Request(RequestId(self.requests), request), inspect)

@@ -84,8 +84,8 @@ impl KernelOps {
         self.due.insert(endpoint, Operation::Attach);
     }
 
-    /// Records the end of an attach. If the port disappeared meanwhile, only a resync can show
-    /// whether that was before or after the attach created it.
+    /// Records the end of an attach. If a port disappeared during the attach, schedules a resync to
+    /// find out whether that was the old port or the new one.
     fn end(&mut self, endpoint: EndpointId) {
         self.in_flight.remove(&endpoint);
         self.needs_resync |= self.gone_in_flight.remove(&endpoint);
@@ -130,6 +130,8 @@ impl Controller {
         }
     }
 
+    /// Handles the disappearance of an endpoint's port. An attached endpoint is marked as lost,
+    /// unless a kernel operation on it is still running.
     pub(super) fn port_gone(&mut self, id: EndpointId) {
         self.drop_orphan(id);
         let local = self.state().endpoints.get(id);
@@ -183,12 +185,14 @@ impl Controller {
             ports.is_some_and(|ports| ports.contains(&local.endpoint.id))
         };
         let endpoints = self.state().endpoints.by_id.values();
-        let missing = endpoints.filter(|local| !is_there(local)).map(|local| local.endpoint.id);
+        let missing_endpoints =
+            endpoints.filter(|local| !is_there(local)).map(|local| local.endpoint.id);
         let orphans = self.state().endpoints.orphans.keys().copied();
-        let gone = orphans.filter(|id| !present.values().any(|ports| ports.contains(id)));
+        let missing_orphans =
+            orphans.filter(|id| !present.values().any(|ports| ports.contains(id)));
 
-        let missing: Vec<_> = missing.chain(gone).collect();
-        for endpoint in missing {
+        let without_port: Vec<_> = missing_endpoints.chain(missing_orphans).collect();
+        for endpoint in without_port {
             self.port_gone(endpoint);
         }
     }
@@ -312,8 +316,10 @@ impl Controller {
     /// another endpoint or the gateway.
     fn adopt_mac(&mut self, id: EndpointId, mac: MacAddr) {
         let Some(local) = self.state().endpoints.get(id) else { return };
-        let network = self.cache.cluster.network(local.endpoint.network).cloned();
-        let Some(network) = network.filter(|_| local.state == EndpointState::Attached) else {
+        if local.state != EndpointState::Attached {
+            return;
+        }
+        let Some(network) = self.cache.cluster.network(local.endpoint.network).cloned() else {
             return;
         };
 
@@ -339,6 +345,8 @@ impl Controller {
         )
     }
 
+    /// Applies the outcome of an attach. A failed reconnect is retried, whereas a failed first
+    /// attach removes the endpoint.
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
         self.kernel_ops.end(id);
         // If a detach began while the attach was running, the detach is already queued.
@@ -382,6 +390,8 @@ impl Controller {
         }
     }
 
+    /// Applies the outcome of a detach, and responds to the waiting requests. On success, deletes
+    /// the endpoint and releases its addresses.
     fn finish_detach(&mut self, id: EndpointId, outcome: Result<(), Refusal>) {
         self.kernel_ops.in_flight.remove(&id);
         self.kernel_ops.gone_in_flight.remove(&id);
@@ -414,6 +424,7 @@ impl Controller {
         network.or_else(|| self.state().networks.by_id.get(&local.endpoint.network))
     }
 
+    /// Builds the kernel operation that connects `local` to its network.
     fn attach_work(&self, local: &LocalEndpoint) -> AttachWork {
         let endpoint = &local.endpoint;
         let network = self.endpoint_network(local);
@@ -434,11 +445,15 @@ impl Controller {
 
         let has_gateway = network.is_some_and(|network| network.driver.has_gateway());
         let is_named_by_weft = matches!(local.sandbox, Sandbox::Pid(_) | Sandbox::Path(_));
-        let reserved = siblings.iter().filter(|_| is_named_by_weft && local.ifname.is_none());
+        let reserved_ifnames = if is_named_by_weft && local.ifname.is_none() {
+            siblings.iter().filter_map(|sibling| sibling.ifname.clone()).collect_tree()
+        } else {
+            BTreeSet::new()
+        };
         AttachWork {
             spec,
             default_route: route.filter(|route| !route.displaced.is_empty()),
-            reserved_ifnames: reserved.filter_map(|sibling| sibling.ifname.clone()).collect_tree(),
+            reserved_ifnames,
             resolvers: if has_gateway { gateways } else { Vec::new() },
             endpoint: local.clone(),
         }

@@ -1,8 +1,8 @@
 //! Takes exited containers out of their services while their detach waits for the disk.
 //!
-//! An endpoint holds its addresses until its detach is stored. If that write fails or is slow, the host
-//! keeps publishing the endpoint, and marks it as draining. A prompt write gets no such mark, because
-//! every peer would store and publish an ack for it.
+//! An endpoint holds its addresses until its detach is stored. If that write fails or is slow, the
+//! host keeps publishing the endpoint, and marks it as draining. If the write is prompt, the
+//! endpoint is not marked, because every peer would store and publish an ack for the drain.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,9 @@ use crate::state::{EndpointState, LocalState};
 /// The endpoints that are leaving, but are still attached in the durable state.
 #[derive(Debug, Default)]
 pub(super) struct Exits {
-    /// Those whose container has exited. A failed write does not cancel their detach.
+    /// The endpoints whose container has exited. A failed write does not cancel their detach.
     ended: BTreeSet<EndpointId>,
-    /// Those that are published as draining.
+    /// The endpoints that are published as draining.
     pub(super) announced: BTreeSet<EndpointId>,
 }
 
@@ -27,7 +27,8 @@ impl Controller {
         self.begin_detach(endpoint);
     }
 
-    /// Repeats the detaches that a failed write has undone, and announces those that the disk delays.
+    /// Restarts the detaches that a failed write has rolled back. While the disk lags, marks the
+    /// endpoints whose detach is not stored yet as draining.
     pub(super) fn follow_exits(&mut self) {
         let durable = self.store.durable().share();
         self.exits.ended.retain(|id| is_attached(&durable, *id));

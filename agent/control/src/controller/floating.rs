@@ -25,6 +25,7 @@ impl Controller {
             let corrected = if is_assigned {
                 ASSIGNED
             } else {
+                // Outrank the other endpoints that lack the address, but none that has it.
                 let claims = self.floating_claims(local.endpoint.network, ip);
                 let last = claims.filter(|claim| *claim < ASSIGNED).max();
                 next_revision(last, 0).min(ASSIGNED - 1)
@@ -42,7 +43,7 @@ impl Controller {
     /// Records claims for the floating addresses that local endpoints have announced since the
     /// status `before`. Returns whether any claim was recorded.
     pub(super) fn record_floating_claims(&mut self, before: &Status) -> bool {
-        let mut taken = Vec::new();
+        let mut new_claims = Vec::new();
         for (id, status) in &self.host.data_plane.networks {
             let Some(network) = self.cache.cluster.network(*id) else { continue };
             let old = before.networks.get(id).map(|status| &status.seen.floating);
@@ -55,21 +56,23 @@ impl Controller {
                 let holder = self.cache.cluster.floating(network).remove(ip).flatten();
                 // An announcement in the first status after start-up may predate another endpoint's
                 // claim, so it never displaces a holder.
-                if holder.is_some_and(|holder| old.is_none() || holder.endpoint == endpoint) {
+                let may_be_outdated = old.is_none() && holder.is_some();
+                let is_holder = holder.is_some_and(|holder| holder.endpoint == endpoint);
+                if may_be_outdated || is_holder {
                     continue;
                 }
 
                 let latest = self.floating_claims(*id, *ip).fold(ASSIGNED, u64::max);
-                taken.push((endpoint, *ip, next_revision(Some(latest), self.now.unix)));
+                new_claims.push((endpoint, *ip, next_revision(Some(latest), self.now.unix)));
             }
         }
 
-        for (id, ip, claim) in &taken {
+        for (id, ip, claim) in &new_claims {
             let (name, network) = self.log_names(*id);
             tracing::info!(name, network, endpoint = %id, %ip, "endpoint claimed a floating address");
             self.local_mut(*id).endpoint.floating.insert(*ip, *claim);
         }
-        !taken.is_empty()
+        !new_claims.is_empty()
     }
 
     /// Returns the local endpoint with `mac`, if it may take the floating address `ip`.

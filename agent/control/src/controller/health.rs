@@ -1,7 +1,7 @@
 //! Records the check results and pauses of local endpoints.
 //!
-//! They take effect from memory. The state file has them only so that a restarted agent can resume
-//! from them.
+//! Both take effect without waiting for the disk. They are stored only so that a restarted agent
+//! can resume from them.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,7 @@ impl Controller {
 
         let mut changed = Vec::new();
         for (id, local) in &endpoints.by_id {
-            // Most endpoints have no check, and this runs in every pass.
+            // Skip endpoints without a check early, because this loop runs in every pass.
             if !endpoints.verdicts.contains_key(id) && !reported.contains_key(id) {
                 continue;
             }
@@ -65,8 +65,9 @@ impl Controller {
             }
         }
 
-        // The engine's check passes by having no result. Keep the stored one while a restarted agent
-        // inspects its containers, or an unhealthy one could take over from a drained host.
+        // Drop the stored result of the engine's check, because a passing check reports no result
+        // that would replace it. Keep it during the warm-up, while the agent inspects its
+        // containers, or an unhealthy container could take over from a drained host.
         for (key, result) in stored {
             if !is_engine_key(key) || self.is_warming_up() {
                 merged.insert(key.clone(), result.clone());
@@ -81,8 +82,9 @@ impl Controller {
         merged
     }
 
-    /// Returns the service that inherits the result of the check in the labels for `service`. That is
-    /// the one that is declared for the endpoint's project, if there is one.
+    /// Returns the service that inherits the stored check result of the label-defined `service`. If
+    /// a service is declared for the endpoint's project, that one inherits the result. Returns
+    /// `None` if `service` is itself declared, or if no service matches.
     fn heir_of_check(&self, endpoint: &Endpoint, service: &Label) -> Option<&Label> {
         let cluster = &self.cache.cluster;
         let former = cluster.service(endpoint.network, service);

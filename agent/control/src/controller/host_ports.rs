@@ -102,6 +102,7 @@ fn first_free(
     Err(none_free(&candidates(request), conflict))
 }
 
+/// Returns the host port numbers that would satisfy `request`.
 fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
     match request.host_port {
         Some(first) => first..=request.host_port_last.unwrap_or(first),
@@ -109,6 +110,8 @@ fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
     }
 }
 
+/// Builds the error for a range without a free port. `reason` is the conflict of the last
+/// candidate.
 fn none_free(candidates: &RangeInclusive<u16>, reason: Option<String>) -> Refusal {
     let first = candidates.start();
     let last = candidates.end();
@@ -121,6 +124,7 @@ fn none_free(candidates: &RangeInclusive<u16>, reason: Option<String>) -> Refusa
     Refusal { field: Some("ports"), ..Refusal::new(RefusalKind::Conflict, message) }
 }
 
+/// Fails if `network` cannot publish ports, or if `request` is invalid for it.
 fn check(network: &Network, request: &PortRequest) -> Result<(), Refusal> {
     let name = &network.name;
     if network.internal {

@@ -29,17 +29,20 @@ impl<'a> Candidates<'a> {
         Self { me, cluster, warming_up }
     }
 
-    /// During warm-up, suspect members count as running. Otherwise a restarted node would copy every
-    /// network before it has reached its peers.
+    /// Returns whether `member` can be a keeper: its agent is running and supports durable records.
+    ///
+    /// During warm-up, suspect members count as running. Otherwise a restarted node would copy
+    /// every network before it has reached its peers.
     fn includes(&self, member: &Member) -> bool {
-        let is_live = self.cluster.agent(member.id).is_running()
-            || self.warming_up && member.liveness == Liveness::Suspect;
+        let is_presumed_running = self.warming_up && member.liveness == Liveness::Suspect;
+        let is_live = self.cluster.agent(member.id).is_running() || is_presumed_running;
         is_live
             && member.node.as_ref().is_some_and(|node| node.supports(Capability::DurableRecords))
     }
 
-    /// Returns the first three candidates among `block_owners`, which store the definition anyway,
-    /// and the nodes that follow the network's id in id order. Part of the wire format.
+    /// Chooses the three keepers of `network`. The `block_owners` come first, because they store
+    /// the definition anyway. The other nodes follow in the order of their IDs, starting at the
+    /// network's ID and wrapping around. All releases must make the same choice.
     pub(super) fn keepers(&self, network: NetworkId, block_owners: &[NodeId]) -> Keepers<'a> {
         let start = NodeId::from(*network.as_bytes());
         let by_id = &self.cluster.view.members;

@@ -14,7 +14,8 @@ use crate::{
 };
 
 impl Controller {
-    /// Replaces or withdraws the listing of a local endpoint. `parts` is the result of splitting it.
+    /// Replaces the listing of a local endpoint, or withdraws it if `parts` is `None`. An error in
+    /// `parts` holds the size in bytes of a listing that was too large to split.
     ///
     /// A listing includes the container's health, so it does not wait for the disk.
     pub(super) fn set_listing(
@@ -43,19 +44,22 @@ impl Controller {
         Ok(())
     }
 
+    /// Stores this host's project list, or deletes it if `projects` is empty.
     pub(super) fn set_project_list(&mut self, projects: &ProjectList) -> Result<(), Refusal> {
-        let parts = (*projects != ProjectList::default())
-            .then(|| split(projects, project_list::ENDPOINT))
-            .transpose();
-        let parts = parts.map_err(|bytes| {
+        if *projects == ProjectList::default() {
+            if self.state().listings.contains_key(&project_list::ENDPOINT) {
+                self.store.state_mut().listings.remove(&project_list::ENDPOINT);
+            }
+            return Ok(());
+        }
+
+        let parts = split(projects, project_list::ENDPOINT).map_err(|bytes| {
             let message = format!("they take {bytes} bytes (the limit is {})", Listing::MAX_BYTES);
             Refusal::new(RefusalKind::Invalid, message)
         })?;
 
-        if self.state().listings.get(&project_list::ENDPOINT) != parts.as_ref() {
-            let listings = &mut self.store.state_mut().listings;
-            listings.remove(&project_list::ENDPOINT);
-            listings.extend(parts.map(|parts| (project_list::ENDPOINT, parts)));
+        if self.state().listings.get(&project_list::ENDPOINT) != Some(&parts) {
+            self.store.state_mut().listings.insert(project_list::ENDPOINT, parts);
         }
         Ok(())
     }
@@ -65,10 +69,9 @@ impl Controller {
         let state = self.state();
         let warming_up = self.is_warming_up();
         let is_stale = |id: &EndpointId| {
-            state.endpoints.get(*id).is_none_or(|local| {
-                let settings = self.cache.cluster.settings(local.endpoint.network);
-                settings.docker_api.is_none() && !warming_up
-            })
+            let Some(local) = state.endpoints.get(*id) else { return true };
+            let settings = self.cache.cluster.settings(local.endpoint.network);
+            settings.docker_api.is_none() && !warming_up
         };
 
         let of_endpoints =

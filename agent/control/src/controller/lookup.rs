@@ -39,6 +39,7 @@ impl Controller {
         lookup::network(&self.cache.cluster, name).map(|network| network.id)
     }
 
+    /// Returns the one local endpoint that matches `text`. Fails if none or several match.
     pub(super) fn find_local(
         &self,
         text: &str,

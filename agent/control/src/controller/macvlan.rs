@@ -10,10 +10,9 @@ use crate::{
 /// Rejects macvlan attachments through a container engine that moves interfaces itself. A macvlan
 /// sub-interface cannot be left in the host namespace for the engine to move.
 pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> {
-    let engine = matches!(request.sandbox, Sandbox::Engine(_));
-    match network.options.macvlan.filter(|_| engine) {
-        None => Ok(()),
-        Some(_) => Err(Refusal::conflict(
+    let is_moved_by_engine = matches!(request.sandbox, Sandbox::Engine(_));
+    if network.options.macvlan.is_some() && is_moved_by_engine {
+        return Err(Refusal::conflict(
             "network",
             format!(
                 "cannot attach a Docker container to macvlan network {}: weft supports \
@@ -21,8 +20,9 @@ pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> 
                  own driver with `docker network create -d macvlan`",
                 network.name
             ),
-        )),
+        ));
     }
+    Ok(())
 }
 
 /// Rejects a MAC address that is used by an endpoint of another network on the same parent
@@ -33,21 +33,22 @@ pub(super) fn check_mac(
     other: &Endpoint,
     other_network: Option<&Network>,
 ) -> Result<(), Refusal> {
-    let parent = |network: &Network| network.options.macvlan?.parent;
-    let shared = parent(network).filter(|name| other_network.and_then(parent) == Some(*name));
-    match (shared, request.mac) {
-        (Some(parent), Some(mac)) if mac == other.mac && other.network != network.id => {
-            Err(Refusal::conflict(
-                "mac",
-                format!(
-                    "MAC address {mac} is in use by endpoint {} on the same parent interface \
-                     {parent}; choose another MAC address",
-                    other.name
-                ),
-            ))
-        }
-        _ => Ok(()),
+    let parent_of = |network: &Network| network.options.macvlan?.parent;
+    let Some(parent) = parent_of(network) else { return Ok(()) };
+    let Some(mac) = request.mac else { return Ok(()) };
+
+    let shares_parent = other_network.and_then(parent_of) == Some(parent);
+    if other.network != network.id && shares_parent && mac == other.mac {
+        return Err(Refusal::conflict(
+            "mac",
+            format!(
+                "MAC address {mac} is in use by endpoint {} on the same parent interface \
+                 {parent}; choose another MAC address",
+                other.name
+            ),
+        ));
     }
+    Ok(())
 }
 
 /// Rejects a second endpoint on a `passthru` network, where one container has exclusive use of the

@@ -38,6 +38,8 @@ impl Controller {
         self.kernel(KernelWork::CheckParent { request: id, parent, mode, mtu });
     }
 
+    /// Completes the creation of a macvlan network once its parent interface has been checked. On
+    /// success, `outcome` holds the host's addresses on that link, which the network reserves.
     pub(super) fn finish_parent(&mut self, id: RequestId, outcome: Result<Vec<IpAddr>, Refusal>) {
         let Some((_, request)) = self.kernel_ops.parents_checked.remove(&id) else { return };
         let defined = outcome.and_then(|host_ips| {
@@ -47,6 +49,7 @@ impl Controller {
         self.answer(id, created);
     }
 
+    /// Validates `request` and returns the new network's definition, without storing it.
     fn define(&mut self, request: &CreateNetwork) -> Result<Network, Refusal> {
         let fresh = self.fresh_network_id();
         let me = self.config.host.me;
@@ -90,7 +93,8 @@ impl Controller {
         id
     }
 
-    /// Publishes a copy of the definition with encryption, which wins on agents of every release.
+    /// Turns on encryption by publishing an encrypted copy of the network's definition. Agents of
+    /// every release prefer that copy to an unencrypted one.
     pub(super) fn encrypt_network(&mut self, network: &str) -> Result<NetworkId, Refusal> {
         let cluster = &self.cache.cluster;
         let network = encryption::encrypted(cluster, lookup::network(cluster, network)?)?;
@@ -108,6 +112,8 @@ impl Controller {
         Ok(id)
     }
 
+    /// Removes a network with its services and policies. Without `force`, fails if the network has
+    /// endpoints.
     pub(super) fn remove_network(&mut self, network: &str, force: bool) -> Result<(), Refusal> {
         let id = self.find_network(network)?;
         let network =
@@ -148,8 +154,8 @@ impl Controller {
             return;
         };
 
-        // Keep the network beside an older node. That node would not remove it, and would then disable
-        // the next network with the same name.
+        // Keep the network if any node is too old to remove it. That node's copy would disable the
+        // next network with the same name.
         if capabilities::require(cluster, [Capability::TransientNetworks]).is_err() {
             return;
         }
@@ -222,10 +228,8 @@ impl Controller {
     /// Returns whether a network was removed as unused so recently that an attach may still undo that.
     fn may_be_revived(&self, id: NetworkId) -> bool {
         let Networks { removed, unused, .. } = &self.state().networks;
-        unused.contains(&id)
-            && removed
-                .get(&id)
-                .is_some_and(|since| since.saturating_add(UNUSED_GRACE_SECONDS) > self.now.unix)
+        let Some(removed_at) = removed.get(&id) else { return false };
+        unused.contains(&id) && self.now.unix < removed_at.saturating_add(UNUSED_GRACE_SECONDS)
     }
 
     /// Deletes the VLAN interfaces that weft created for networks that no longer exist. A later
@@ -235,8 +239,12 @@ impl Controller {
         let of_networks = networks.filter_map(|network| network.options.macvlan?.parent);
         let checked = self.kernel_ops.parents_checked.values().map(|(parent, _)| *parent);
         let wanted: BTreeSet<_> = of_networks.chain(checked).collect_tree();
-        let before = self.kernel_ops.parents.replace(wanted.clone());
-        if before.is_none_or(|before| !before.is_subset(&wanted)) {
+        let may_have_unused = match self.kernel_ops.parents.replace(wanted.clone()) {
+            Some(previous) => !previous.is_subset(&wanted),
+            // In the first pass, clean up after the previous agent run.
+            None => true,
+        };
+        if may_have_unused {
             self.kernel(KernelWork::ReleaseParents(wanted));
         }
     }

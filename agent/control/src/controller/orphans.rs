@@ -24,8 +24,8 @@ impl Controller {
 
         for (id, network, ip) in missing {
             if let Some(network) = self.cache.cluster.network(network).cloned() {
-                // Allocation fails until the previous identity is removed, because the address is
-                // still delegated to that identity.
+                // Ignore a failure, because each pass tries again. The address stays delegated to
+                // the previous identity until that identity is removed from the cluster.
                 let _ = self.allocate(&network, id, Ask::Fixed(ip));
             }
         }

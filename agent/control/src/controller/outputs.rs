@@ -83,8 +83,8 @@ struct Applied {
 }
 
 impl Sources {
-    /// Returns whether both give the same probe network. It is never reused while a forged definition
-    /// has its id.
+    /// Returns whether the probe network that was derived from `self` is also valid for `other`.
+    /// The result is `false` while a forged network definition has the probe network's ID.
     fn shares_probes(&self, other: &Self) -> bool {
         let is_forged = |sources: &Self| {
             sources.cluster.network(PROBE_NETWORK).is_some()
@@ -104,7 +104,8 @@ impl PartialEq for Sources {
 }
 
 impl Outputs {
-    /// `adopted` lists the networks that already have endpoints in the kernel.
+    /// Creates the outputs of a new agent run. `adopted` lists the networks that already have
+    /// endpoints in the kernel.
     pub(crate) fn new(config: &Config, aliases: Aliases, adopted: BTreeSet<NetworkId>) -> Self {
         let mut names = NamesProjection::new(config.domain.clone());
         names.adopted = adopted;
@@ -126,11 +127,16 @@ impl Outputs {
     /// Updates and returns the idle networks that stay in the kernel. A network is slow to set up
     /// and is often needed again soon after its last container leaves.
     fn unused(&mut self, used: &Desired, now: Duration, keep: Duration) -> Vec<NetworkId> {
-        let present = self.desired.iter().flat_map(|desired| desired.networks.keys());
-        let unused = present.filter(|id| !used.networks.contains_key(id));
-        let before = &self.unused;
-        let unused = unused.map(|id| (*id, before.get(id).copied().unwrap_or(now)));
-        self.unused = unused.filter(|(_, since)| now < *since + keep).collect_tree();
+        let programmed = self.desired.iter().flat_map(|desired| desired.networks.keys());
+        let mut kept = BTreeMap::new();
+        for id in programmed.filter(|id| !used.networks.contains_key(id)) {
+            let idle_since = self.unused.get(id).copied().unwrap_or(now);
+            if now < idle_since + keep {
+                kept.insert(*id, idle_since);
+            }
+        }
+
+        self.unused = kept;
         self.unused.keys().copied().collect()
     }
 
@@ -173,14 +179,13 @@ impl Controller {
         // The end of the warm-up changes every network, so nothing from before it can be reused.
         let before =
             self.outputs.sources.take().filter(|before| before.provisional == sources.provisional);
-        let is_current =
-            before.as_ref().is_some_and(|before| Arc::ptr_eq(&before.cluster, &sources.cluster))
-                && stale.is_empty()
-                && !has_new_ports
-                && !self.outputs.is_handing_over()
-                && !self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused);
+        let is_same_cluster =
+            before.as_ref().is_some_and(|before| Arc::ptr_eq(&before.cluster, &sources.cluster));
+        let has_local_changes = !stale.is_empty() || has_new_ports;
+        let has_follow_up = self.outputs.is_handing_over()
+            || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused);
 
-        if !is_current {
+        if !is_same_cluster || has_local_changes || has_follow_up {
             let desired = self.derive_desired(&sources, before.as_ref(), &stale);
             self.send_desired(desired);
         }
@@ -201,15 +206,18 @@ impl Controller {
             !stale.contains(&id) && before.is_some_and(|before| before.cluster.shares(cluster, id))
         };
 
-        let services = &mut self.outputs.services;
-        services.set_applied(self.host.data_plane.services.host.applied.clone());
-        let services = services.update(cluster, state, *provisional, is_unchanged).clone();
+        let projection = &mut self.outputs.services;
+        projection.set_applied(self.host.data_plane.services.host.applied.clone());
+        let services = projection.update(cluster, state, *provisional, is_unchanged).clone();
 
         let last = self.outputs.desired.clone().unwrap_or_default();
         let reusable = |id| {
             let network = last.networks.get(&id)?;
-            let is_current =
-                if id == PROBE_NETWORK { before?.shares_probes(sources) } else { is_unchanged(id) };
+            let is_current = if id == PROBE_NETWORK {
+                before.is_some_and(|before| before.shares_probes(sources))
+            } else {
+                is_unchanged(id)
+            };
             is_current.then(|| Arc::clone(network))
         };
         let networks = desired_state_reusing(host, cluster, state, *provisional, reusable);
@@ -307,8 +315,8 @@ impl Controller {
         }
 
         let changed = self.cache.update_own(&stale, fresh);
-        let old_peers = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
-        let old_peers = old_peers.err().map(|refusal| refusal.message);
+        let support = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
+        let old_peers = support.err().map(|refusal| refusal.message);
         let changes = self.publisher.update(changed, &self.cache.own().public, old_peers);
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
@@ -341,11 +349,8 @@ impl Controller {
         self.outputs.exited.clone_from(&self.exits.announced);
 
         let keeps_empty = self.has_spare_quota();
-        if mem::replace(&mut self.outputs.keeps_empty, keeps_empty) == keeps_empty {
-            stale
-        } else {
-            Stale::All
-        }
+        let kept_empty_before = mem::replace(&mut self.outputs.keeps_empty, keeps_empty);
+        if kept_empty_before == keeps_empty { stale } else { Stale::All }
     }
 
     pub(super) fn retry_publication(&mut self) {

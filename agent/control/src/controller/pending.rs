@@ -147,6 +147,8 @@ impl Controller {
         self.keep_pending(pending, reason, timeout);
     }
 
+    /// Queues the request for another attempt, or fails it with `reason` if it has waited for
+    /// `timeout`.
     fn keep_pending(&mut self, pending: Pending, reason: Refusal, timeout: Duration) {
         if pending.since + timeout <= self.now.uptime {
             self.refuse(&pending, reason)

@@ -58,11 +58,7 @@ impl Controller {
     pub(super) fn remove_policy(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
         if !self.has_policy(&network, name) {
-            // Succeed if a file has ended this policy, and it has not been added again since.
-            let revision =
-                |name: &Label| self.policy_record(&network, name).map(|record| record.revision);
-            let mark = end_mark(name);
-            if revision(&mark).is_some_and(|marked| Some(marked) >= revision(name)) {
+            if self.was_ended_by_file(&network, name) {
                 return Ok(());
             }
             return Err(Refusal::missing(format!(
@@ -77,8 +73,19 @@ impl Controller {
         Ok(())
     }
 
-    /// Lets a later removal of `name` succeed on every host, because scripts remove an audit after
-    /// they have applied its suggestion. The mark is a tombstone, which every release replicates.
+    /// Returns whether applying a file has removed the policy `name`, and it has not been added again
+    /// since.
+    fn was_ended_by_file(&self, network: &Network, name: &Label) -> bool {
+        let Some(mark) = self.policy_record(network, &end_mark(name)) else { return false };
+        match self.policy_record(network, name) {
+            Some(policy) => mark.revision >= policy.revision,
+            None => true,
+        }
+    }
+
+    /// Records that applying a file has removed the policy `name`, so that removing it again
+    /// succeeds on every host. Scripts do that with an audit policy after they have applied its
+    /// suggestion. The mark is stored as a tombstone, which every release replicates.
     pub(super) fn note_ended(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
         let removed =
@@ -99,8 +106,8 @@ impl Controller {
         Ok(())
     }
 
-    /// Returns the stored learning policies that have expired. A host stores all policies of the
-    /// networks that it uses, so it does not depend on their author.
+    /// Returns the stored learning policies that have expired. Every host that uses a network
+    /// stores its policies, so they expire even if the node that added them is gone.
     pub(super) fn expired_learning(&self) -> Vec<(Arc<Network>, Label)> {
         let first = Label::standing_for("learn");
         let now = self.now.unix;
@@ -167,6 +174,7 @@ impl Controller {
     }
 }
 
+/// Returns the name of the tombstone which records that a file has removed `policy`.
 fn end_mark(policy: &Label) -> Label {
     Label::standing_for(&format!("ended-{policy}"))
 }

@@ -122,6 +122,8 @@ impl Controller {
         }
     }
 
+    /// Clears an endpoint's published ports and its default-route flag. Returns the endpoint's
+    /// network if it had ports, which the data plane must now close.
     fn clear_ports(&mut self, id: EndpointId) -> Option<NetworkId> {
         let local = self.state().endpoints.get(id)?;
         if !local.default_route && local.ports.is_empty() {

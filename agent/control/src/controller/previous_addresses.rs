@@ -24,13 +24,17 @@ impl Controller {
         let Some(machine) = self.spaces.of_mut(endpoint.network) else { return };
         let new = reuse::predecessor(&self.cache.cluster, endpoint, local.is_routed_by_engine());
 
-        // An endpoint can end before its engine has described it, as happens at boot or after a
-        // crash. It then replaces no predecessor with the same address or name.
-        let has_name = |ip| !machine.state().previous(Family::of(ip), &new.name, None).is_empty();
-        let is_known = || machine.is_remembered(id) || endpoint.ips().any(has_name);
-        if Pending::of(&endpoint.labels) != Some(Pending::All) || !is_known() {
-            machine.remember(id, new);
+        // An endpoint can be detached before its engine has described it, as happens at boot or
+        // after a crash. Do not let its incomplete identity replace a predecessor with the same
+        // address or name.
+        if Pending::of(&endpoint.labels) == Some(Pending::All) {
+            let is_name_remembered =
+                |ip| !machine.state().previous(Family::of(ip), &new.name, None).is_empty();
+            if machine.is_remembered(id) || endpoint.ips().any(is_name_remembered) {
+                return;
+            }
         }
+        machine.remember(id, new);
     }
 
     /// Remembers the addresses of the endpoints that a reboot or a crash has ended.
@@ -41,8 +45,9 @@ impl Controller {
         }
     }
 
-    /// Sets aside the address from which `endpoint` has copied its MAC address. Its next owner
-    /// would derive the same one, and could take it while `endpoint` is stopped.
+    /// If the MAC address of `endpoint` was derived from another IP address, sets that IP address
+    /// aside. Its next owner would derive the same MAC address, and could take it while `endpoint`
+    /// is stopped.
     pub(super) fn protect_mac(&mut self, endpoint: &Endpoint) {
         let is_source = |ip| MacAddr::for_address(endpoint.network, ip) == endpoint.mac;
         if !endpoint.ips().any(is_source)
@@ -62,14 +67,18 @@ impl Controller {
         family: Family,
         requesters: &[Requester],
     ) -> Result<AddressGrant, WaitReason> {
-        let space = self.spaces.of(network.id).map(|machine| machine.state());
-        // Reclaim nothing if the request already got its address before it waited for something else.
-        let space =
-            space.filter(|space| space.grants_of(id).all(|grant| Family::of(grant.ip) != family));
-        let previous = space.map_or_else(Vec::new, |space| {
-            reuse::reclaimable(&self.cache.cluster, network.id, space, family, requesters)
-        });
+        let mut previous = Vec::new();
+        if let Some(machine) = self.spaces.of(network.id) {
+            let space = machine.state();
+            // Reclaim nothing if an earlier attempt of this request has already leased an address.
+            let has_address = space.grants_of(id).any(|grant| Family::of(grant.ip) == family);
+            if !has_address {
+                previous =
+                    reuse::reclaimable(&self.cache.cluster, network.id, space, family, requesters);
+            }
+        }
 
+        // Take the best address that is free, or that a detach is about to free.
         let may_wait = waited < PREDECESSOR_TIMEOUT;
         let best = previous.iter().find(|address| {
             address.holder.is_none_or(|holder| may_wait && self.is_detaching(holder))

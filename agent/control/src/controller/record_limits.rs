@@ -53,6 +53,8 @@ impl Controller {
         })
     }
 
+    /// Checks that this host can publish `endpoint`, within its limits on endpoints and record
+    /// sizes.
     pub(super) fn check_endpoint_fits(&self, endpoint: &Endpoint) -> Result<(), Refusal> {
         let Some(network) = self.cache.cluster.network(endpoint.network) else { return Ok(()) };
         let endpoints = &self.state().endpoints;
@@ -71,6 +73,7 @@ impl Controller {
         self.check_fits(network, key, "endpoint", endpoint, before)
     }
 
+    /// Checks that this host can publish `parts` as the listing of the endpoint `id`.
     pub(super) fn check_listing_fits(
         &self,
         network: NetworkId,
@@ -99,6 +102,8 @@ impl Controller {
         )
     }
 
+    /// Checks that `service` can replace `before`. Also fails if a newer release has restricted
+    /// `before` in a way that this agent cannot read.
     pub(super) fn check_service_fits(
         &self,
         network: &Network,
@@ -114,6 +119,8 @@ impl Controller {
         self.check_fits(network, key, "service", service, before)
     }
 
+    /// Checks that `policy` can be added to the `existing` ones. If they then exceed one record,
+    /// every node must support split tables.
     pub(super) fn check_policy_fits(
         &self,
         network: &Network,
@@ -138,9 +145,12 @@ impl Controller {
         let owner = Layout::after(network, self.cache.successors()).lender(unit);
         let table =
             owner.and_then(|owner| self.cache.cluster.member(owner)?.loans.get(&network.id));
-        let entries = table.filter(|table| !table.loans.contains_key(&unit));
-        let entries = entries.map_or(0, |table| table.loans.len());
+        let Some(table) = table else { return Ok(()) };
+        if table.loans.contains_key(&unit) {
+            return Ok(());
+        }
 
+        let entries = table.loans.len();
         if network.driver.is_local() || entries < MAX_UNSPLIT_DELEGATIONS {
             return Ok(());
         }
@@ -155,6 +165,8 @@ impl Controller {
         self.require_split_tables(&format!("the static addresses of network {}", network.name))
     }
 
+    /// Fails unless every node can read a table that spans several records. `subject` names the
+    /// table in the message.
     fn require_split_tables(&self, subject: &str) -> Result<(), Refusal> {
         capabilities::require(&self.cache.cluster, [Capability::DurableRecords]).map_err(
             |refusal| {

@@ -119,6 +119,7 @@ impl Controller {
                 .any(|record| selection.is_needed(&POLICIES, network, record))
     }
 
+    /// Updates the absences of peers, and persists the lasting ones.
     fn observe_members(&mut self) {
         let cluster = &self.cache.cluster;
         let stored = &self.store.state().absent;
@@ -155,6 +156,7 @@ impl<'a> Selection<'a> {
         self.candidates.keepers(network.id, &network.lenders)
     }
 
+    /// Returns whether this node wrote `record` or leases the service's VIPs.
     fn is_own_service(&self, record: &ServiceRecord) -> bool {
         let lease = record.defined().and_then(|service| service.lease);
         record.writer == self.me || lease.is_some_and(|lease| lease.node == self.me)
@@ -169,9 +171,7 @@ impl<'a> Selection<'a> {
             let is_selected = if active.contains(&id) || self.has_stake_in(network) {
                 true
             } else if self.state.networks.by_id.contains_key(&id) {
-                // An encrypted copy also stays while it overrides a peer's unencrypted one.
-                !self.keepers(network).have_taken_over(|member| defines(member, id))
-                    || network.encrypted && self.peers().any(|peer| defines_plain(peer, id))
+                self.must_keep_copy(network)
             } else if adoptions > 0 && self.keepers(network).includes_me() {
                 adoptions -= 1;
                 true
@@ -183,6 +183,15 @@ impl<'a> Selection<'a> {
             }
         }
         selected
+    }
+
+    /// Returns whether this node must keep its copy of a definition that it does not use: until the
+    /// keepers publish it, and while it overrides a peer's unencrypted copy.
+    fn must_keep_copy(&self, network: &Network) -> bool {
+        if !self.keepers(network).have_taken_over(|member| defines(member, network.id)) {
+            return true;
+        }
+        network.encrypted && self.peers().any(|peer| defines_plain(peer, network.id))
     }
 
     /// Returns whether this node created `network`, owns address blocks of it, or wrote one of its
@@ -213,8 +222,10 @@ impl<'a> Selection<'a> {
         })
     }
 
-    /// Merges `stored` with the cluster's latest records, which `received` returns for a network
-    /// together with whether this node wants each of them.
+    /// Merges `stored` with the cluster's latest records, and returns the tables that have changed.
+    ///
+    /// `received` returns the cluster's records for one network, each with a flag that is `true` if
+    /// this node wants to store it.
     fn select<T: Definition + 'a>(
         &self,
         kind: &Kind<T>,
@@ -233,10 +244,10 @@ impl<'a> Selection<'a> {
             let records = self.records_to_store(kind, id, &keepers, stored, received(id, &keepers));
 
             let is_same = match &records {
-                Cow::Borrowed(records) => !records.is_empty(),
-                Cow::Owned(records) => {
-                    stored == Some(records).filter(|records| !records.is_empty())
-                }
+                // An empty table is stored as no entry.
+                records if records.is_empty() => stored.is_none(),
+                Cow::Borrowed(_) => true,
+                Cow::Owned(records) => stored == Some(records),
             };
             if !is_same {
                 updates.push((id, records.into_owned()));
@@ -268,14 +279,13 @@ impl<'a> Selection<'a> {
 
             let has_unpublished_write = merged.supersedes(record);
             let has_copy = |keeper: &Member| has_full_copy(kind, keeper, network, record);
-            if !is_wanted
-                && !has_unpublished_write
-                && (local.is_none() || keepers.have_taken_over(has_copy))
-            {
+            let is_needed_here = is_wanted || has_unpublished_write;
+            if !is_needed_here && (local.is_none() || keepers.have_taken_over(has_copy)) {
                 unwanted.push(&record.name);
             }
 
-            if local.is_none_or(|local| !ptr::eq(local, &*merged)) {
+            let is_stored = local.is_some_and(|local| ptr::eq(local, &*merged));
+            if !is_stored {
                 records.to_mut().insert(record.name.clone(), merged.into_owned());
             }
         }
@@ -301,11 +311,14 @@ impl<'a> Selection<'a> {
         tombstones.sort_by_key(|record| (record.revision, &record.name));
 
         // Exempt the oldest tombstones that an absent member may need.
-        let mut retained = 0;
+        let mut exempt_count = 0;
         tombstones.retain(|record| {
-            let is_retained = self.absences.is_retained(network, (kind.object)(&record.name));
-            retained += usize::from(is_retained);
-            !is_retained || retained > MAX_RETAINED_TOMBSTONES
+            let is_exempt = exempt_count < MAX_RETAINED_TOMBSTONES
+                && self.absences.is_retained(network, (kind.object)(&record.name));
+            if is_exempt {
+                exempt_count += 1;
+            }
+            !is_exempt
         });
 
         let mut expired = BTreeSet::new();
@@ -333,6 +346,8 @@ impl<'a> Selection<'a> {
         copies.any(|copy| copy.defined().is_some())
     }
 
+    /// Returns whether a peer still defines the object of `tombstone`, or an absent member may do
+    /// so.
     fn is_needed<T>(&self, kind: &Kind<T>, network: NetworkId, tombstone: &Revised<T>) -> bool {
         self.absences.is_retained(network, (kind.object)(&tombstone.name))
             || self.is_defined_by_peer(kind, network, tombstone)
@@ -342,11 +357,14 @@ impl<'a> Selection<'a> {
     fn missing_network_tombstones(&self) -> Vec<NetworkId> {
         let stored = &self.state.networks;
         let is_missing = |id: &NetworkId| {
-            !stored.removed.contains_key(id)
-                && !stored.ended.contains(id)
-                && self.candidates.keepers(*id, &[]).includes_me()
-                && (self.absences.is_retained(*id, Object::Network)
-                    || self.peers().any(|peer| defines(peer, *id)))
+            let is_stored = stored.removed.contains_key(id) || stored.ended.contains(id);
+            if is_stored || !self.candidates.keepers(*id, &[]).includes_me() {
+                return false;
+            }
+
+            // Store the tombstone only if a member has, or may have, the old definition.
+            self.absences.is_retained(*id, Object::Network)
+                || self.peers().any(|peer| defines(peer, *id))
         };
         let room = MAX_RETAINED_TOMBSTONES.saturating_sub(stored.removed.len());
         self.cluster.removed_networks().filter(is_missing).take(room).collect()
@@ -373,7 +391,8 @@ impl<'a> Selection<'a> {
             });
             let is_retained = older_count < MAX_RETAINED_TOMBSTONES
                 && self.absences.is_retained(id, Object::Network);
-            if is_handed_over || !is_retained && !self.peers().any(|peer| defines(peer, id)) {
+            let is_needed = is_retained || self.peers().any(|peer| defines(peer, id));
+            if is_handed_over || !is_needed {
                 expired.push(id);
             }
         }
@@ -402,9 +421,11 @@ fn has_full_copy<T: Definition>(
     network: NetworkId,
     record: &Revised<T>,
 ) -> bool {
-    published(kind, member, network, &record.name).is_some_and(|copy| {
-        !record.supersedes(copy) && (copy.supersedes(record) || copy.state == record.state)
-    })
+    let Some(copy) = published(kind, member, network, &record.name) else { return false };
+    if record.supersedes(copy) {
+        return false;
+    }
+    copy.supersedes(record) || copy.state == record.state
 }
 
 fn published<'a, T>(

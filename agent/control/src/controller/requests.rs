@@ -105,6 +105,7 @@ impl Controller {
         }
     }
 
+    /// Sends the held responses whose changes are now on disk.
     pub(super) fn send_answers(&mut self) {
         for (epoch, id, answer) in mem::take(&mut self.requests.answers) {
             if self.store.has(epoch) {

@@ -8,8 +8,9 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    CollectTree as _, EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode,
-    QualifiedName, Service, ServiceRecord, ServiceState, VipLease, command, reserved::Settings,
+    CollectTree as _, Endpoint, EndpointId, Family, Label, Network, NetworkId, Publication,
+    PublishMode, QualifiedName, Service, ServiceRecord, ServiceState, VipLease, command,
+    reserved::Settings,
 };
 
 use super::{
@@ -134,9 +135,10 @@ impl Controller {
         publication: &Publication,
     ) -> Result<Option<Service>, Refusal> {
         let Some(mut service) = self.cache.cluster.label_definition(key)? else { return Ok(None) };
-        service
-            .published
-            .retain(|port| !port.listens_like(publication) || port.count() != publication.count());
+        let is_replaced = |port: &Publication| {
+            port.listens_like(publication) && port.count() == publication.count()
+        };
+        service.published.retain(|port| !is_replaced(port));
         Ok(Some(service))
     }
 
@@ -260,7 +262,8 @@ impl Controller {
     }
 
     /// Returns a function that describes the declared service or local endpoint that publishes a
-    /// port, ignoring the service `except`. Ports from labels do not count, because they yield.
+    /// port, ignoring the service `except`. Ports from labels do not count, because they close when
+    /// a service or an endpoint takes the same port.
     pub(super) fn port_owners<'a>(
         &'a self,
         except: Option<(NetworkId, &Label)>,
@@ -340,6 +343,8 @@ impl Controller {
             .any(|(id, reservation)| !self.is_vip_used(*id, reservation))
     }
 
+    /// Returns whether the latest revision of the service still has the VIPs that are leased under
+    /// `id`.
     fn is_vip_used(&self, id: EndpointId, reservation: &VipReservation) -> bool {
         let VipReservation { network, service } = reservation;
         let lease = Some(VipLease { node: self.config.host.me, id });
@@ -350,9 +355,11 @@ impl Controller {
         let received = self.cache.cluster.service_record(*network, service);
         let written =
             self.state().services.records.get(network).and_then(|records| records.get(service));
-        received.is_some_and(has_lease) && written.is_some_and(has_lease)
-            || merge(*network, received.into_iter().chain(written))
-                .is_some_and(|merged| has_lease(&merged))
+        if received.is_some_and(has_lease) && written.is_some_and(has_lease) {
+            return true;
+        }
+        merge(*network, received.into_iter().chain(written))
+            .is_some_and(|merged| has_lease(&merged))
     }
 
     /// Releases unused VIPs once the local data plane has stopped serving them. Released VIPs are
@@ -409,17 +416,16 @@ fn find_service<'a>(
     by_members: bool,
 ) -> Result<&'a Arc<Network>, Refusal> {
     let scope = QualifiedName::of_record(name);
+    let is_member = |endpoint: &Endpoint| {
+        endpoint.service.as_ref() == Some(name)
+            || endpoint.name == *name
+            || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
+    };
     let has_service = |network: &&Arc<Network>| {
-        let declared = cluster.service(network.id, name).is_some_and(|view| is_defined(&view));
-        let mut endpoints = cluster.endpoints(network.id);
-        declared
-            || by_members
-                && endpoints.any(|placed| {
-                    let endpoint = placed.endpoint;
-                    endpoint.service.as_ref() == Some(name)
-                        || endpoint.name == *name
-                        || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
-                })
+        if cluster.service(network.id, name).is_some_and(|view| is_defined(&view)) {
+            return true;
+        }
+        by_members && cluster.endpoints(network.id).any(|placed| is_member(placed.endpoint))
     };
 
     let networks: Vec<_> = cluster.networks().filter(has_service).collect();

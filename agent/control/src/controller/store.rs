@@ -4,8 +4,9 @@
 //! only from the [`Durable`] copy, so a crash cannot lose a change that peers or the kernel have
 //! seen.
 //!
-//! [Observations](Store::observe) are the exception. A restarted agent makes them again, and clients
-//! must leave a failed backend even if its host's disk is full or hangs.
+//! [Observations](Store::observe), such as check results, take effect without waiting for the disk,
+//! because clients must leave a failed backend even if its host's disk is full or hangs. Losing one
+//! in a crash is harmless, because the restarted agent observes it again.
 
 mod changes;
 
@@ -18,9 +19,9 @@ use crate::state::{LocalEndpoint, LocalState};
 
 /// The delay before retrying a failed write, unless a request is waiting for it.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The duration of a write from which exits no longer wait for it.
+/// If a write takes this long, the exits of containers are published without waiting for it.
 const SLOW_WRITE: Duration = Duration::from_millis(500);
-/// The duration of a write from which it is reported as a fault.
+/// If a write takes this long, it is reported as a fault.
 const STALLED_WRITE: Duration = Duration::from_secs(30);
 
 /// A node state that a crash cannot undo.
@@ -68,7 +69,7 @@ pub(crate) struct Store {
     /// Whether the durable state has changes that no write includes yet, which forces a write.
     is_ahead_of_disk: bool,
     failure: Option<Failure>,
-    /// The effects of the changes to the durable state.
+    /// The outputs that changes to the durable state have made stale.
     pub(crate) changes: Changes,
 }
 

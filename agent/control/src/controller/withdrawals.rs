@@ -1,4 +1,4 @@
-//! Records the backends of a drained host from which another has taken over.
+//! Records a withdrawal for each backend of a drained host that another replica has replaced.
 //!
 //! Clients move to another replica as soon as it is ready. A withdrawal also keeps them from returning
 //! if that replica fails, so it waits until the replica has passed its [`probation`].
@@ -60,7 +60,8 @@ impl Controller {
         self.store.state_mut().endpoints.drains_all = draining;
 
         self.follow_successors();
-        // A repeated drain changes no record, so it would get no ack.
+        // Wait for acks only if the drain is new. A repeated drain changes no record, so no peer
+        // would acknowledge it.
         if !was_drained {
             self.probation.await_acks(&self.cache.cluster);
         }
@@ -69,12 +70,15 @@ impl Controller {
 
     /// Returns whether this host is drained, and every node applies withdrawals.
     ///
-    /// Beside an older node, its backends may serve again. It then deletes its withdrawals, so that the
-    /// end of the upgrade does not take those backends away.
+    /// While the cluster has an older node, this host's backends may receive connections again. The
+    /// host then deletes its withdrawals, so that they do not take effect unexpectedly when the
+    /// upgrade ends.
     fn keeps_withdrawals(&self) -> bool {
         self.state().endpoints.drains_all && self.cache.cluster.has_lasting_drains()
     }
 
+    /// Updates the probation of possible successors. There are none unless this host keeps
+    /// withdrawals.
     fn follow_successors(&mut self) {
         let mut drained_networks = Vec::new();
         if self.keeps_withdrawals() {
@@ -83,8 +87,8 @@ impl Controller {
         self.probation.follow(&self.cache.cluster, &drained_networks, self.now.uptime);
     }
 
-    /// Withdraws each local backend in `network` that has a proven successor, and deletes this host's
-    /// part of each cycle.
+    /// Withdraws each local backend in `network` whose successor has passed its probation. Deletes
+    /// the withdrawals that are void because their chain of successors forms a cycle.
     fn withdraw_replaced(&self, network: NetworkId, withdrawals: &mut Withdrawals) {
         let mut handovers = BTreeMap::new();
         for service in self.cache.cluster.services(network) {

@@ -1,4 +1,4 @@
-//! Decodes the project lists in which hosts list their projects' names.
+//! Decodes each host's project list, which holds the service names of its projects.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,7 +12,8 @@ use crate::records::listing::join;
 pub struct ProjectLists(BTreeMap<NodeId, (u64, ProjectList)>);
 
 impl ProjectLists {
-    /// Decodes the project lists that have changed. Returns whether there were any.
+    /// Decodes the project lists that have changed. Returns whether any list was added, replaced or
+    /// removed.
     pub fn update<'a>(&mut self, members: impl Iterator<Item = &'a Member>) -> bool {
         let mut before = std::mem::take(&mut self.0);
         let mut has_changed = false;

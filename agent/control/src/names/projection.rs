@@ -53,7 +53,7 @@ pub struct NamesProjection {
 struct CachedNames {
     /// `None` during warm-up, when names also depend on the local state and are always rebuilt.
     part: Option<Arc<NetworkState>>,
-    carried: Option<AppliedNetwork>,
+    applied: Option<AppliedNetwork>,
     endpoints: EndpointEntries,
     contents: Contents,
     names: Arc<NetworkNames>,
@@ -63,13 +63,13 @@ impl CachedNames {
     fn is_built_from(
         &self,
         part: Option<&Arc<NetworkState>>,
-        carried: Option<&AppliedNetwork>,
+        applied: Option<&AppliedNetwork>,
     ) -> bool {
         self.part.as_ref().zip(part).is_some_and(|(old, new)| Arc::ptr_eq(old, new))
-            && self.carried.as_ref() == carried
+            && self.applied.as_ref() == applied
     }
 
-    /// Returns the cached index, if it is also that of `network` with `contents`.
+    /// Returns the cached index if it is still valid for `network` and `contents`.
     fn into_index_of(self, network: &Network, contents: &Contents) -> Option<Arc<NetworkNames>> {
         (self.contents == *contents && *self.names.name() == network.name).then_some(self.names)
     }
@@ -144,7 +144,8 @@ impl NamesProjection {
         let warming_up = kernel.warming_up;
         let is_alone = cluster.members().all(|member| member.id == me);
         let flags = (warming_up, is_alone);
-        let mut has_changed = self.flags.replace(flags) != Some(flags);
+        let mut has_changed = self.flags != Some(flags);
+        self.flags = Some(flags);
 
         // Rebuild all clients if the networks have changed, because their names set the lookup order.
         let known = self.built.iter().map(|(id, built)| (*id, built.names.name()));
@@ -153,19 +154,34 @@ impl NamesProjection {
         let stale = if has_same_networks { stale } else { &Stale::All };
         has_changed |= self.update_clients(cluster, state, stale);
         has_changed |= self.owned.update(me, cluster, state, !stale.is_empty());
+        has_changed |= self.update_networks(me, cluster, state, kernel);
+        has_changed
+    }
 
+    /// Rebuilds the names of each network whose inputs have changed. Returns whether any of the results
+    /// differs from the cached one.
+    fn update_networks(
+        &mut self,
+        me: NodeId,
+        cluster: &Cluster,
+        state: &LocalState,
+        kernel: Kernel<'_>,
+    ) -> bool {
+        let warming_up = kernel.warming_up;
         let active = state.endpoints.networks();
-        self.adopted.retain(|id| active.contains(id) && kernel.carried(*id).overlay.is_none());
+        self.adopted.retain(|id| active.contains(id) && kernel.applied(*id).overlay.is_none());
 
-        let mut earlier = mem::take(&mut self.built);
+        let mut has_changed = false;
+        let mut cached = mem::take(&mut self.built);
         for network in cluster.networks() {
-            let is_checked = active.contains(&network.id) && !self.adopted.contains(&network.id);
-            let carried = is_checked.then(|| kernel.carried(network.id));
-            let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
+            let depends_on_kernel =
+                active.contains(&network.id) && !self.adopted.contains(&network.id);
+            let applied = depends_on_kernel.then(|| kernel.applied(network.id));
+            let part = if warming_up { None } else { cluster.part(network.id).cloned() };
 
-            let built = match earlier.remove(&network.id) {
-                Some(before) if before.is_built_from(part.as_ref(), carried.as_ref()) => {
-                    CachedNames { carried, ..before }
+            let built = match cached.remove(&network.id) {
+                Some(before) if before.is_built_from(part.as_ref(), applied.as_ref()) => {
+                    CachedNames { applied, ..before }
                 }
                 mut before => {
                     let mut endpoints = before
@@ -173,13 +189,13 @@ impl NamesProjection {
                         .map(|before| mem::take(&mut before.endpoints))
                         .unwrap_or_default();
                     let builder =
-                        DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
+                        DnsBuilder { me, cluster, state, applied: applied.as_ref(), warming_up };
                     let contents = builder.contents(network.id, &mut endpoints);
 
                     let reused = before.and_then(|before| before.into_index_of(network, &contents));
                     has_changed |= reused.is_none();
                     let names = reused.unwrap_or_else(|| Arc::new(index(network, &contents)));
-                    CachedNames { part, carried, endpoints, contents, names }
+                    CachedNames { part, applied, endpoints, contents, names }
                 }
             };
             self.built.insert(network.id, built);
@@ -252,7 +268,7 @@ fn addresses(client: &Arc<Client>) -> impl Iterator<Item = ((NetworkId, IpAddr),
 }
 
 impl Kernel<'_> {
-    fn carried(self, network: NetworkId) -> AppliedNetwork {
+    fn applied(self, network: NetworkId) -> AppliedNetwork {
         let Self { data_plane, .. } = self;
         let overlay = data_plane.networks.get(&network);
         let services = data_plane.services.networks.get(&network);
@@ -291,7 +307,7 @@ struct DnsBuilder<'a> {
     me: NodeId,
     cluster: &'a Cluster,
     state: &'a LocalState,
-    carried: Option<&'a AppliedNetwork>,
+    applied: Option<&'a AppliedNetwork>,
     warming_up: bool,
 }
 
@@ -375,6 +391,7 @@ impl DnsBuilder<'_> {
         entries
     }
 
+    /// Returns whether DNS may return the addresses that `node` has in `network`.
     fn may_reach(&self, network: NetworkId, node: NodeId) -> bool {
         match self.cluster.reach(network, node) {
             Reach::Works | Reach::PathFailed | Reach::Lost { .. } => true,
@@ -434,13 +451,18 @@ impl DnsBuilder<'_> {
         }
 
         move |backend| {
-            is_used(backend)
-                && (backend.node == self.me
-                    || served_here.is_empty()
-                    || !served_here.contains(&backend.endpoint.project()))
+            if !is_used(backend) {
+                return false;
+            }
+            if backend.node == self.me || served_here.is_empty() {
+                return true;
+            }
+            // Omit a remote backend if its project has a preferred local one.
+            !served_here.contains(&backend.endpoint.project())
         }
     }
 
+    /// Returns the targets of the service's SRV records.
     fn backends(&self, service: ServiceView<'_>) -> Vec<Backend> {
         self.answering(service, Replicas::SameProject)
             .filter_map(|backend| {
@@ -485,30 +507,26 @@ impl DnsBuilder<'_> {
 
     /// Returns whether the kernel can forward to `endpoint`, or does not need to.
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
-        match self.carried {
-            None => true,
-            Some(_) if node == self.me => true,
-            Some(carried) => {
-                let endpoint = carried
-                    .overlay
-                    .as_deref()
-                    .and_then(|overlay| overlay.remotes.get(&endpoint.mac));
-                let node = self.cluster.node(node);
-                endpoint.zip(node).is_some_and(|(endpoint, node)| endpoint.vtep == node.vtep)
-            }
+        let Some(applied) = self.applied else { return true };
+        if node == self.me {
+            return true;
         }
+
+        let Some(overlay) = &applied.overlay else { return false };
+        let Some(remote) = overlay.remotes.get(&endpoint.mac) else { return false };
+        self.cluster.node(node).is_some_and(|host| remote.vtep == host.vtep)
     }
 
+    /// Returns whether the kernel translates `vip`, or does not need to.
     fn is_vip_applied(&self, vip: IpAddr) -> bool {
-        self.carried.is_none_or(|carried| {
-            // The VIP needs both an address on the gateway and a load balancer frontend.
-            let on_gateway =
-                carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
-            let has_frontend = |balance: &NetworkBalance| {
-                balance.frontends.keys().any(|frontend| frontend.ip == vip)
-            };
-            on_gateway && carried.services.as_deref().is_some_and(has_frontend)
-        })
+        let Some(applied) = self.applied else { return true };
+
+        // The VIP needs both an address on the gateway and a load balancer frontend.
+        let on_gateway =
+            applied.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
+        let has_frontend =
+            |balance: &NetworkBalance| balance.frontends.keys().any(|frontend| frontend.ip == vip);
+        on_gateway && applied.services.as_deref().is_some_and(has_frontend)
     }
 }
 

@@ -131,6 +131,7 @@ pub fn define_default_bridge(
     define_as(&request, id, me, cluster, now)
 }
 
+/// Validates `request` and builds its definition under the given `id`.
 fn define_as(
     request: &CreateNetwork,
     id: NetworkId,
@@ -166,7 +167,7 @@ fn define_as(
         options: chosen.options,
         creator: me,
         lenders: match request.driver {
-            Driver::Overlay => lenders(id, me, cluster),
+            Driver::Overlay => block_owners(id, me, cluster),
             Driver::Bridge | Driver::Macvlan => vec![me],
         },
         created: now,
@@ -174,8 +175,8 @@ fn define_as(
     network.checked().map_err(|error| Refusal::field("subnets", error.to_string()))
 }
 
-/// Builds the error for a `request` with the name of `network`. It suggests an update if that has the
-/// requested effect.
+/// Builds the error for a `request` whose name belongs to the existing `network`. The message
+/// suggests `weft network update` if that would achieve what the request asks for.
 fn already_exists(request: &CreateNetwork, network: &Network, cluster: &Cluster) -> Refusal {
     let name = &network.name;
     let kind = match (network.driver, network.encrypted) {
@@ -206,22 +207,22 @@ fn only_adds_docker(request: &CreateNetwork, network: &Network, cluster: &Cluste
 
     let mut labels = request.labels.clone();
     DockerMode::unmark(&mut labels);
-    let adds_more = !labels.is_empty()
-        || !request.options.is_empty()
-        || !request.subnets.is_empty()
-        || request.encrypted && !network.encrypted
-        || request.internal && !network.internal;
+    let adds_fields =
+        !labels.is_empty() || !request.options.is_empty() || !request.subnets.is_empty();
+    let adds_encryption = request.encrypted && !network.encrypted;
+    let adds_internal = request.internal && !network.internal;
+    let adds_more = adds_fields || adds_encryption || adds_internal;
 
     wanted > current && !adds_more && !network.driver.is_local()
 }
 
-/// Builds one address pool for each IP family, with an automatic subnet where `request` has none.
-fn pools(
+/// Returns the network's subnet for each IP family: the requested one, or else an automatic one.
+fn subnets_by_family(
     request: &CreateNetwork,
     id: NetworkId,
     me: NodeId,
     cluster: &Cluster,
-) -> Result<Vec<Pool>, Refusal> {
+) -> Result<BTreeMap<Family, Subnet>, Refusal> {
     let carriers = match request.driver {
         Driver::Overlay => Carriers::All,
         Driver::Bridge | Driver::Macvlan => Carriers::Only(me),
@@ -251,9 +252,18 @@ fn pools(
     if request.ipv6 {
         subnets.entry(Family::V6).or_insert_with(|| unique_local(id));
     }
+    Ok(subnets)
+}
 
+/// Builds one address pool for each subnet, with the gateway, range and auxiliary addresses in it.
+fn pools(
+    request: &CreateNetwork,
+    id: NetworkId,
+    me: NodeId,
+    cluster: &Cluster,
+) -> Result<Vec<Pool>, Refusal> {
     let mut pools = Vec::new();
-    for (&family, &subnet) in &subnets {
+    for (family, subnet) in subnets_by_family(request, id, me, cluster)? {
         let inside = |ip: &IpAddr| subnet.contains(*ip);
         let gateway =
             at_most_one("gateways", family, request.gateways.iter().copied().filter(inside))?;
@@ -369,8 +379,8 @@ fn no_free_subnet(carriers: Carriers) -> Refusal {
     Refusal::conflict("subnets", message)
 }
 
-/// Gives `request` the [subnet of its name](address_plan::subnet_by_name), if it is for a new
-/// overlay network and has none.
+/// Returns `request` with a subnet that is [derived from its name](address_plan::subnet_by_name),
+/// if it creates a new overlay network and specifies no subnet.
 pub(crate) fn with_subnet_by_name(request: &CreateNetwork, cluster: &Cluster) -> CreateNetwork {
     let is_new = cluster.networks().all(|network| network.name != request.name);
     let mut request = request.clone();
@@ -398,7 +408,7 @@ fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
 
 /// Chooses a network's block owners from this node and the running agents. Hashing with the network
 /// id spreads networks over nodes and gives the same result on every node.
-fn lenders(id: NetworkId, me: NodeId, cluster: &Cluster) -> Vec<NodeId> {
+fn block_owners(id: NetworkId, me: NodeId, cluster: &Cluster) -> Vec<NodeId> {
     let mut nodes: Vec<NodeId> = cluster.running().map(|member| member.id).chain([me]).collect();
     nodes.sort_by_cached_key(|node| id.digest(node.as_bytes()));
     nodes.dedup();

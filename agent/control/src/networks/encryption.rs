@@ -1,4 +1,4 @@
-//! The conditions for encrypting an existing network that follow from the records alone.
+//! Checks whether an existing network can be encrypted, as far as the cluster's records can show.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,8 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
         return refuse("driver", message("its traffic never passes between hosts"));
     }
 
-    // Refuse a network in a conflict. An encrypted network wins those, so the change could disable one.
+    // Refuse if the name, VNI or tag conflicts with another network. An encrypted network wins such
+    // a conflict, so the change could disable the other network.
     let mut others = cluster.networks().filter(|other| other.id != network.id);
     if let Some(other) =
         others.find(|other| other.name == after.name || is_mistakable(other, &after))
@@ -40,6 +41,8 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
         return Err(Refusal::conflict("network", message(&why)));
     }
 
+    // A fixed MTU must leave room for the encryption overhead on every participating host, or on
+    // every member if none participates yet.
     let hosts = hosts(cluster, network);
     let members = cluster.members().filter(|member| hosts.is_empty() || hosts.contains(&member.id));
     let nodes = members.filter_map(|member| member.node.as_ref());

@@ -42,6 +42,8 @@ pub(crate) fn link_pools(context: HostContext) -> [IpNet; 2] {
     [context.uplink_pool.into(), UPLINK_POOL_V6.into()]
 }
 
+/// Returns the addresses of the link between the host and `network`, or `None` if the network has
+/// no uplink. Slot N uses address 2N of each pool for the host, and 2N + 1 for the network.
 pub(crate) fn uplink(
     context: HostContext,
     state: &LocalState,

@@ -26,10 +26,15 @@ pub(super) fn probe_network(
     networks: &BTreeMap<NetworkId, Arc<OverlayNetwork>>,
     kept: Option<Arc<OverlayNetwork>>,
 ) -> Option<Arc<OverlayNetwork>> {
-    plain(networks).next()?;
+    let has_plain_network = plain(networks).next().is_some();
+    if !has_plain_network {
+        return None;
+    }
     kept.or_else(|| network_of_peers(context, cluster).map(Arc::new))
 }
 
+/// Builds the probe network, or returns `None` if no peer can be probed. A peer supports probes if
+/// it reports its interface's MTU.
 fn network_of_peers(context: HostContext, cluster: &Cluster) -> Option<OverlayNetwork> {
     let others = cluster.members().filter(|member| member.id != context.me);
     let others = others.filter_map(|member| Some((member.id, member.node.as_ref()?)));

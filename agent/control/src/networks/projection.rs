@@ -150,6 +150,7 @@ struct Remotes {
 }
 
 impl Remotes {
+    /// Collects the remote endpoints of `network`, each with the floating addresses that it holds.
     fn of(
         context: HostContext,
         cluster: &Cluster,
@@ -165,7 +166,8 @@ impl Remotes {
         let local_macs = local_macs(state, network.id);
         for placed in cluster.endpoints(network.id).filter(|placed| placed.node != context.me) {
             let endpoint = placed.endpoint;
-            // A previous identity of this host may still be a member, but its containers are local.
+            // Skip orphans: a previous identity of this host may still be a member, but its
+            // containers are local. Also skip an endpoint that claims a local MAC address.
             let is_orphan = state.endpoints.orphans.contains_key(&endpoint.id);
             if is_orphan || local_macs.contains(&endpoint.mac) {
                 continue;
@@ -210,11 +212,13 @@ impl Remotes {
     }
 }
 
-/// Returns whether `network` forwards between hosts. A host-local one never does, even if a peer
-/// publishes endpoints in it. Of two that are indistinguishable on the wire, only the winner does.
+/// Returns whether `network` forwards between hosts. A host-local network never does, even if a
+/// peer publishes endpoints in it. If two networks are indistinguishable on the wire, only the
+/// winner of their conflict does.
 fn spans_hosts(cluster: &Cluster, network: &Network) -> bool {
-    !network.driver.is_local()
-        && cluster.conflict(network.id).is_none_or(|winner| !is_mistakable(winner, network))
+    let has_lost_conflict =
+        cluster.conflict(network.id).is_some_and(|winner| is_mistakable(winner, network));
+    !network.driver.is_local() && !has_lost_conflict
 }
 
 /// Returns the MAC addresses of the local endpoints and the gateway. A peer must not divert their
@@ -305,6 +309,7 @@ pub fn local_mtu(me: NodeId, network: &Network, cluster: &Cluster) -> u16 {
     mtu_among(network, cluster, |node| node == me || carriers.contains(&node))
 }
 
+/// Computes the [`mtu`] of `network` for the nodes that `participates` selects.
 fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId) -> bool) -> u16 {
     // Count all nodes if an older agent participates. It uses the smallest MTU of all nodes, and its
     // containers drop larger packets.
@@ -319,9 +324,10 @@ fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId)
         .filter(|member| has_older_agent || participates(member.id))
         .filter_map(|member| member.node.as_ref());
 
-    let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
-    let least = carriers.map(|node| fitting_mtu(network, node)).min();
-    network.options.mtu.or(least).unwrap_or_else(|| 1500 - overhead(network, IP_V4)).max(floor)
+    let smallest_fitting = carriers.map(|node| fitting_mtu(network, node)).min();
+    let automatic = smallest_fitting.unwrap_or_else(|| 1500 - overhead(network, IP_V4));
+    let floor = if network.pool(Family::V6).is_some() { MIN_MTU_V6 } else { MIN_MTU_V4 };
+    network.options.mtu.unwrap_or(automatic).max(floor)
 }
 
 /// Returns the largest MTU of `network` that fits the underlay of `node`.

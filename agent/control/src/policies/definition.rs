@@ -89,7 +89,8 @@ fn check_limits(decoded: &DecodedPolicy) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Encodes the policy again, and checks each kind of destination against those encoded before it.
+/// Rejects invalid combinations of destinations, and returns the encoded policy. The kinds of
+/// destination are added one at a time, so each check sees those that were added before it.
 fn check_destinations(decoded: DecodedPolicy, network: &Network) -> Result<Policy, Refusal> {
     let DecodedPolicy { plain: policy, port_ranges, domains, lookups, to_host, learn_until } =
         decoded;
@@ -121,7 +122,7 @@ fn check_destinations(decoded: DecodedPolicy, network: &Network) -> Result<Polic
     Ok(policy.with_learning(learn_until))
 }
 
-/// Checks the other fields of a policy for the source's host.
+/// Checks that `policy` can be combined with `--to-host`.
 fn check_host(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     let why = if policy.action == PolicyAction::Deny {
         "a deny policy cannot have --to-host; deny the hosts' addresses with --to-cidr".to_owned()
@@ -138,22 +139,23 @@ fn check_host(policy: &Policy, network: &Network) -> Result<(), Refusal> {
 
 /// Checks the other fields of a learning policy.
 fn check_learning(policy: &Policy) -> Result<(), Refusal> {
-    let why =
-        if *policy != (Policy { from: policy.from.clone(), ..Policy::new(PolicyAction::Allow) }) {
-            "a learning policy is an allow policy without a destination or a port"
-        } else if policy.from.is_any() {
-            "learning would open the whole network; select a service or a project"
-        } else {
-            return Ok(());
-        };
+    let source_only = Policy { from: policy.from.clone(), ..Policy::new(PolicyAction::Allow) };
+    let why = if *policy != source_only {
+        "a learning policy is an allow policy without a destination or a port"
+    } else if policy.from.is_any() {
+        "learning would open the whole network; select a service or a project"
+    } else {
+        return Ok(());
+    };
     refuse("learn_until", why.to_owned())
 }
 
-/// Checks the other fields of a policy with names to resolve.
+/// Checks that `policy` can be combined with `--resolve`.
 fn check_lookups(policy: &Policy, network: &Network) -> Result<(), Refusal> {
+    let source_only = Policy { from: policy.from.clone(), ..Policy::new(policy.action) };
     let why = if policy.audit {
         "an audit policy cannot have --resolve".to_owned()
-    } else if *policy != (Policy { from: policy.from.clone(), ..Policy::new(policy.action) }) {
+    } else if *policy != source_only {
         "a policy with --resolve covers no connections, so it cannot have a destination or a port; \
          add another policy for those"
             .to_owned()
@@ -165,7 +167,7 @@ fn check_lookups(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     refuse("resolve", why)
 }
 
-/// Checks the other fields of a policy with domains.
+/// Checks that `policy` can be combined with `--to-domain`.
 fn check_domains(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     let why = if policy.action == PolicyAction::Deny {
         "a deny policy cannot have --to-domain, because a container could connect to the address \
@@ -182,6 +184,7 @@ fn check_domains(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     refuse("to_domain", why)
 }
 
+/// Checks the `--to-cidr` ranges of `policy` against its other fields and the network.
 fn check_egress(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     let name = &network.name;
     let inside = policy

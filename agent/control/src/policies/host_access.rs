@@ -1,7 +1,7 @@
 //! Decides which of its own containers a host may connect to without `weft expose`.
 //!
-//! The host has no identity that a policy could allow, so any deny policy that might select a
-//! container as its destination closes that container.
+//! The host has no identity that a policy could allow. It therefore loses access to every container
+//! that a deny policy might select as its destination.
 
 use weft_desired::NetworkPolicy;
 use weft_model::{Endpoint, Label, Network, PolicyAction, reserved::host_access::is_marked};
@@ -48,8 +48,12 @@ pub fn refusing_host<'a>(
     network: &Network,
     to: &Endpoint,
 ) -> Option<&'a Label> {
-    all_policies(cluster, network).find_map(|(name, rule)| {
-        let selector = rule.to().filter(|_| rule.action == PolicyAction::Deny && !rule.audit)?;
-        selector.matches(cluster.identity(to)).is_possible().then_some(name)
-    })
+    for (name, rule) in all_policies(cluster, network) {
+        let Some(destination) = rule.to() else { continue };
+        let is_enforced_deny = rule.action == PolicyAction::Deny && !rule.audit;
+        if is_enforced_deny && destination.matches(cluster.identity(to)).is_possible() {
+            return Some(name);
+        }
+    }
+    None
 }

@@ -1,7 +1,8 @@
 //! Network policies.
 //!
-//! A request's `fields` give a `definition`. The `view` merges and parses all members' copies, and the
-//! `projection` compiles them into verdicts. The request handlers are in `controller/policies.rs`.
+//! `fields` is the form of a policy in the API, and `definition` validates it. `view` merges and
+//! parses all members' copies, and `projection` compiles them into verdicts. The request handlers
+//! are in `controller/policies.rs`.
 
 pub(crate) mod host_access;
 pub(crate) mod projection;

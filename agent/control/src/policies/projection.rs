@@ -115,7 +115,8 @@ pub fn decide(
     })
 }
 
-/// Returns the verdict for a connection from `from` to the destination that `reaches` tests.
+/// Returns the verdict for a connection from `from`, or `None` if no policy matches it. `reaches`
+/// tests whether a policy selects the connection's destination.
 fn ruling(
     cluster: &Cluster,
     network: &Network,
@@ -133,10 +134,14 @@ fn ruling(
     let applying: BTreeMap<_, _> = applying.collect_tree();
     let (verdict, name) =
         Table::of(applying.iter().map(|(name, policy)| (*name, *policy))).get(port)?;
+    let policy = applying[name];
+
     Some(Ruling {
-        verdict: if applying[name].is_learning() { Verdict::Audited } else { verdict },
+        // The table holds the denial that applies once a learning policy expires. Until then, the
+        // connection is only audited.
+        verdict: if policy.is_learning() { Verdict::Audited } else { verdict },
         policy: name.clone(),
-        is_certain: matches(applying[name]).is_certain(),
+        is_certain: matches(policy).is_certain(),
     })
 }
 
@@ -168,6 +173,7 @@ pub(crate) fn network_policy(
     }
 
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
+    // Only a deny between endpoints can restrict the connections through a published port.
     let restricts_endpoints = policies
         .by_name
         .values()
@@ -191,7 +197,10 @@ pub(crate) fn network_policy(
 
     // The ports that this host publishes on its own address in the network.
     let exposed = PublishedPorts::of(&policies, &paths, |ip| destinations.contains_key(ip));
-    let mut groups = Groups::new(BTreeSet::from([Sender::new(&policies, &exposed, None)]));
+
+    // Assign each source address to a group.
+    let unknown_sender = Sender::new(&policies, &exposed, None);
+    let mut groups = Groups::new(BTreeSet::from([unknown_sender]));
     for (ip, holders) in sources {
         if let Some(owner) = holders.iter().flatten().next() {
             result.owners.insert(ip, owner.id);
@@ -204,6 +213,7 @@ pub(crate) fn network_policy(
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     result.groups.extend(gateways.chain(vips).map(|ip| (ip, NetworkPolicy::GATEWAY)));
 
+    // Add the verdicts from each group to each local address.
     for (receiver, ips) in Receiver::group(&policies, &exposed, destinations) {
         for (group, senders) in groups.iter() {
             if let Some(table) = receiver.table_for(senders, &policies, &exposed) {
@@ -301,6 +311,7 @@ struct Holders<'a> {
 }
 
 impl<'a> Holders<'a> {
+    /// Collects the endpoints of `network` by each address that they have or may claim.
     fn of(cluster: &'a Cluster, state: &'a LocalState, network: &'a Network) -> Self {
         let mut holders = Self::default();
         // Use the local state, because an attaching endpoint is not published yet but must already
@@ -355,8 +366,9 @@ struct Policies<'a> {
 impl<'a> Policies<'a> {
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|policy| {
-            policy.destination().map_or(Match::No, |_| self.test(&policy.from, endpoint))
+        self.applying(|policy| match policy.destination() {
+            Some(_) => self.test(&policy.from, endpoint),
+            None => Match::No,
         })
     }
 
@@ -383,8 +395,8 @@ impl<'a> Policies<'a> {
     }
 }
 
-/// To fail closed, a deny policy applies if it may match, and an allow policy only if it certainly
-/// does.
+/// Returns whether `policy` applies, given the result of its selectors. To fail closed, a deny
+/// policy applies if it may match, and an allow policy only if it certainly does.
 fn applies(policy: &PolicyRule, matches: Match) -> bool {
     match policy.action {
         PolicyAction::Allow => matches.is_certain(),

@@ -33,7 +33,8 @@ pub struct ContainerListing {
     /// The engine's ID for the container.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The name of a member. The owner has the name of its endpoint.
+    /// The name of a container that shares another's network namespace. The namespace's owner uses
+    /// the name of its endpoint instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<Label>,
     /// The engine's name for the container, if it differs from the name in weft.
@@ -121,6 +122,8 @@ impl Listing {
     }
 }
 
+/// Serialises `listing` and splits the JSON into parts, whose version is a hash of the JSON. Fails
+/// with its size in bytes if it is too large.
 pub(crate) fn split(
     listing: &impl Serialize,
     endpoint: EndpointId,
@@ -147,6 +150,8 @@ pub(crate) fn split(
     Ok((0..count).zip(texts).map(part).collect())
 }
 
+/// Concatenates the JSON in `parts`. Returns `None` if a part is missing or belongs to another
+/// version.
 pub(crate) fn join(parts: &[Arc<ListingPart>]) -> Option<String> {
     let first = parts.first()?;
     let mut json = String::new();

@@ -32,11 +32,13 @@ use weft_model::{
 use self::fields::Fields;
 pub(crate) use self::fields::{Definition, Field};
 
-/// The maximum number of writers in a history. Writes older than theirs count as seen.
+/// The maximum number of writers in a history. The oldest writers are dropped, and all writes up to
+/// their revisions then count as seen.
 const MAX_WRITERS: usize = 128;
-/// The space for fields that were unset, and the JSON size of such a field without its name. A
-/// concurrent write of a field that has been forgotten wins without a conflict.
+/// The maximum size of the history's entries for unset fields. Once such an entry is dropped, a
+/// concurrent write of its field wins without a conflict.
 const MAX_UNSET_BYTES: usize = 8 << 10;
+/// The JSON size of the entry for an unset field, without the field's name.
 const WRITE_BYTES: usize = 80;
 
 /// A request's change to a service, a policy or the settings of a network.
@@ -64,7 +66,8 @@ impl<T> Edit<T> {
 }
 
 impl<T: Definition> Edit<T> {
-    /// Returns the edit that keeps the outcome of the conflicts in `record`, if it has any.
+    /// Returns an edit that dismisses the lost changes in `record` by confirming its current
+    /// values, or `None` if no change was lost.
     pub(crate) fn dismissal(record: &Revised<T>) -> Option<Self> {
         let confirmed: Vec<_> = lost(record).into_iter().map(|lost| lost.field).collect();
         (!confirmed.is_empty()).then(|| Self { confirmed, ..Self::new(record.state.clone()) })
@@ -84,6 +87,8 @@ impl<T: Definition> Edit<T> {
 
         let old = before.map(|before| fields_of(&before.state)).unwrap_or_default();
         let new = fields_of(&self.state);
+
+        // Write the fields that change, those that the request names, and the object's existence.
         let changed = old.keys().chain(new.keys()).filter(|field| old.get(field) != new.get(field));
         let existence = new.keys().filter(|field| field.is_existence());
         let mut written: BTreeSet<Field> =
@@ -117,19 +122,31 @@ pub(crate) fn next_revision(before: Option<u64>, now: u64) -> u64 {
     before.map_or(now, |before| now.max(before + 1))
 }
 
-/// Combines the copies of a record. Borrows the result if one of them equals it.
+/// Combines the copies of a record, or returns `None` if there are none. The result is borrowed if
+/// it equals one of the copies.
+///
+/// Closed copies cannot be merged. The highest one applies as it is, unless the merge of the open
+/// copies has replaced it.
 pub(crate) fn merge<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
     let open = merge_open(network, copies.clone().filter(|copy| !is_closed(copy)));
-    let is_replaced = |copy: &Revised<T>| {
-        open.as_deref().is_some_and(|open| match open.state {
-            Revision::Removed => open.supersedes(copy),
-            Revision::Defined(_) => !omits(open, copy) && !restoration::is_erased(open, copy),
-        })
-    };
-    highest(copies.filter(|copy| is_closed(copy) && !is_replaced(copy))).map(Cow::Borrowed).or(open)
+    let is_replaced = |copy: &Revised<T>| open.as_deref().is_some_and(|open| replaces(open, copy));
+
+    match highest(copies.filter(|copy| is_closed(copy) && !is_replaced(copy))) {
+        Some(closed) => Some(Cow::Borrowed(closed)),
+        None => open,
+    }
+}
+
+/// Returns whether `open` makes the `closed` copy obsolete: it is a later removal, or it includes all
+/// writes of that copy and has lost none of its extensions.
+fn replaces<T: Definition>(open: &Revised<T>, closed: &Revised<T>) -> bool {
+    match open.state {
+        Revision::Removed => open.supersedes(closed),
+        Revision::Defined(_) => !omits(open, closed) && !restoration::is_erased(open, closed),
+    }
 }
 
 /// Returns whether `merged`, a result of [`merge`], lacks writes of `copy` because it is closed.
@@ -149,20 +166,26 @@ fn omits<T>(record: &Revised<T>, copy: &Revised<T>) -> bool {
     }
 }
 
-/// Returns the first copy with the highest revision.
+/// Returns the first copy with the highest revision. A tie goes to the higher writer ID, and then
+/// to a copy with a history.
 fn highest<'a, T>(copies: impl Iterator<Item = &'a Revised<T>>) -> Option<&'a Revised<T>> {
     copies.min_by_key(|record| Reverse((record.revision, record.writer, record.history.is_some())))
 }
 
+/// Merges copies that are not closed, and restores the extensions that an older agent has erased.
 fn merge_open<'a, T: Definition>(
     network: NetworkId,
     mut copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
     let record = latest(network, copies.clone())?;
-    Some(match restoration::restore(network, &record, copies.clone()) {
-        Some(whole) => copies.find(|copy| **copy == whole).map_or(Cow::Owned(whole), Cow::Borrowed),
-        None => record,
-    })
+    let Some(restored) = restoration::restore(network, &record, copies.clone()) else {
+        return Some(record);
+    };
+
+    match copies.find(|copy| **copy == restored) {
+        Some(equal) => Some(Cow::Borrowed(equal)),
+        None => Some(Cow::Owned(restored)),
+    }
 }
 
 /// Returns the first of `copies` that includes all others, or else a new record that does.
@@ -176,10 +199,12 @@ fn latest<'a, T: Definition>(
     let Some(top_history) = history(top) else { return Some(Cow::Borrowed(top)) };
 
     let is_included = |other: &Revised<T>| {
-        history(other).is_none_or(|other_history| {
-            includes(top_history, other_history)
-                && (top.supersedes(other) || includes(other_history, top_history))
-        })
+        let Some(other_history) = history(other) else { return true };
+        if !includes(top_history, other_history) {
+            return false;
+        }
+        // Older releases compare only revisions, so a tie is acceptable only for the same writes.
+        top.supersedes(other) || includes(other_history, top_history)
     };
     if copies.clone().all(is_included) {
         return Some(Cow::Borrowed(top));
@@ -193,8 +218,8 @@ fn latest<'a, T: Definition>(
     }
 
     let registers = distinct.into_iter().map(Registers::of).reduce(Registers::join)?;
-    let state = T::from_fields(network, &top.name, &registers.resolve());
-    let state = state.map_or(Revision::Removed, Revision::Defined);
+    let definition = T::from_fields(network, &top.name, &registers.resolve());
+    let state = definition.map_or(Revision::Removed, Revision::Defined);
     let history = registers.store(&fields_of(&state));
     let revision = top.revision.saturating_add(1);
     Some(Cow::Owned(Revised {
@@ -212,15 +237,15 @@ pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
         return Vec::new();
     }
 
-    let actual = fields_of(&record.state);
+    let fields = fields_of(&record.state);
     let mut changes = Vec::new();
     for (field, values) in Registers::of(record).values {
-        let actual = actual.get(&field);
+        let actual = fields.get(&field);
         for (dot, wanted) in values {
             // Report no value that weft chose itself, because the operator has lost nothing.
-            let any_will_do = field == Field::Vip && dot.auto_vip && actual.is_some()
-                || field == Field::named(OverriddenPorts::NAME);
-            if wanted.as_ref() != actual && !any_will_do {
+            let is_automatic_vip = field == Field::Vip && dot.auto_vip && actual.is_some();
+            let is_automatic = is_automatic_vip || field == Field::named(OverriddenPorts::NAME);
+            if wanted.as_ref() != actual && !is_automatic {
                 let field = field.clone();
                 let actual = actual.cloned();
                 changes.push(Lost { field, writer: dot.writer, wanted, actual });
@@ -300,7 +325,9 @@ impl Registers {
         registers
     }
 
-    /// Returns the history of a record whose definition has the fields `actual`.
+    /// Encodes the registers as the history to store in a record. `actual` holds the fields of the
+    /// record's definition. A write lists only the field's name if its value is the actual one, and
+    /// otherwise keeps the value as a lost change.
     fn store(self, actual: &Fields) -> Option<Arc<History>> {
         let mut writes: BTreeMap<Dot, FieldWrite> = BTreeMap::new();
         for (field, values) in self.values {
@@ -317,7 +344,8 @@ impl Registers {
         Some(Arc::new(History { writes: writes.into_values().collect(), ..self.context }))
     }
 
-    /// Keeps each value unless one side has seen it and no longer has it.
+    /// Merges two sets of registers. A value is dropped only if one side has seen its write and has
+    /// since replaced it.
     fn join(self, other: Self) -> Self {
         let mut joined = Self::empty(History {
             created: self.context.created.max(other.context.created),
@@ -352,12 +380,15 @@ impl Registers {
         }
     }
 
+    /// Returns whether these registers have seen the write `dot` to `field`, and no longer hold its
+    /// value.
     fn has_replaced(&self, field: &Field, dot: Dot, is_removal: bool) -> bool {
         // A removal from before the object's creation counts as seen. Tombstones expire, so the history
         // of an object that is created again may not include it.
         let is_obsolete = is_removal && dot.revision < self.context.created;
-        (is_obsolete || has_seen(&self.context, dot.writer, dot.revision))
-            && !self.values.get(field).is_some_and(|values| values.contains_key(&dot))
+        let is_seen = is_obsolete || has_seen(&self.context, dot.writer, dot.revision);
+        let is_held = self.values.get(field).is_some_and(|values| values.contains_key(&dot));
+        is_seen && !is_held
     }
 
     /// Combines the concurrent values of each field into the most restrictive one.
@@ -377,8 +408,7 @@ impl Registers {
         fields
     }
 
-    /// Bounds the number of writers and of unset fields. Labels are forgotten first, and extensions
-    /// last.
+    /// Limits the size of the history by dropping the oldest writers and some unset fields.
     fn trim(&mut self) {
         let mut revisions: Vec<u64> = self.context.seen.values().copied().collect();
         revisions.sort_unstable();
@@ -390,6 +420,8 @@ impl Registers {
         let unset = self.values.iter().filter(|(_, values)| values.values().all(Option::is_none));
         let mut unset: Vec<_> =
             unset.map(|(field, values)| (field.clone(), values.keys().last().copied())).collect();
+        // Sort the fields to keep to the front: extensions, then ordinary fields, then labels. Within
+        // each kind, the latest write comes first.
         unset.sort_by_key(|(field, dot)| {
             (matches!(field, Field::Label(_)), !field.is_extension(), Reverse(*dot))
         });
@@ -407,13 +439,18 @@ impl Registers {
 /// Returns the history of `record`, unless it claims writes that are later than the record. Such a
 /// forgery would hide all future changes.
 fn history<T>(record: &Revised<T>) -> Option<&History> {
-    record.history.as_deref().filter(|history| {
-        let bounds = history.seen.values().chain([&history.created, &history.floor]);
-        bounds.max().is_some_and(|latest| *latest <= record.revision)
-            && history.writes.iter().all(|write| has_seen(history, write.writer, write.revision))
-    })
+    let history = record.history.as_deref()?;
+    let mut revisions = history.seen.values().chain([&history.created, &history.floor]);
+    if revisions.any(|revision| *revision > record.revision) {
+        return None;
+    }
+
+    let covers_own_writes =
+        history.writes.iter().all(|write| has_seen(history, write.writer, write.revision));
+    covers_own_writes.then_some(history)
 }
 
+/// Returns whether `history` includes the write that `writer` made at `revision`.
 fn has_seen(history: &History, writer: Option<NodeId>, revision: u64) -> bool {
     let latest = writer.and_then(|writer| history.seen.get(&writer));
     revision <= history.floor || latest.is_some_and(|latest| revision <= *latest)

@@ -82,8 +82,8 @@ impl OwnRecords {
     }
 }
 
-/// Builds those of this node's records that are `stale`. The `exited` endpoints drain, although `state`
-/// still has them as attached.
+/// Builds those of this node's records that are `stale`. The `exited` endpoints are published as
+/// draining, although `state` still lists them as attached.
 pub(crate) fn stale_records<'a>(
     stale: &Stale<RecordGroup>,
     me: NodeId,
@@ -138,8 +138,8 @@ fn network_records<'a>(
         // A block owner publishes even an empty table, to state that nothing is delegated. Other
         // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);
-        let lends = defined.is_some_and(|network| network.lenders.contains(&me));
-        if lends || *tables.loans != LoanRecord::default() {
+        let is_block_owner = defined.is_some_and(|network| network.lenders.contains(&me));
+        if is_block_owner || *tables.loans != LoanRecord::default() {
             records.insert(Key::Loan(network), Record::Loan(Arc::new(tables.loans.clone())));
         }
         if *tables.holds != HoldRecord::default() {
@@ -152,6 +152,7 @@ fn network_records<'a>(
     records
 }
 
+/// Builds the stale buckets of endpoint records, from the connected endpoints and the orphans.
 fn endpoint_records(
     stale: &Stale<RecordGroup>,
     state: &LocalState,
@@ -245,6 +246,7 @@ fn condition_records(
     conditions.into_iter().map(|(key, bucket)| (key, Record::Conditions(bucket)))
 }
 
+/// Builds the stale buckets of container listings, and the project list.
 fn listing_records(
     stale: &Stale<RecordGroup>,
     state: &LocalState,
@@ -289,7 +291,7 @@ mod tests {
     use crate::{
         cluster::Cluster,
         fixture::{Builder, network, node_id, state_with},
-        projection::{own_records, with_own},
+        projection::with_own,
     };
 
     #[test]
@@ -303,7 +305,15 @@ mod tests {
         for (me, expected) in [(lender, vec![Key::Loan(app.id)]), (other, vec![])] {
             let space = weft_ipam::Ipam::new(Arc::new(app.clone()), me, Default::default());
             let ipam_records = [(app.id, space.records())].into_iter();
-            let own = own_records(me, &node, &state, ipam_records, |_| true);
+            let own = stale_records(
+                &Stale::All,
+                me,
+                &node,
+                &state,
+                ipam_records,
+                |_| true,
+                &BTreeSet::new(),
+            );
             let published = own.public.into_keys();
             let published = published.filter(|key| !matches!(key, Key::Node | Key::Network(_)));
             assert_eq!(published.collect::<Vec<_>>(), expected);
@@ -321,7 +331,15 @@ mod tests {
         let space = weft_ipam::Ipam::new(Arc::new(local.clone()), node_id(1), Default::default());
         let node = view.members[&node_id(1)].node.clone().unwrap();
         let ipam_records = [(local.id, space.records())].into_iter();
-        let own = own_records(node_id(1), &node, &state, ipam_records, |_| true);
+        let own = stale_records(
+            &Stale::All,
+            node_id(1),
+            &node,
+            &state,
+            ipam_records,
+            |_| true,
+            &BTreeSet::new(),
+        );
         assert!(own.public.keys().all(|key| key.network() != Some(local.id)), "{own:?}");
         assert!(own.public.contains_key(&Key::Node));
         assert!(own.private.keys().all(|key| key.network() == Some(local.id)), "{own:?}");

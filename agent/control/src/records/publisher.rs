@@ -20,7 +20,8 @@ use crate::limits::{MAX_RECORD_BYTES, json_bytes};
 
 pub(crate) type Records = BTreeMap<Key, Record>;
 
-/// The delay before a failed write is retried. It is multiplied for each `RETRY_BATCH` writes.
+/// The delay before failed writes are retried. It grows by this amount for every `RETRY_BATCH`
+/// failed writes.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 const RETRY_BATCH: usize = 64;
 
@@ -30,9 +31,11 @@ pub(crate) struct Publisher {
     records: Records,
     /// The JSON size in bytes of each record.
     sizes: BTreeMap<Key, usize>,
-    /// The groups that exceed one record somewhere, by the first key of each group.
+    /// The groups in which a record is too large or has had entries moved, by the first key of each
+    /// group.
     overflowing: BTreeSet<Key>,
-    /// The reason that tables should stay in one record: a peer that reads no parts.
+    /// A message that names the peers which cannot read split tables. While it is set, each table
+    /// stays in one record if possible.
     old_peers: Option<String>,
     /// The tables that gossip refused as one record. They are split regardless of `old_peers`.
     too_large: BTreeSet<Key>,
@@ -60,7 +63,8 @@ impl Publisher {
         slots(key).iter().filter_map(|slot| self.sizes.get(slot)).sum()
     }
 
-    /// Returns the writes for this node's records `after` a change to the keys in `changed`.
+    /// Returns the gossip writes that follow from a change to the keys in `changed`. `after` holds
+    /// all of this node's records after that change.
     ///
     /// `old_peers` describes the peers that read each table from a single record, if there are any.
     pub(crate) fn update(
@@ -96,9 +100,8 @@ impl Publisher {
     fn lay_out(&mut self, group: Key, wanted: &Records) {
         let slots = slots(group);
         // Older peers read no parts, so keep a table in one record for as long as gossip accepts it.
-        let keeps_whole = self.old_peers.is_some()
-            && slots.last().is_some_and(|slot| matches!(slot, Key::Part(..)))
-            && !self.too_large.contains(&group);
+        let is_table = matches!(slots.last(), Some(Key::Part(..)));
+        let keeps_whole = is_table && self.old_peers.is_some() && !self.too_large.contains(&group);
         let mut laid_out = if keeps_whole {
             wanted.get(&group).map(|record| (group, record.clone())).into_iter().collect_tree()
         } else {
@@ -108,12 +111,12 @@ impl Publisher {
         self.overflowing.remove(&group);
         for slot in slots {
             let record = laid_out.remove(&slot);
-            let differs = record.as_ref() != wanted.get(&slot);
+            let has_moved_entries = record.as_ref() != wanted.get(&slot);
             if record.as_ref() != self.records.get(&slot) {
                 let bytes = record.as_ref().map_or(0, json_bytes);
                 self.set(slot, record, bytes);
             }
-            if differs || self.is_oversized(slot) {
+            if has_moved_entries || self.is_oversized(slot) {
                 self.overflowing.insert(group);
             }
         }

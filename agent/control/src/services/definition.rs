@@ -48,7 +48,7 @@ pub(crate) fn changed(
             let bare = || Service::bare(name.service.clone(), network.id);
             let mut service = current.cloned().unwrap_or_else(bare);
             publish(&mut service, *publication)?;
-            Ok(Some(kept(service)))
+            Ok(Some(keeping_vips(service)))
         }
         ServiceOrder::Unpublish { name, port, target, protocol } => {
             let mut service = current.cloned().ok_or_else(|| missing(&name.service, network))?;
@@ -60,20 +60,10 @@ pub(crate) fn changed(
                 !is_match
             });
 
-            if service.published.len() < before {
-                Ok(Some(kept(service)))
-            } else {
-                Err(Refusal::missing(format!(
-                    "service {} has no matching published port for target {target}/{protocol}; \
-                     list its published ports with `{}`",
-                    name.service.as_service(),
-                    command!(
-                        "weft service inspect {} --network {}",
-                        name.service.as_service(),
-                        network.name
-                    )
-                )))
+            if service.published.len() == before {
+                return Err(not_published(&name.service, *target, *protocol, network));
             }
+            Ok(Some(keeping_vips(service)))
         }
         ServiceOrder::Remove(name) => match current {
             Some(_) => Ok(None),
@@ -129,6 +119,21 @@ fn missing(service: &weft_model::Label, network: &Network) -> Refusal {
     ))
 }
 
+fn not_published(
+    service: &weft_model::Label,
+    target: u16,
+    protocol: Protocol,
+    network: &Network,
+) -> Refusal {
+    let service = service.as_service();
+    let inspect = command!("weft service inspect {} --network {}", service, network.name);
+    Refusal::missing(format!(
+        "service {service} has no matching published port for target {target}/{protocol}; list its \
+         published ports with `{inspect}`"
+    ))
+}
+
+/// Applies `update` and the options in `more` to `current`. Omitted fields keep their values.
 fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<Change, Refusal> {
     let mut service = current.clone();
     service.reset_after = update.reset_after.or(service.reset_after);
@@ -152,12 +157,12 @@ fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<C
     service.set_labels(labels, more.applied_to(current.extensions())?);
     Ok(match update.vip {
         Some(vip) => Change { service, vip },
-        None => kept(service),
+        None => keeping_vips(service),
     })
 }
 
 /// Wraps `service` in a change that keeps its current VIPs.
-fn kept(service: Service) -> Change {
+fn keeping_vips(service: Service) -> Change {
     let vip = if service.vips.is_empty() {
         Vip::None
     } else {
@@ -365,6 +370,7 @@ fn describe_port(publication: &Publication) -> String {
     format!("port {}/{}", publication.ports(), publication.protocol)
 }
 
+/// Validates the timing, the probe and the size of a health check.
 pub(crate) fn check_health_check(check: &Check) -> Result<(), Refusal> {
     let Check { probe, interval, timeout, rise, fall, .. } = check;
     let problem = match probe {

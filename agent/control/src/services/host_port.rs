@@ -38,9 +38,12 @@ pub fn places(publication: &Publication) -> impl Iterator<Item = HostPort> + use
 pub(crate) fn clash(one: &Publication, other: &Publication) -> bool {
     // If the ranges overlap, both contain the higher of their first ports.
     let port = one.port.max(other.port);
+    if port > one.ports().last || port > other.ports().last {
+        return false;
+    }
+
     let places = |publication: &Publication| {
         host_ports(publication.host_ip, publication.protocol, port.get())
     };
-    port <= one.ports().last.min(other.ports().last)
-        && places(one).any(|one| places(other).any(|other| overlap(&one, &other)))
+    places(one).any(|left| places(other).any(|right| overlap(&left, &right)))
 }

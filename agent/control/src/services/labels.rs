@@ -29,8 +29,8 @@ impl ServiceLabels {
     /// The label keys, in the order in which they apply.
     pub const KEYS: [&str; 7] = [PUBLISH, CHECK, INTERVAL, TIMEOUT, RISE, FALL, PREFER];
 
-    /// Returns `None` if the container has none of the labels. An empty value counts as unset, which
-    /// lets a container cancel a label of its image.
+    /// Parses a container's service labels, or returns `None` if it has none. An empty value counts
+    /// as unset, which lets a container cancel a label of its image.
     ///
     /// # Errors
     ///
@@ -47,7 +47,8 @@ impl ServiceLabels {
 
         let Options(options) = Options::of_labels(labels)?;
         parsed.prefer = options.get("prefer").and_then(|value| Prefer::deserialize(value).ok());
-        Ok(Some(parsed).filter(|parsed| *parsed != Self::default() || !options.is_empty()))
+        let is_empty = parsed == Self::default() && options.is_empty();
+        Ok(if is_empty { None } else { Some(parsed) })
     }
 
     /// Returns whether the label `key` configures a service.
@@ -56,6 +57,8 @@ impl ServiceLabels {
         Self::KEYS.contains(&key) || OPTIONS.iter().any(|option| option.label == Some(key))
     }
 
+    /// Applies one label. The options of a check are ignored unless `weft.check` is set, and
+    /// `weft.prefer` is parsed with the other service options.
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match (key, &mut self.check) {
             (PUBLISH, _) => self.published = publications(text)?,

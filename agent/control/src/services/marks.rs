@@ -49,11 +49,12 @@ impl Marks {
 pub enum DrainCause {
     /// The operator has drained the container itself.
     Container,
-    /// The operator has drained its host, so it serves until another backend can.
+    /// The operator has drained the container's host. The container serves until another backend is
+    /// ready.
     Host,
-    /// It has received a stop signal, and serves unless another backend can.
+    /// The container has received a stop signal. It serves only while no other backend is ready.
     GracefulStop,
-    /// It has exited, or is stopping after a drain of its own.
+    /// The container has exited, or is stopping after the operator drained it.
     FinalStop,
 }
 
@@ -87,7 +88,7 @@ impl DrainCause {
 /// The health that a host has observed for one of its endpoints.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Health {
-    /// The results of its services' checks, and of its engine's.
+    /// The results of the services' health checks, and of the container engine's.
     pub(crate) checks: Entries,
     pub(crate) is_paused: bool,
 }

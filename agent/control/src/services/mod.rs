@@ -1,8 +1,8 @@
 //! Services: their definitions, backends, VIPs and published ports.
 //!
-//! A request or a container's `labels` give a `definition`. The `view` merges all members' copies and
-//! finds the backends, and the `projection` turns that into this host's load balancer. The request
-//! handlers are in `controller/services.rs`.
+//! A service's `definition` comes from a request or from a container's `labels`. The `view` merges
+//! all members' copies and finds the backends, and the `projection` turns that into this host's
+//! load balancer. The request handlers are in `controller/services.rs`.
 
 pub(crate) mod published_paths;
 pub(crate) mod projection;

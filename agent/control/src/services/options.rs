@@ -76,7 +76,7 @@ pub const OPTIONS: &[ServiceOption] = &[
 /// The definition of an option. Its values have the JSON form of the API.
 #[derive(Debug)]
 pub struct ServiceOption {
-    /// The flag, the key in a file and the field in a record's history.
+    /// The option's name as a flag, as a key in a file, and as a field in a record's history.
     pub name: &'static str,
     /// The field in the API.
     pub field: &'static str,
@@ -122,7 +122,7 @@ impl Syntax {
 pub struct Options(pub BTreeMap<&'static str, Value>);
 
 impl Options {
-    /// Returns the options that a request or response has.
+    /// Extracts the options from the JSON form of a request or response.
     pub fn of(body: &impl Serialize) -> Self {
         let body = json!(body);
         Self(
@@ -148,6 +148,7 @@ impl Options {
             if let Some(text) = labels.get(key).filter(|text| !parse::trim(text).is_empty()) {
                 let value = option.syntax.parse(parse::trim(text)).map_err(|why| (key, why))?;
                 options.0.insert(option.field, value);
+                // Validate after each label, so that an error names the right key.
                 options.applied_to(Extensions::default()).map_err(|why| (key, why.message))?;
             }
         }
@@ -170,7 +171,8 @@ impl Options {
         self.0.get(option.field).filter(|value| !value.is_null() && **value != (option.default)())
     }
 
-    /// Returns `extensions` with the given options. A default leaves no trace in the record.
+    /// Stores the given options in `extensions`, and returns the result. An option that has its
+    /// default value is removed instead.
     pub(crate) fn applied_to(&self, mut extensions: Extensions) -> Result<Extensions, Refusal> {
         for option @ ServiceOption { field, .. } in self.given() {
             let Some(kind) = &option.extension else { continue };

@@ -1,8 +1,8 @@
 //! Chooses the address and port to which the host forwards each published port.
 //!
-//! The host's forward chain sees this target. It is an alias and the container's own port, so rules
-//! that were written for a bridge match. Without an alias, it is the network's end of the uplink
-//! and a hashed port.
+//! The rules in the host's forward chain see this target as the destination. The target is an alias
+//! with the container's own port, so that rules written for a Docker bridge still match. If no
+//! alias is available, the target is the network's end of the uplink with a hashed port.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,8 @@ pub(super) struct PublishedTarget {
     /// Whether `pool` serves a whole range, and therefore names no port.
     pub(super) is_in_range: bool,
     pub(super) proxied: bool,
-    /// Whether another network has the port, so that this one only keeps a frontend ready.
+    /// Whether another network currently holds the port. This network then only keeps a frontend
+    /// ready to take it over.
     pub(super) is_spare: bool,
     /// The permitted clients of the port's address family. `None` permits all.
     pub(super) allow_from: Option<Vec<Cidr>>,
@@ -46,9 +47,10 @@ type RangePools = BTreeMap<(IpAddr, Protocol), Arc<Pool>>;
 impl Addresses<'_> {
     /// Assigns a target to each port, and adds the targets to `frontends`.
     ///
-    /// The host's rules and the network's change in separate transactions, so a target that passed
-    /// from one port to another would briefly send clients to the wrong backend. A port therefore
-    /// keeps its previous alias, and a new port avoids the alias of one that has just closed.
+    /// The host's rules and the network's rules change in separate transactions, so a target that
+    /// passed from one port to another would briefly send clients to the wrong backend. A port
+    /// therefore keeps its previous alias, and a new port avoids the alias of a port that has just
+    /// closed.
     pub(super) fn assign(
         &self,
         targets: BTreeMap<HostPort, PublishedTarget>,
@@ -56,16 +58,18 @@ impl Addresses<'_> {
     ) -> BTreeMap<HostPort, (SocketAddr, PublishedTarget)> {
         let (kept, mut new): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|(at, target)| self.previous(at, target).is_some());
-        // Ranges come last, so that they move no hashed port.
+        // Assign ranges last, so that they cannot take the hashed target of a single port.
         new.sort_by_key(|(_, target)| target.is_in_range);
 
         let mut ports = BTreeMap::new();
         let mut ranges = RangePools::new();
         for (at, mut target) in kept.into_iter().chain(new) {
-            let to = self.alias(&at, &target, frontends, &ranges);
-            let to = to.or_else(|| self.same_port(&at, &target, frontends, &ranges));
+            // Prefer a target that has the backends' own port number.
+            let unhashed = self
+                .alias(&at, &target, frontends, &ranges)
+                .or_else(|| self.same_port(&at, &target, frontends, &ranges));
             if target.is_in_range {
-                if let Some(to) = to {
+                if let Some(to) = unhashed {
                     ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool));
                 } else {
                     // A hashed port differs from the backends' port, so it needs a pool of its own.
@@ -75,7 +79,7 @@ impl Addresses<'_> {
                 }
             }
 
-            if let Some(to) = to.or_else(|| self.hashed(&at, &target, frontends)) {
+            if let Some(to) = unhashed.or_else(|| self.hashed(&at, &target, frontends)) {
                 frontends.insert(frontend(&at, to), Arc::clone(&target.pool));
                 ports.insert(at, (to, target));
             }
@@ -100,6 +104,7 @@ impl Addresses<'_> {
         ranges: &RangePools,
     ) -> Option<SocketAddr> {
         let PublishedTarget { pool, owner, port, .. } = target;
+        let block = self.block(at, target)?;
         let was_free = |to: &SocketAddr| {
             let before =
                 self.previous_balance.and_then(|balance| balance.frontends.get(&frontend(at, *to)));
@@ -107,25 +112,23 @@ impl Addresses<'_> {
         };
 
         let start = owner.unwrap_or_else(|| Ipv4Addr::from(digest(pool.service.as_str())).into());
-        let unused = self.block(at, target)?.starting_at(start);
-        let unused = unused.map(|ip| SocketAddr::new(ip, *port)).filter(was_free);
+        let unused = block.starting_at(start).map(|ip| SocketAddr::new(ip, *port)).filter(was_free);
 
-        // Host ports with the same backends and settings share a frontend.
-        let fits = |to: &SocketAddr| {
-            let range = ranges.get(&(to.ip(), at.protocol)).filter(|_| target.is_in_range);
-            frontends.get(&frontend(at, *to)).into_iter().chain(range).all(|other| other == pool)
-        };
-        self.previous(at, target).into_iter().chain(unused).find(fits)
+        let mut candidates = self.previous(at, target).into_iter().chain(unused);
+        candidates.find(|to| is_available(*to, at, target, frontends, ranges))
     }
 
     /// Returns the block for a port. A proxied port needs none, because it is not forwarded.
     fn block(&self, at: &HostPort, target: &PublishedTarget) -> Option<AliasBlock> {
-        let block = self.blocks.iter().find(|block| Family::of(block.via) == at.family);
-        block.copied().filter(|_| !target.proxied)
+        if target.proxied {
+            return None;
+        }
+        self.blocks.iter().find(|block| Family::of(block.via) == at.family).copied()
     }
 
-    /// Keeps the port of a range on the network's end of the uplink, so that the range still shares
-    /// one pool. That works for one range of each protocol.
+    /// For a port in a range, returns the network's end of the uplink with the backends' port, so
+    /// that the range can still share one pool. Only one range of each protocol can use that
+    /// address.
     fn same_port(
         &self,
         at: &HostPort,
@@ -133,9 +136,12 @@ impl Addresses<'_> {
         frontends: &Frontends,
         ranges: &RangePools,
     ) -> Option<SocketAddr> {
-        let to = SocketAddr::new(self.uplink_end(at).filter(|_| target.is_in_range)?, target.port);
-        let others = [frontends.get(&frontend(at, to)), ranges.get(&(to.ip(), at.protocol))];
-        others.into_iter().flatten().all(|other| *other == target.pool).then_some(to)
+        if !target.is_in_range {
+            return None;
+        }
+
+        let to = SocketAddr::new(self.uplink_end(at)?, target.port);
+        is_available(to, at, target, frontends, ranges).then_some(to)
     }
 
     fn uplink_end(&self, at: &HostPort) -> Option<IpAddr> {
@@ -159,10 +165,28 @@ impl Addresses<'_> {
     }
 }
 
+/// Returns whether the host port `at` can be forwarded to `to`. Host ports may share a frontend, and
+/// ranges an address, only if their pools are equal.
+fn is_available(
+    to: SocketAddr,
+    at: &HostPort,
+    target: &PublishedTarget,
+    frontends: &Frontends,
+    ranges: &RangePools,
+) -> bool {
+    let is_same_pool = |other: &Arc<Pool>| *other == target.pool;
+    let frontend_fits = frontends.get(&frontend(at, to)).is_none_or(is_same_pool);
+    if !target.is_in_range {
+        return frontend_fits;
+    }
+    frontend_fits && ranges.get(&(to.ip(), at.protocol)).is_none_or(is_same_pool)
+}
+
 pub(super) fn frontend(at: &HostPort, to: SocketAddr) -> Frontend {
     Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) }
 }
 
+/// Returns the first free port from 1 to 65535, starting at a hash of `service` and `at`.
 pub(super) fn internal_port(
     service: &Label,
     at: &HostPort,

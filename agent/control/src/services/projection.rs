@@ -56,8 +56,8 @@ struct DerivedNetwork {
     ports: Vec<ForwardedPort>,
 }
 
-/// The inputs of a [`DerivedNetwork`], except for the ports of containers. Those can be thousands,
-/// and most attaches change neither.
+/// The inputs of a [`DerivedNetwork`], except for the ports of containers. Most attaches change no
+/// input, so comparing these avoids deriving thousands of container ports again.
 #[derive(Debug, PartialEq)]
 struct Declared {
     network: Network,
@@ -115,8 +115,8 @@ impl ServicesProjection {
         self.desired.as_ref()
     }
 
-    /// Makes the next update derive everything, because the ports of containers or those that other
-    /// processes claim have changed.
+    /// Discards the cached networks, so that the next update derives all of them. This is needed
+    /// when the ports of containers, or the ports that other processes have bound, change.
     pub(crate) fn invalidate_ports(&mut self) {
         self.networks.clear();
     }
@@ -131,7 +131,7 @@ impl ServicesProjection {
         warming_up: bool,
         is_unchanged: impl Fn(NetworkId) -> bool,
     ) -> &DesiredServices {
-        let mut earlier = mem::take(&mut self.networks);
+        let mut cached = mem::take(&mut self.networks);
         let before = self.desired.as_ref();
         let view = View {
             context: self.context,
@@ -143,7 +143,7 @@ impl ServicesProjection {
             warming_up,
         };
 
-        let mut has_same_ports = !earlier.is_empty();
+        let mut has_same_ports = !cached.is_empty();
         for id in carried(cluster, state) {
             let network =
                 cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
@@ -151,38 +151,51 @@ impl ServicesProjection {
                 continue;
             };
 
-            let derived = match earlier.remove(&id) {
+            let derived = match cached.remove(&id) {
                 Some(known) if is_unchanged(id) => known,
-                known => match (view.declared(network), known) {
-                    (declared, Some(known)) if known.declared == declared => known,
-                    (declared, known) => {
+                Some(known) => {
+                    let declared = view.declared(network);
+                    if declared == known.declared {
+                        known
+                    } else {
                         let derived = view.derive(declared);
-                        has_same_ports &=
-                            known.map(|known| known.ports).unwrap_or_default() == derived.ports;
+                        has_same_ports &= derived.ports == known.ports;
                         derived
                     }
-                },
+                }
+                None => {
+                    let derived = view.derive(view.declared(network));
+                    has_same_ports &= derived.ports.is_empty();
+                    derived
+                }
             };
             self.networks.insert(id, derived);
         }
-        has_same_ports &= earlier.values().all(|gone| gone.ports.is_empty());
+        has_same_ports &= cached.values().all(|gone| gone.ports.is_empty());
 
+        // Rebuild the host's table of ports only if some network's ports have changed.
         let host = match before {
             Some(before) if has_same_ports => Arc::clone(&before.host),
             _ => reusing(before.map(|before| &before.host), self.host(state)),
         };
 
-        let served =
-            self.networks.iter().filter(|(_, network)| !network.balance.frontends.is_empty());
-        let networks =
-            served.map(|(id, network)| (*id, Arc::clone(&network.balance))).collect_tree();
-        let mut desired = DesiredServices { networks, host };
+        let mut desired = DesiredServices { networks: self.balances(), host };
         self.is_handing_over = self.keep_former_frontends(&mut desired);
         self.desired.insert(desired)
     }
 
-    /// Keeps the backends of each port that has moved away while the host still forwards it to its
-    /// former network, which would otherwise refuse the connections. Returns whether there is one.
+    /// Returns the load balancer of each network that has a frontend.
+    fn balances(&self) -> BTreeMap<NetworkId, Arc<NetworkBalance>> {
+        self.networks
+            .iter()
+            .filter(|(_, network)| !network.balance.frontends.is_empty())
+            .map(|(id, network)| (*id, Arc::clone(&network.balance)))
+            .collect_tree()
+    }
+
+    /// Keeps the old frontend of each port that has moved to another network, until the host's
+    /// kernel forwards the port there. The former network would otherwise refuse the connections
+    /// that still arrive. Returns whether any frontend was kept.
     fn keep_former_frontends(&self, desired: &mut DesiredServices) -> bool {
         let Some((before, applied)) = self.desired.as_ref().zip(self.applied.as_ref()) else {
             return false;
@@ -190,14 +203,13 @@ impl ServicesProjection {
 
         let mut has_kept = false;
         for (id, balance) in &mut desired.networks {
-            let Some(before) = before.networks.get(id) else { continue };
+            let Some(old_balance) = before.networks.get(id) else { continue };
             for port in self.networks[id].ports.iter().filter(|port| port.is_spare) {
                 let targets = if port.proxied { &applied.proxies } else { &applied.ports };
-                let former = targets.get(&port.at).map(|to| frontend(&port.at, *to));
-                if let Some((at, pool)) =
-                    former.and_then(|former| before.frontends.get_key_value(&former))
-                {
-                    Arc::make_mut(balance).frontends.insert(*at, Arc::clone(pool));
+                let Some(to) = targets.get(&port.at) else { continue };
+                let former = frontend(&port.at, *to);
+                if let Some(pool) = old_balance.frontends.get(&former) {
+                    Arc::make_mut(balance).frontends.insert(former, Arc::clone(pool));
                     has_kept = true;
                 }
             }
@@ -205,6 +217,8 @@ impl ServicesProjection {
         has_kept
     }
 
+    /// Builds the host's table of published ports. If two networks hold the same port, the one with
+    /// the lower ID gets it.
     fn host(&self, state: &LocalState) -> HostPublish {
         let claimed = state.services.claimed.clone();
         let mut host = HostPublish { claimed, ..HostPublish::default() };
@@ -269,10 +283,13 @@ pub fn drained(
         for placed in cluster.endpoints(*id) {
             let endpoint = placed.endpoint.id;
             let was_acked = earlier_acks.is_some_and(|acks| acks.contains(&endpoint));
-            let is_draining =
-                cluster.condition(&placed).is_some_and(|condition| condition.draining)
-                    || before.held && !placed.alive && was_acked;
-            if !is_draining || !(is_applied || was_acked) {
+            let is_reported =
+                cluster.condition(&placed).is_some_and(|condition| condition.draining);
+            // During warm-up, the ack may be newer than the cached records of an unseen peer.
+            let is_presumed = before.held && !placed.alive && was_acked;
+            let is_draining = is_reported || is_presumed;
+            let may_ack = is_applied || was_acked;
+            if !is_draining || !may_ack {
                 continue;
             }
 
@@ -306,6 +323,7 @@ struct View<'a> {
 }
 
 impl View<'_> {
+    /// Collects the VIPs and published ports of the services in `network`.
     fn declared(&self, network: &Network) -> Declared {
         let mut vips = BTreeMap::new();
         let mut published = BTreeMap::new();
@@ -364,10 +382,14 @@ impl View<'_> {
         }
 
         for service in self.cluster.services(network.id) {
-            let of_labels = service.is_from_labels().then_some(RESET_AFTER);
-            let Some(timeout) = service.definition().map_or(of_labels, Service::patience) else {
-                continue;
+            let timeout = match service.definition() {
+                Some(definition) => Service::patience(definition),
+                None if service.is_from_labels() => Some(RESET_AFTER),
+                None => None,
             };
+            let Some(timeout) = timeout else { continue };
+
+            // A backend of several services gets the shortest of their timeouts.
             let unreachable =
                 service.backends().filter(|backend| *backend.state == BackendState::Unreachable);
             for ip in unreachable.flat_map(|backend| backend.endpoint.ips()) {
@@ -378,6 +400,8 @@ impl View<'_> {
         silent
     }
 
+    /// Adds a frontend for each VIP and port of `service`. A service without ports forwards all TCP
+    /// and UDP ports.
     fn add_vips(&self, service: &ServiceView<'_>, frontends: &mut BTreeMap<Frontend, Arc<Pool>>) {
         let Some(definition) = service.definition() else { return };
         for ip in service.vips.iter().copied() {
@@ -439,10 +463,11 @@ impl View<'_> {
         let Publication { protocol, port, host_ip, .. } = *publication;
         for first in host_ports(host_ip, protocol, port.get()) {
             // The ports of a range share one pool, whose backends keep the frontend's port.
-            let target = (!publication.is_range()).then_some(publication.target.get());
+            let pool_port =
+                if publication.is_range() { None } else { Some(publication.target.get()) };
             let pool = Arc::new(Pool {
                 service: service.name.clone(),
-                backends: self.backends(service, candidates(), first.family, target),
+                backends: self.backends(service, candidates(), first.family, pool_port),
                 spread: definition.map(|definition| definition.spread).unwrap_or_default(),
                 affinity: affinity(definition.and_then(|definition| definition.affinity)),
                 source,
@@ -454,9 +479,7 @@ impl View<'_> {
             for (port, target) in publication.pairs() {
                 let at = HostPort { port, ..first };
                 // A container's own port replaces an overlapping service port on its host.
-                let container_ports =
-                    self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
-                if container_ports.get(&at).is_some() {
+                if self.is_container_port(&at) {
                     continue;
                 }
                 targets.entry(at).or_insert_with(|| PublishedTarget {
@@ -470,6 +493,11 @@ impl View<'_> {
                 });
             }
         }
+    }
+
+    fn is_container_port(&self, port: &HostPort) -> bool {
+        let index = self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
+        index.get(port).is_some()
     }
 
     /// Adds the ports published by individual local endpoints.
@@ -489,6 +517,8 @@ impl View<'_> {
         }
     }
 
+    /// Builds the target of a container's own port. Clients are translated with SNAT unless the
+    /// container's default route uses this network.
     fn target_of(
         &self,
         local: &LocalEndpoint,
@@ -538,6 +568,7 @@ impl View<'_> {
             .filter(|backend| self.state.services.sends_to(service, backend, self.warming_up));
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
 
+        // Keep the backends with the best precedence, and only the local ones if those are preferred.
         let has_family = |backend: &cluster::Backend<'_>| {
             backend.endpoint.ips().any(|ip| Family::of(ip) == family)
         };
@@ -576,13 +607,14 @@ fn distinct(id: EndpointId, node: NodeId) -> EndpointId {
 /// Falls back to SNAT if any backend's default route uses another network, because that backend's
 /// replies to the client address would bypass the load balancer.
 pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> (Source, String) {
-    let stray = service.backends_of(publication).find(|backend| !backend.endpoint.default_route);
-    let source = match (publication.source, stray) {
+    let routed_elsewhere =
+        service.backends_of(publication).find(|backend| !backend.endpoint.default_route);
+    let source = match (publication.source, routed_elsewhere) {
         (Source::Snat, _) | (_, Some(_)) => Source::Snat,
         (source, None) => source,
     };
 
-    let why = match (publication.source, stray) {
+    let why = match (publication.source, routed_elsewhere) {
         _ if publication.proxy_protocol => {
             "proxied; the client address is sent in a PROXY protocol header".into()
         }

@@ -123,7 +123,8 @@ impl<'a> Hosts<'a> {
             exposed.extend(placed.endpoint.ips().map(|ip| (ip, placed.node)));
         }
 
-        // The gateway leads to this host's addresses in other networks too.
+        // Add this host's exposed addresses in all networks, because containers reach them through
+        // the gateway. Skip an address that one of this network's subnets hides.
         for local in state.endpoints.by_id.values().filter(|local| local.sandbox == Sandbox::Host) {
             let is_here = local.endpoint.network == network.id;
             let ips = local.endpoint.ips().filter(|ip| is_here || network.pool_of(*ip).is_none());
@@ -152,13 +153,14 @@ impl<'a> Hosts<'a> {
             }
         };
 
-        // An address inside the network's subnets leads to a host only after `weft expose`.
         let is_reached = |ip: &IpAddr| {
             let family = Family::of(*ip);
-            host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family)
-                && !ip.is_loopback()
-                && network.pool(family).is_some()
-                && (network.pool_of(*ip).is_none() || is_exposed(ip))
+            let listens =
+                host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family);
+            let is_routable = !ip.is_loopback() && network.pool(family).is_some();
+            // An address inside the network's subnets leads to a host only after `weft expose`.
+            let leads_to_host = network.pool_of(*ip).is_none() || is_exposed(ip);
+            listens && is_routable && leads_to_host
         };
         bound.into_iter().filter(is_reached).collect_tree()
     }
@@ -170,10 +172,7 @@ mod tests {
     use weft_model::Service;
 
     use super::*;
-    use crate::{
-        fixture::{Builder, network, node_id},
-        projection::published_paths,
-    };
+    use crate::fixture::{Builder, network, node_id};
 
     #[test]
     fn path_has_every_address_that_listens() {
@@ -191,8 +190,8 @@ mod tests {
                 .service(1, 1, &db)
                 .build();
             let state = LocalState::default();
-            let paths = published_paths(node_id(1), &cluster, &state, &app);
-            paths.into_iter().flat_map(|path| path.addresses).collect::<Vec<_>>()
+            let ranges = published_ranges(node_id(1), &cluster, &state, &app);
+            ranges.into_iter().flat_map(|range| range.first.addresses).collect::<Vec<_>>()
         };
         assert_eq!(addresses("ingress", None), ips(&["172.17.0.1", "192.0.2.1", "192.0.2.2"]));
         assert_eq!(addresses("host", Some("0.0.0.0")), ips(&["192.0.2.2"]));

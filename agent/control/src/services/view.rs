@@ -94,9 +94,12 @@ impl<'a> ServiceView<'a> {
         if let Some(definition) = self.definition() {
             return definition.extensions();
         }
-        let labelled = self.backends().filter(|_| self.is_from_labels());
+        if !self.is_from_labels() {
+            return Extensions::default();
+        }
+
         let mut extensions =
-            labelled.map(|backend| Options::extensions_in(&backend.endpoint.labels));
+            self.backends().map(|backend| Options::extensions_in(&backend.endpoint.labels));
         extensions.find(|extensions| !extensions.0.is_empty()).unwrap_or_default()
     }
 
@@ -197,7 +200,8 @@ impl<'a> ServiceView<'a> {
         !is_outranked
     }
 
-    /// Returns whether `backend` could serve, and is not a fallback beside a replica of an earlier tier.
+    /// Returns whether `backend` could serve. A fallback counts only if no replica in an earlier
+    /// tier could serve instead.
     fn is_usable(
         &self,
         backend: &Backend<'_>,
@@ -236,6 +240,8 @@ impl<'a> ServiceView<'a> {
         }
     }
 
+    /// Returns whether two backends can replace each other. In an undeclared service, they must
+    /// belong to the same project.
     fn are_replicas(&self, one: &Backend<'_>, other: &Backend<'_>) -> bool {
         self.definition().is_some() || one.endpoint.project() == other.endpoint.project()
     }
@@ -243,11 +249,13 @@ impl<'a> ServiceView<'a> {
     /// Returns the percentage of its weight that a ready backend gets, which is below 100 during
     /// slow start.
     pub fn share(&self, backend: &Backend<'_>) -> u8 {
+        if self.check(backend).is_none() {
+            return 100;
+        }
+
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
-        let result = condition
-            .filter(|_| self.check(backend).is_some())
-            .and_then(|condition| condition.verdicts.get(self.name));
+        let result = condition.and_then(|condition| condition.verdicts.get(self.name));
         result.map_or(100, |result| result.share().max(1))
     }
 
@@ -270,10 +278,12 @@ impl<'a> ServiceView<'a> {
     /// Returns whether the service publishes a port in ingress mode, which requires its network on
     /// every host.
     pub fn is_ingress(&self) -> bool {
-        // A lost port counts, because hosts of older releases may award it differently.
+        // Include the ports that were lost in a conflict, because older releases may award them
+        // differently.
         let declared = self.declared_ports().map(|(publication, _)| publication);
         let claimed = self.held_claims().map(|claim| &claim.publication);
-        // A spare port needs its network before it moves, and afterwards for its open connections.
+        // Include spare ports too. The network must be set up before such a port moves to it, and
+        // must stay for the open connections after the port moves away.
         declared
             .chain(claimed)
             .chain(self.spare_ports())
@@ -312,7 +322,7 @@ pub(crate) struct DerivedService {
     lost_ports: LostPorts,
 }
 
-/// The place of the latest revision of a service record.
+/// Locates the latest revision of a service record, so that a published one need not be copied.
 #[derive(Clone, Debug)]
 enum Latest {
     PublishedBy(NodeId),
@@ -394,8 +404,8 @@ impl Cluster {
         Some(self.service_view(network, name, derived))
     }
 
-    /// Returns the service that `name` means for `endpoint`. One that is declared for its project
-    /// comes first.
+    /// Resolves the service name `name` for `endpoint`. A service that is declared for the
+    /// endpoint's project takes precedence.
     #[doc(hidden)]
     pub fn service_for(&self, endpoint: &Endpoint, name: &Label) -> Option<ServiceView<'_>> {
         let scoped =
@@ -479,8 +489,9 @@ impl Services {
     }
 }
 
-/// Derives the services of `network` from the records of all members. `merged` is an earlier result
-/// for the same service records.
+/// Derives the services of `network` from the records of all members. `places` locates the
+/// network's endpoints. If no service record has changed, pass the previous result as `merged` to
+/// skip merging them again.
 pub(crate) fn derive_services(
     view: &ClusterView,
     network: &Network,
@@ -574,8 +585,8 @@ fn endpoint_at(view: &ClusterView, network: NetworkId, key: EndpointKey) -> &End
     &view.members[&key.node].endpoints[&network][&key.endpoint]
 }
 
-/// Returns whether `endpoint` can be a backend. Docker reports aliases once the container has
-/// started, and it cannot serve before that.
+/// Returns whether `endpoint` can be a backend. A one-off container cannot. Nor can a Docker
+/// container whose aliases are pending, because Docker reports them only once it has started.
 fn may_serve(endpoint: &Endpoint) -> bool {
     Pending::of(&endpoint.labels) != Some(Pending::Aliases) && !endpoint.is_one_off()
 }

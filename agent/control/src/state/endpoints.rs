@@ -63,8 +63,9 @@ pub struct Orphan {
 }
 
 impl Orphan {
-    /// Builds an endpoint record named `lost-ID`, so that peers can still reach the container.
-    /// Its identity is unknown. `addresses` are the grants that this node holds for the orphan.
+    /// Builds an endpoint record named `lost-ID`, so that peers can still reach the container. Its
+    /// identity is unknown. `addresses` are the grants that this node holds for the orphan. Returns
+    /// `None` if the MAC address is unknown or the record would be invalid.
     pub(crate) fn endpoint(
         &self,
         id: EndpointId,
@@ -121,10 +122,17 @@ impl LocalEndpoint {
     /// Returns the endpoint's rank for the default route, or `None` if it is not eligible. The
     /// highest rank wins: by priority, then the current holder, then the oldest endpoint.
     pub(crate) fn route_rank(&self) -> Option<(i32, bool, Reverse<u64>)> {
-        // State from before gateway priorities has only the flag.
-        let priority = self.gateway_priority.or_else(|| self.default_route.then_some(0))?;
-        let rank = (priority, self.default_route, Reverse(self.endpoint.seq));
-        (self.state != EndpointState::Detaching).then_some(rank)
+        if self.state == EndpointState::Detaching {
+            return None;
+        }
+
+        let priority = match self.gateway_priority {
+            Some(priority) => priority,
+            // State from before gateway priorities has only the flag.
+            None if self.default_route => 0,
+            None => return None,
+        };
+        Some((priority, self.default_route, Reverse(self.endpoint.seq)))
     }
 }
 
@@ -169,6 +177,7 @@ impl Endpoints {
             || self.stopping.contains_key(&endpoint)
     }
 
+    /// Returns the reason why `endpoint` is draining, or `None` if it is not.
     pub(crate) fn drain_cause(&self, endpoint: EndpointId) -> Option<DrainCause> {
         let is_drained = self.draining.contains(&endpoint);
         let is_stopping = self.stopping.contains_key(&endpoint);
@@ -181,7 +190,8 @@ impl Endpoints {
         }
     }
 
-    /// Starts or cancels the own drain of `endpoints`. The node's drain is independent of it.
+    /// Starts or cancels the individual drain of each of `endpoints`. A drain of the whole node is
+    /// not affected.
     pub(crate) fn drain(&mut self, endpoints: &BTreeSet<EndpointId>, draining: bool) {
         if draining {
             self.draining.extend(endpoints);

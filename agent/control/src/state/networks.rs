@@ -53,12 +53,15 @@ impl Networks {
     ) {
         let removed = &mut self.removed;
         self.by_id.retain(|id, network| {
-            let ended = is_removed(*id);
-            let is_gossiped = !network.driver.is_local();
-            if ended && is_gossiped && (network.creator == me || network.lenders.contains(&me)) {
+            if !is_removed(*id) {
+                return true;
+            }
+
+            let is_responsible = network.creator == me || network.lenders.contains(&me);
+            if is_responsible && !network.driver.is_local() {
                 removed.entry(*id).or_insert(now);
             }
-            !ended
+            false
         });
     }
 

@@ -33,7 +33,7 @@ pub struct Services {
     /// The unreachable nodes that have backends of active/standby services. A restarted agent
     /// assumes that its other cached peers are up, but must not fail back to these.
     ///
-    /// A node that is unreachable only on encrypted networks has an ID derived from its own.
+    /// A node that is unreachable only on encrypted networks is stored under a hash of its ID.
     #[serde(default, rename = "lost_standby_nodes", skip_serializing_if = "BTreeSet::is_empty")]
     pub lost: BTreeSet<NodeId>,
 }

@@ -77,12 +77,13 @@ impl Endpoints {
     }
 }
 
+/// Returns whether `entries` hold an endpoint's health, as opposed to a container's withdrawals.
 fn is_health(entries: &Entries) -> bool {
     Successors::decode(entries).is_empty()
 }
 
-/// Returns the key of a container's withdrawals. It follows from the container's name, so that they
-/// outlast a restart or a reboot, which creates another endpoint.
+/// Returns the key under which a container's withdrawals are stored. The key is a hash of the
+/// container's name, so that they survive a restart or a reboot, which creates a new endpoint.
 fn slot(container: &Endpoint) -> EndpointId {
     let digest = container.network.digest(format!("withdrawn/{}", container.name).as_bytes());
     EndpointId::from(*digest.first_chunk::<16>().expect("a digest has 32 bytes"))

@@ -1,11 +1,12 @@
-//! Remembers a project's names for as long as a local container from their time exists.
+//! Remembers each name of a project for as long as this host has a container that existed at the
+//! same time as the name.
 //!
-//! Each local container is a *witness*, and starts a new *generation* of its project. Each name has
-//! the last generation in which it existed. A name is remembered while some witness is at least as
-//! old as that generation.
+//! Each local container is a *witness*, and starts a new *generation* of its project. Each name is
+//! stored with the last generation in which it existed. The name is remembered while some witness
+//! dates from that generation or an earlier one.
 //!
-//! A container never inherits another's memory. A project can therefore move to a shared service by
-//! removing its own and recreating its other containers.
+//! A new container does not inherit the names that older ones have seen. A project can therefore
+//! switch to a shared service by removing its own service and recreating its other containers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,12 +22,14 @@ pub struct Container {
     pub id: String,
     pub project: String,
     pub names: BTreeSet<Label>,
-    /// The services that it depends on. Other containers do not remember them, because Compose
-    /// creates a container before it removes the one that it replaces.
+    /// The services that the container depends on. They are not recorded in the history. Compose
+    /// creates a replacement before it removes the old container, so the replacement would
+    /// otherwise inherit them.
     #[serde(default)]
     pub dependencies: BTreeSet<Label>,
-    /// Whether its engine reports only running containers. It then counts for a while after it has
-    /// stopped, so that the memory survives the replacement of a whole job.
+    /// Whether the container's engine reports only running containers. The container then stays a
+    /// witness for a while after it has stopped, so that the names survive the replacement of a
+    /// whole job.
     pub lingers: bool,
 }
 
@@ -95,7 +98,8 @@ impl ProjectHistory {
         project_list
     }
 
-    /// Deletes the projects without witnesses, and the oldest of too many that are not `present`.
+    /// Deletes the projects without witnesses. Of the projects that are not `present`, keeps only
+    /// the [`MAX_MISSING`] that were seen last.
     fn expire_projects(&mut self, present: &ProjectNames) {
         self.0.retain(|_, project| !project.witnesses.is_empty());
 
@@ -133,7 +137,8 @@ impl Project {
         }
     }
 
-    /// Deletes the witnesses that have been missing for too long, and the oldest of too many.
+    /// Deletes the witnesses that have been missing for too long. Of the other missing ones, keeps
+    /// only the [`MAX_MISSING`] that were seen last.
     fn expire_witnesses(&mut self, now: u64) {
         let mut missing: Vec<_> = self
             .witnesses
@@ -159,8 +164,8 @@ impl Project {
         let oldest_within_limit =
             generations[generations.len().saturating_sub(MAX_NAMES)..].first().copied();
         let oldest_witness = self.witnesses.values().map(|witness| witness.since).min();
-        self.names
-            .retain(|_, generation| Some(*generation) >= oldest_within_limit.max(oldest_witness));
+        let oldest_kept = oldest_within_limit.max(oldest_witness).unwrap_or(0);
+        self.names.retain(|_, generation| *generation >= oldest_kept);
     }
 
     /// Returns the names that a witness has seen, or `None` if no witness counts.
@@ -184,8 +189,8 @@ impl Witness {
     }
 }
 
-/// The number of names in one project above which those that no longer exist are deleted, the oldest
-/// first.
+/// The limit for the names of one project. Above it, the names that no longer exist are deleted,
+/// the oldest first.
 const MAX_NAMES: usize = 256;
 /// The limits for the missing containers of one project, and for projects without containers.
 const MAX_MISSING: usize = 256;

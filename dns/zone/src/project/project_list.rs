@@ -13,13 +13,14 @@ use crate::former::is_short_id;
 /// Short names by project.
 pub type ProjectNames = BTreeMap<String, BTreeSet<Label>>;
 
-/// One host's account of the projects that have a container on it, running or not.
+/// The names of each project that has a running or stopped container on one host.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct ProjectList {
     /// The names of the host's containers.
     pub present: ProjectNames,
-    /// Their dependencies, and the other names that existed anywhere during their lifetime.
+    /// The dependencies of the host's containers, and the project's other names that existed on any
+    /// host during those containers' lifetime.
     pub seen: ProjectNames,
 }
 
@@ -85,6 +86,8 @@ impl OwnedNames {
             .map(|(project, _)| project.as_str())
     }
 
+    /// Returns whether `name` belongs to `project`, and is also the service of another project's
+    /// container that is just starting on this host.
     pub(crate) fn is_starting_in_other_project(&self, project: &str, name: &Label) -> bool {
         self.starting
             .iter()
@@ -103,8 +106,8 @@ pub fn short_names(endpoint: &Endpoint) -> BTreeSet<Label> {
     lasting_names(&endpoint.project().unwrap_or_default(), endpoint.service.as_ref(), names)
 }
 
-/// Returns `service` and the short ones of a container's `names`, except those that engines generate
-/// for each replica.
+/// Returns the names that a container contributes to its project: `service`, and those of `names`
+/// that are a single label. IDs and the names that engines generate for each replica are omitted.
 pub fn lasting_names<'a>(
     project: &str,
     service: Option<&Label>,

@@ -39,15 +39,17 @@ pub(super) struct Selection<'a> {
     pub(super) network: &'a NetworkNames,
     client: Option<&'a str>,
     distance: Distance,
-    /// Whether a service for all projects answers, and not those of single projects beside it.
+    /// Whether the name belongs to a service that is declared for all projects. The entries of
+    /// single projects are then ignored.
     is_spanning: bool,
 }
 
 impl<'a> Selection<'a> {
     pub(super) fn entries(self, key: &str) -> impl Iterator<Item = &'a Entry> {
         self.network.entries(key).filter(move |entry| {
-            Distance::between(self.client, entry.project.as_deref()) == self.distance
-                && !(self.is_spanning && entry.project.is_some())
+            let is_overridden = self.is_spanning && entry.project.is_some();
+            !is_overridden
+                && Distance::between(self.client, entry.project.as_deref()) == self.distance
         })
     }
 
@@ -66,17 +68,18 @@ impl<'a> View<'a> {
     /// attached network has the name.
     pub(super) fn source(&self, key: &str, search: Search) -> Option<Source<'a>> {
         let (distance, network) = self.closest(key, search)?;
+        let is_cluster_network = network.id.is_some();
 
         // The last label may name a project, except below the cluster domain. There it is always the
         // network, because a search domain appends it.
         if search == Search::WithEngine
-            && network.id.is_some()
+            && is_cluster_network
             && let Some(source) = self.project_source(network.names, key)
         {
             return Some(source);
         }
 
-        let mut selection = Selection {
+        let selection = Selection {
             network: network.names,
             client: self.project,
             distance,
@@ -84,35 +87,54 @@ impl<'a> View<'a> {
         };
         let has_projects =
             self.project.is_some() || self.is_unidentified || network.names.has_projects();
-        if network.id.is_some() && (distance == Distance::SameProject || !has_projects) {
+        let may_collide = has_projects && distance != Distance::SameProject;
+        if is_cluster_network && !may_collide {
             return Some(Source::Entries(selection));
         }
+        Some(self.scoped_source(key, network, selection))
+    }
 
-        let bare = below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
-        let bare = bare.unwrap_or(key);
-        if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
-            return Some(Source::Hidden);
+    /// Applies the project scope to a `selection` from another project, or from one of the engine's
+    /// own networks.
+    fn scoped_source(
+        &self,
+        key: &str,
+        network: &Attached<'a>,
+        mut selection: Selection<'a>,
+    ) -> Source<'a> {
+        let below_network =
+            below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
+        let names_network = below_network.is_some();
+        let bare = below_network.unwrap_or(key);
+
+        if selection.distance == Distance::OtherNamespace
+            && !may_leave_namespace(self.project, bare)
+        {
+            return Source::Hidden;
         }
-        if distance != Distance::SameProject
+
+        if selection.distance != Distance::SameProject
             && let Some(name) = short_name(bare)
         {
             selection.is_spanning = network.names.spanned(&name).is_some();
-            let is_own = self.means_own_service(&name, bare != key);
+            let is_own = self.means_own_service(&name, names_network);
             if let Some(source) = self.check_collision(key, name, is_own, network, selection) {
-                return Some(source);
+                return source;
             }
         }
 
-        if network.id.is_none() && self.is_left_to_engine(key, selection) {
-            return Some(Source::Engine);
+        let is_engine_network = network.id.is_none();
+        if is_engine_network && self.is_left_to_engine(key, selection) {
+            return Source::Engine;
         }
-        Some(Source::Entries(selection))
+        Source::Entries(selection)
     }
 
     /// Returns whether a query for `name` is for a service of the client's own project.
     ///
-    /// While that service runs on another network, a query that `names_network` is for the other
-    /// project's service in the network that it names.
+    /// `names_network` is set for a query of the form `<name>.<network>`. If the client's own
+    /// service runs on another network, such a query deliberately selects the other project's
+    /// service.
     fn means_own_service(&self, name: &Label, names_network: bool) -> bool {
         if names_network
             && let Some((Distance::SameProject, _)) =
@@ -123,8 +145,10 @@ impl<'a> View<'a> {
         self.project.is_some_and(|project| self.directory.owned.has(project, name))
     }
 
-    /// Records the collision, if any, of answering the short `name` from other projects' entries.
-    /// Returns another source if the `selection` must not answer.
+    /// Decides whether other projects' entries may answer for the short `name`, and records any
+    /// collision. `is_own` is whether the client's project has a service of that name.
+    ///
+    /// Returns `None` if `selection` may answer, and otherwise the source that replaces it.
     fn check_collision(
         &self,
         key: &str,
@@ -136,11 +160,8 @@ impl<'a> View<'a> {
         let is_ambiguous = match network.names.spanned(&name) {
             // A service that is declared for all projects answers in any case.
             Some(projects) => {
-                is_own
-                    && projects
-                        .iter()
-                        .flatten()
-                        .any(|project| Some(project.as_str()) != self.project)
+                let is_foreign = |project: &String| Some(project.as_str()) != self.project;
+                is_own && projects.iter().flatten().any(is_foreign)
             }
             None if is_own => {
                 self.collision.set(Some((Collision::Withheld, name)));
@@ -171,10 +192,17 @@ impl<'a> View<'a> {
         !is_shared || selection.network.entries(key).any(|entry| entry.addresses.is_empty())
     }
 
-    /// Reads `<name>.<network>` as `<name>.<project>` if a project with the network's name has that name.
+    /// Reads `<name>.<network>` as `<name>.<project>`, for the project that is named like the
+    /// network. Returns `None` if that project does not have `<name>`, so that the usual lookup
+    /// applies.
     fn project_source(&self, network: &'a NetworkNames, key: &str) -> Option<Source<'a>> {
+        if !network.has_projects() {
+            return None;
+        }
+
         let project = network.name().as_str();
-        let name = short_name(below(key, project).filter(|_| network.has_projects())?)?;
+        let bare = below(key, project)?;
+        let name = short_name(bare)?;
 
         // Let a service for all projects answer with its VIP, if all its backends are in this project.
         if network
@@ -216,7 +244,8 @@ impl<'a> View<'a> {
             .iter()
             .filter(|network| search == Search::WithEngine || network.id.is_some());
         let with_distance = candidates.filter_map(|network| {
-            Some((network.names.entries(key).map(|entry| self.distance(entry)).min()?, network))
+            let distance = network.names.entries(key).map(|entry| self.distance(entry)).min()?;
+            Some((distance, network))
         });
         with_distance.min_by_key(|(distance, _)| *distance)
     }

@@ -25,6 +25,8 @@ impl<'a> View<'a> {
         }
     }
 
+    /// Returns one target for each matching port of each visible backend, or `None` if `name` is
+    /// not a service that the client can see.
     fn targets(&self, name: &Key) -> Option<Vec<Target>> {
         let key = name.below(&self.directory.domain_key).unwrap_or(name.as_str());
         let (owner, wanted) = match split_srv_prefix(key) {
@@ -59,6 +61,7 @@ impl<'a> View<'a> {
         let selection = match self.source(&tasks, Search::ClusterOnly) {
             Some(Source::Entries(selection)) => selection,
             Some(Source::Engine | Source::Hidden | Source::Undecided) => return None,
+            // Without a `tasks` entry there is no project scope, so return all backends.
             None => {
                 return self.names().find_map(|network| {
                     let service = network.services(key).next()?;
@@ -69,7 +72,8 @@ impl<'a> View<'a> {
 
         // The service is the last label of the key, after the network and the project.
         let network = selection.network;
-        let service = network.services(owner.rsplit('.').next()?).next()?;
+        let service_name = owner.rsplit('.').next()?;
+        let service = network.services(service_name).next()?;
 
         let mut ips: Vec<IpAddr> =
             selection.entries(&tasks).flat_map(|entry| &entry.addresses).copied().collect();

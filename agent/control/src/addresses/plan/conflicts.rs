@@ -28,14 +28,14 @@ pub(crate) fn check_explicit(
     cluster: &Cluster,
 ) -> Result<(), Refusal> {
     for node in carriers.nodes(cluster) {
-        let has_host = node.addresses.iter().any(|ip| subnet.contains(*ip));
+        let contains_host = node.addresses.iter().any(|ip| subnet.contains(*ip));
         let mut routes = ranges(node).filter_map(|range| match range {
             SiteRange::Route(route) => Some(route),
             SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
         });
         let is_in_the_way = |route: &IpNet| {
-            hides(subnet.net(), node, *route)
-                || has_host && Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route)
+            let overlaps_summary = Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route);
+            hides(subnet.net(), node, *route) || (contains_host && overlaps_summary)
         };
 
         if let Some(route) = routes.find(is_in_the_way) {
@@ -63,8 +63,10 @@ pub(crate) fn check_explicit(
     Ok(())
 }
 
-/// Returns what conflicts with `range`, the alias range of `node`. If `is_shared`, the host routes
-/// only weft's connections to the aliases, so a VPN may use the range too.
+/// Returns a route or an address that conflicts with `range`, the alias range of `node`.
+///
+/// `is_shared` means that the host routes only weft's connections to the aliases. Policy routes,
+/// such as a VPN's, are then no conflict.
 pub fn alias_conflict(
     cluster: &Cluster,
     node: &Node,
@@ -81,7 +83,8 @@ pub fn alias_conflict(
 
     let mut routes = routes.into_iter().filter_map(|route| match route {
         SiteRange::Route(route) => Some(route),
-        SiteRange::PolicyRoute(route) => (!is_shared).then_some(route.into()),
+        SiteRange::PolicyRoute(_) if is_shared => None,
+        SiteRange::PolicyRoute(route) => Some(route.into()),
         SiteRange::Engine(_) => None,
     });
     let route = routes.find(|route| hides(range, node, *route)).map(Conflict::Route);

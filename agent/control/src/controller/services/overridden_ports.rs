@@ -46,8 +46,8 @@ fn is_writer(cluster: &Cluster, network: &Network, me: NodeId) -> bool {
     network.driver.is_local() || !lower.any(|node| node.supports(Capability::OverriddenPorts))
 }
 
-/// Returns the overridden ports of all declared services. One without containers keeps its `recorded`
-/// ports, because they may start after a rollback.
+/// Returns the overridden ports of all declared services. A service without containers keeps its
+/// `recorded` ports, because its containers may start after a rollback.
 fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) -> OverriddenPorts {
     let allowed = &cluster.settings(network.id).label_ports;
 

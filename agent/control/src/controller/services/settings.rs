@@ -25,25 +25,32 @@ impl Controller {
         more: NetworkSettings,
     ) -> Result<NetworkId, Refusal> {
         let before = self.settings(lookup::network(&self.cache.cluster, network)?.id).lists;
-        let label_ports = Some(more.label_ports).filter(|ports| !ports.is_empty());
-        let update = UpdateNetwork {
-            label_ports: label_ports.map(|ports| [before.label_ports, ports].concat()),
-            docker_api: more
-                .docker_api
-                .map(|prefixes| Some(&prefixes | &before.docker_api.unwrap_or_default())),
-        };
+
+        let mut update = UpdateNetwork { label_ports: None, docker_api: None };
+        if !more.label_ports.is_empty() {
+            update.label_ports = Some([before.label_ports, more.label_ports].concat());
+        }
+        if let Some(added) = more.docker_api {
+            let combined = &added | &before.docker_api.unwrap_or_default();
+            update.docker_api = Some(Some(combined));
+        }
         self.update_network(network, update)
     }
 
+    /// Replaces the settings that `update` names, and keeps the others.
     pub(in crate::controller) fn update_network(
         &mut self,
         network: &str,
         update: UpdateNetwork,
     ) -> Result<NetworkId, Refusal> {
         let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
-        let label_ports = update.label_ports.is_some().then_some(Field::LabelPorts);
-        let docker_api = update.docker_api.is_some().then_some(Field::DockerApi);
-        let confirmed = label_ports.into_iter().chain(docker_api).collect();
+        let mut confirmed = Vec::new();
+        if update.label_ports.is_some() {
+            confirmed.push(Field::LabelPorts);
+        }
+        if update.docker_api.is_some() {
+            confirmed.push(Field::DockerApi);
+        }
 
         let mut settings = self.settings(network.id);
         settings.lists = settings_definition::updated(&settings.lists, update)?;
@@ -57,7 +64,29 @@ impl Controller {
         mode: Option<DockerMode>,
     ) -> Result<NetworkId, Refusal> {
         let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
-        let Network { name, driver, .. } = &*network;
+        self.check_docker_mode(&network, mode)?;
+
+        let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
+        // Store the mode only if it adds to the network's labels. The gateway setting always does,
+        // because it also applies to Docker networks that users created.
+        let adds_to_labels = |mode: &DockerMode| {
+            *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
+        };
+
+        let mut settings = self.settings(network.id);
+        settings.extensions.set(docker.filter(adds_to_labels));
+        let field = Field::named(ExtensionKind::of::<DockerMode>().name());
+        self.write_settings(&network, &settings, vec![field])
+    }
+
+    /// Refuses to add a host-local or Swarm network to Docker, and to undo a mode that is part of the
+    /// network's definition.
+    fn check_docker_mode(
+        &self,
+        network: &Network,
+        mode: Option<DockerMode>,
+    ) -> Result<(), Refusal> {
+        let Network { name, driver, .. } = network;
         if mode.is_some() && driver.is_local() {
             return refuse(
                 "driver",
@@ -71,7 +100,7 @@ impl Controller {
         let cluster = &self.cache.cluster;
         if mode.is_some()
             && cluster.has_swarm_tasks(network.id)
-            && !cluster.is_synced_to_docker(&network)
+            && !cluster.is_synced_to_docker(network)
         {
             return Err(Refusal::conflict(
                 "network",
@@ -83,7 +112,7 @@ impl Controller {
             ));
         }
 
-        if mode.is_none() && DockerMode::is_full(&network) {
+        if mode.is_none() && DockerMode::is_full(network) {
             return Err(Refusal::conflict(
                 "network",
                 format!(
@@ -92,17 +121,7 @@ impl Controller {
                 ),
             ));
         }
-
-        let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        // Store the gateway even if the labels have it, because only the setting also applies to
-        // Docker networks that users created.
-        let is_new = |mode: &DockerMode| {
-            *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
-        };
-        let mut settings = self.settings(network.id);
-        settings.extensions.set(docker.filter(is_new));
-        let field = Field::named(ExtensionKind::of::<DockerMode>().name());
-        self.write_settings(&network, &settings, vec![field])
+        Ok(())
     }
 
     /// Sets whether the network's containers may read the metrics and the scrape targets.
@@ -151,7 +170,8 @@ impl Controller {
             return Ok(network.id);
         }
 
-        // Check only new features, so that an older node cannot prevent turning one off.
+        // Require only the capabilities that the change adds, so that an older node does not
+        // prevent turning a feature off.
         let in_use = capabilities::of_settings(network, &before.lists, Some(&before.extensions));
         let needed =
             capabilities::of_settings(network, &settings.lists, Some(&settings.extensions));
@@ -166,21 +186,22 @@ impl Controller {
                 ServiceState::Defined(Box::new(record))
             }
         };
+
         tracing::info!(network = %network.name, ?settings, "network settings updated");
         self.write_service(&key, Edit { confirmed, ..Edit::new(state) });
         Ok(network.id)
     }
 
-    /// Stores the label ports that declared services override.
-    ///
-    /// Ignores the quota, which leaves room for this bounded list: a refusal would leave the ports open.
+    /// Stores `ports` in the network's settings. Skips the quota check, because a refusal would let
+    /// a rollback open the ports. The list is bounded, and the quota leaves room for it.
     pub(super) fn write_overridden_ports(&mut self, network: NetworkId, ports: &OverriddenPorts) {
         let key = key(network);
         let before = self.settings(network);
         let mut settings = before.clone();
         ports.write(&mut settings.extensions);
 
-        // Skip a record that a newer release has closed, because it shows 0.3.0 no label ports anyway.
+        // Leave the record alone if a newer release has closed it. Release 0.3.0 finds no label
+        // ports in such a record, so a rollback opens none.
         if settings != before && !self.current(&key).is_some_and(|record| record.is_closed()) {
             let record = settings.to_record(network).map(Box::new);
             let state = record.map_or(ServiceState::Removed, ServiceState::Defined);

@@ -12,7 +12,8 @@ use crate::{
     state::{Endpoints, LocalEndpoint, LocalState, Networks, Services, stale::Stale},
 };
 
-/// The outputs that have not followed the durable state yet. Each projection takes its own field.
+/// The outputs that must be derived again because the durable state has changed. Each projection
+/// reads and clears its own field.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     /// The networks whose desired kernel state is stale.
@@ -30,8 +31,10 @@ impl Changes {
         Self { networks: Stale::All, ports: true, records: Stale::All, sandboxes: Stale::All }
     }
 
-    /// Adds the differences between two states. The patterns name every field, so that a new field
-    /// cannot be overlooked. Outputs depend on no field that they ignore.
+    /// Marks the outputs that depend on a difference between `old` and `new` as stale.
+    ///
+    /// The patterns name every field, so that a new field cannot be overlooked. A field is ignored
+    /// with `_` only if no output depends on it.
     pub(super) fn add(&mut self, old: &LocalState, new: &LocalState) {
         let LocalState {
             networks,
@@ -52,13 +55,13 @@ impl Changes {
         let before = &old.endpoints;
         // Rebuild everything if the orphans or their leases have changed, because an orphan's record
         // lists its leases.
-        if before.orphans != *orphans || !orphans.is_empty() && old.spaces != *spaces {
+        let orphan_leases_may_differ = !orphans.is_empty() && old.spaces != *spaces;
+        if before.orphans != *orphans || orphan_leases_may_differ {
             *self = Self::all();
         }
         // Rebuild all records, because a withdrawal's key does not tell which endpoint changed.
-        if before.drains_all != *drains_all
-            || *drains_all && before.withdrawals() != endpoints.withdrawals()
-        {
+        let withdrawals_differ = *drains_all && before.withdrawals() != endpoints.withdrawals();
+        if before.drains_all != *drains_all || withdrawals_differ {
             self.records = Stale::All;
         }
 

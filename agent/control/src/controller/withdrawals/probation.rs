@@ -23,7 +23,8 @@ use crate::cluster::{Backend, Cluster, Tier};
 const PROBATION: Duration = Duration::from_secs(30);
 /// The time after which a host that has sent no drain ack counts as alive, unless it is suspect.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that a host gets to publish the pending `HEALTHCHECK` of a container after its record.
+/// The time allowed between a container's endpoint record and the report that its `HEALTHCHECK` is
+/// still pending.
 const ENGINE_DELAY: Duration = Duration::from_secs(1);
 
 /// The possible successors of this host's backends.
@@ -48,8 +49,8 @@ enum Role {
     Backend {
         service: Label,
     },
-    /// The endpoint's containers in the Docker API. Their health is part of the listing, so a change
-    /// of it gives another version, which starts a new term.
+    /// The endpoint's containers in the Docker API. A change in their health changes the listing's
+    /// version, and so restarts the probation.
     Listing {
         version: u64,
     },
@@ -67,7 +68,9 @@ struct Term {
 }
 
 impl Term {
-    /// Continues the `running` term of the same candidate, whose host now has `records`.
+    /// Carries over the progress of `running`, the candidate's term from the last update. If that
+    /// term awaits a drain ack and the host's current `records` contain a new one, the term ends
+    /// now.
     fn resume(&mut self, running: &Self, records: &Arc<Member>, now: Duration) {
         self.ends = self.ends.min(running.ends);
         match &running.before_ack {
@@ -108,7 +111,8 @@ impl Probation {
         self.terms = terms;
     }
 
-    /// Lets each present candidate, except for standbys, pass with its host's next drain ack.
+    /// Ends the probation of each current candidate at its host's next drain ack, or after
+    /// [`ACK_TIMEOUT`]. Standbys are not affected.
     pub(super) fn await_acks(&mut self, cluster: &Cluster) {
         for term in self.terms.values_mut().filter(|term| !term.is_standby) {
             term.ends = self.now + ACK_TIMEOUT;
@@ -125,8 +129,11 @@ impl Probation {
 
     /// Returns whether a term has ended since the last update.
     pub(in crate::controller) fn is_due(&self, now: Duration) -> bool {
-        self.terms.values().any(|term| self.now < term.ends && term.ends <= now)
-            || !self.terms.is_empty() && self.returning_hosts.is_due(now)
+        if self.terms.is_empty() {
+            return false;
+        }
+        let has_just_ended = |term: &Term| self.now < term.ends && term.ends <= now;
+        self.terms.values().any(has_just_ended) || self.returning_hosts.is_due(now)
     }
 
     /// Returns whether `endpoint` can be a successor in `service`.
@@ -145,6 +152,8 @@ impl Probation {
             .collect_tree()
     }
 
+    /// Returns whether the candidate's term has ended, and its record cannot date from an earlier
+    /// boot of its host.
     fn is_proven(&self, candidate: &Candidate) -> bool {
         let Some(term) = self.terms.get(candidate) else { return false };
         term.ends <= self.now
@@ -157,8 +166,8 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
     let mut candidates = Vec::new();
     for service in cluster.services(network) {
         for backend in service.backends().filter(|backend| service.can_take_over(backend)) {
-            if !is_vouched_for(cluster, network, backend.node, backend.prefer() == Prefer::Standby)
-            {
+            let is_standby = backend.prefer() == Prefer::Standby;
+            if !is_readiness_trusted(cluster, network, backend.node, is_standby) {
                 continue;
             }
 
@@ -167,7 +176,7 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
                 node: backend.node,
                 network,
                 ends: now + term_length(&backend),
-                is_standby: backend.prefer() == Prefer::Standby,
+                is_standby,
                 before_ack: None,
             };
             candidates.push((Candidate { endpoint: backend.endpoint.id, role }, term));
@@ -180,7 +189,12 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
 ///
 /// A stopped agent reports no failed check and no exit. A standby on a plain network counts anyway,
 /// because clients reach it, and must then never return to the former primary.
-fn is_vouched_for(cluster: &Cluster, network: NetworkId, node: NodeId, is_standby: bool) -> bool {
+fn is_readiness_trusted(
+    cluster: &Cluster,
+    network: NetworkId,
+    node: NodeId,
+    is_standby: bool,
+) -> bool {
     cluster.agent(node).is_running()
         || is_standby && cluster.network(network).is_some_and(|network| !network.encrypted)
 }
@@ -215,7 +229,7 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
 
         let endpoint = placed.endpoint.id;
         let is_standby = in_standby_services.contains(&endpoint);
-        if !is_vouched_for(cluster, network, placed.node, is_standby) {
+        if !is_readiness_trusted(cluster, network, placed.node, is_standby) {
             continue;
         }
 

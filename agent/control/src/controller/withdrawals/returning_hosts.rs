@@ -1,9 +1,9 @@
 //! Identifies the endpoint records that may date from an earlier boot of their host.
 //!
-//! A host is alive again from its first packet, but its new records arrive later. Until then, the
-//! containers that it has lost in a reboot look ready. Records do not name their boot, so a returning
-//! host confirms them with its next drain ack, which its agent publishes after them. A host whose
-//! replica takes over sends one at once.
+//! A host counts as alive again from its first packet, but its new records arrive later. Until
+//! then, the containers that it lost in a reboot still look ready. Records contain no boot ID, so
+//! they count as current once the host publishes a new drain ack: its agent always publishes acks
+//! after its endpoints. A host whose replica takes over sends an ack at once.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 /// The time after which the records of a returning host count as current without an ack.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The hosts that are unreachable, or have not confirmed their records since they were.
+/// The hosts that are unreachable, or that have returned and not yet confirmed their records.
 #[derive(Debug, Default)]
 pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
 
@@ -30,6 +30,8 @@ struct Outage {
 }
 
 impl ReturningHosts {
+    /// Records an outage for each unreachable host. Deletes it once the host has returned and has
+    /// published a new drain ack, or [`CONFIRMATION_TIMEOUT`] has passed.
     pub(super) fn follow(&mut self, cluster: &Cluster, now: Duration) {
         self.0.retain(|node, _| cluster.member(*node).is_some());
 

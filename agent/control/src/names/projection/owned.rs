@@ -21,7 +21,8 @@ pub(super) struct OwnedProjection {
 }
 
 impl OwnedProjection {
-    /// Returns whether the names have changed.
+    /// Derives the names again if a project list or the local endpoints have changed. Returns
+    /// whether the names have changed.
     pub(super) fn update(
         &mut self,
         me: NodeId,

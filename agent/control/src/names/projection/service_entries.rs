@@ -29,14 +29,14 @@ impl HiddenNames<'_> {
 /// The addresses of one project's ready backends.
 #[derive(Default)]
 struct Addresses {
-    /// Those that the service's own name may resolve to.
+    /// The addresses that the service's own name may resolve to.
     named: Vec<IpAddr>,
     all: Vec<IpAddr>,
 }
 
 impl<'a> DnsBuilder<'a> {
-    /// Collects the names that endpoints lose: to a declared service, or because they are backends
-    /// that must get no connections.
+    /// Collects the names under which DNS must not return an endpoint: those that a declared
+    /// service has taken, and the service name of a backend that must receive no connections.
     pub(super) fn hidden_names(&self, network: NetworkId) -> HiddenNames<'a> {
         let mut hidden = HiddenNames::default();
         for service in self.cluster.services(network) {
@@ -74,7 +74,9 @@ impl<'a> DnsBuilder<'a> {
             let named = if has_vip { vips() } else { all.clone() };
             entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
             projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
-        } else if let Some(scope) = service.scope().filter(|_| projects.is_empty()) {
+        } else if projects.is_empty()
+            && let Some(scope) = service.scope()
+        {
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
 
@@ -84,14 +86,17 @@ impl<'a> DnsBuilder<'a> {
                 names.push(name.clone().into());
             }
 
-            let tasks = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
-            let tasks = Entry::new(tasks.collect(), all);
-            let main = Entry::new(names, if has_vip && !is_spanning { vips() } else { named });
+            let task_names = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
+            let tasks = Entry::new(task_names.collect(), all);
+            let addresses = if has_vip && !is_spanning { vips() } else { named };
+            let main = Entry::new(names, addresses);
             entries.extend([main, tasks].map(|entry| Entry { project: project.clone(), ..entry }));
         }
         entries
     }
 
+    /// Groups the addresses of the service's usable backends by project. A project whose backends
+    /// are all unusable gets an empty entry.
     fn addresses_by_project(
         &self,
         service: ServiceView<'_>,
@@ -104,7 +109,9 @@ impl<'a> DnsBuilder<'a> {
             let addresses = projects.entry(backend.endpoint.project()).or_default();
             if is_used(&backend) && self.has_endpoint(backend.node, backend.endpoint) {
                 addresses.all.extend(backend.endpoint.ips());
-                addresses.named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+                if is_named(&backend) {
+                    addresses.named.extend(backend.endpoint.ips());
+                }
             }
         }
         projects
@@ -112,11 +119,10 @@ impl<'a> DnsBuilder<'a> {
 
     /// Returns whether a service with the name of `spanning` is declared for `project`.
     fn has_own_service(&self, spanning: ServiceView<'_>, project: Option<&str>) -> bool {
-        let record_name =
-            project.and_then(|project| QualifiedName::new(spanning.name, project)?.record_name());
-        record_name.is_some_and(|record_name| {
-            self.cluster.service(spanning.network, &record_name).is_some()
-        })
+        let Some(project) = project else { return false };
+        let Some(name) = QualifiedName::new(spanning.name, project) else { return false };
+        let Some(record_name) = name.record_name() else { return false };
+        self.cluster.service(spanning.network, &record_name).is_some()
     }
 }
 

@@ -9,7 +9,8 @@ use super::*;
 use crate::{
     fixture::{Builder, host_context, network, node_id, state_with},
     networks::projection::desired_state_reusing,
-    projection::desired_services,
+    projection::Aliases,
+    services::projection::ServicesProjection,
 };
 
 /// Returns the sorted addresses that each DNS name resolves to.
@@ -81,9 +82,9 @@ fn cluster(app: &Network) -> Builder {
         .change(2, member)
 }
 
-fn contents(cluster: &Cluster, app: &Network, carried: Option<&AppliedNetwork>) -> Contents {
+fn contents(cluster: &Cluster, app: &Network, applied: Option<&AppliedNetwork>) -> Contents {
     let state = &LocalState::default();
-    DnsBuilder { me: node_id(1), cluster, state, carried, warming_up: false }
+    DnsBuilder { me: node_id(1), cluster, state, applied, warming_up: false }
         .contents(app.id, &mut BTreeMap::new())
 }
 
@@ -102,7 +103,7 @@ fn remote_name_resolves_once_kernel_forwards() {
 
     let named = |status: &weft_desired::Status| -> Vec<String> {
         let kernel = Kernel { data_plane: status, warming_up: false };
-        let found = contents(&cluster, &app, Some(&kernel.carried(app.id)));
+        let found = contents(&cluster, &app, Some(&kernel.applied(app.id)));
         let reached = found.entries.iter().filter(|entry| !entry.addresses.is_empty());
         reached.map(|entry| entry.names[0].to_string()).collect()
     };
@@ -157,7 +158,8 @@ fn warm_up_resolves_cached_peers_once_applied() {
     assert!(incomplete && held["two"].is_empty() && held["web"].is_empty(), "{held:?}");
 
     let desired = desired_state_reusing(host_context(), &built, &state, true, |_| None);
-    let services = desired_services(host_context(), &built, &state, None, true);
+    let mut balancer = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let services = balancer.update(&built, &state, true, |_| false);
     plane.networks.entry(app.id).or_default().in_force.forwarding =
         Some(Arc::clone(&desired.networks[&app.id]));
     plane.services.networks.entry(app.id).or_default().applied =
@@ -263,11 +265,11 @@ fn vip_resolves_once_kernel_translates_it() {
     let state = state_with(&app, "one", "10.1.0.8");
     let desired = desired_state_reusing(host_context(), &built, &state, false, |_| None);
     let named = |services: Option<&NetworkBalance>| {
-        let carried = &AppliedNetwork {
+        let applied = &AppliedNetwork {
             overlay: desired.networks.get(&app.id).cloned(),
             services: services.cloned().map(Arc::new),
         };
-        answers(&contents(&built, &app, Some(carried)))["web"].clone()
+        answers(&contents(&built, &app, Some(applied)))["web"].clone()
     };
     assert_eq!(named(None), set(&[]));
     let pool = Pool {
@@ -327,7 +329,7 @@ fn service_of_one_project_has_its_own_vip_and_backends() {
     let state = LocalState::default();
     let names = |cluster: &Cluster, project: Option<&str>| {
         let builder =
-            DnsBuilder { me: node_id(1), cluster, state: &state, carried: None, warming_up: false };
+            DnsBuilder { me: node_id(1), cluster, state: &state, applied: None, warming_up: false };
         let mut contents = builder.contents(app.id, &mut EndpointEntries::new());
         contents.entries.retain(|entry| entry.project.as_deref() == project);
         answers(&contents)

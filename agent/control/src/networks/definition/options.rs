@@ -33,14 +33,7 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
             "multicast" => {
                 options.multicast = parse_bool(key, value)?;
                 if request.driver.is_local() && options.multicast {
-                    return refuse(
-                        "options",
-                        format!(
-                            "option multicast requires the overlay driver, but network {} is \
-                             local to this host; omit the option",
-                            request.name
-                        ),
-                    );
+                    return refuse("options", multicast_needs_overlay(request));
                 }
             }
 
@@ -48,27 +41,13 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
             "icc" | DOCKER_ICC => {
                 options.isolated = !parse_bool(key, value)?;
                 if request.driver == Driver::Macvlan && options.isolated {
-                    return refuse(
-                        "options",
-                        format!(
-                            "option {key}={value} requires the overlay or bridge driver; \
-                             create network {} with `-d bridge`",
-                            request.name
-                        ),
-                    );
+                    return refuse("options", icc_needs_bridge(request, key, value));
                 }
             }
 
             "parent" | "macvlan_mode" => {
                 let Some(macvlan) = &mut options.macvlan else {
-                    return refuse(
-                        "options",
-                        format!(
-                            "option {key}={value} requires the macvlan driver; create \
-                             network {} with `-d macvlan`",
-                            request.name
-                        ),
-                    );
+                    return refuse("options", needs_macvlan(request, key, value));
                 };
                 match key.as_str() {
                     "parent" => macvlan.parent = Some(parent(value)?),
@@ -79,25 +58,10 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
             "encrypted" => {
                 encrypted = parse_bool(key, value)?;
                 if request.encrypted && !encrypted {
-                    return refuse(
-                        "options",
-                        format!(
-                            "option encrypted={value} conflicts with --encrypted; specify only \
-                         one of them"
-                        ),
-                    );
+                    return refuse("options", contradicts_encrypted(value));
                 }
             }
-            _ => {
-                return refuse(
-                    "options",
-                    format!(
-                        "unknown option {key} for network {}; valid options are mtu, \
-                         multicast, encrypted, icc, transient, parent and macvlan_mode",
-                        request.name
-                    ),
-                );
-            }
+            _ => return refuse("options", unknown_option(request, key)),
         }
     }
 
@@ -112,6 +76,41 @@ pub(super) fn options(request: &CreateNetwork) -> Result<ParsedOptions, Refusal>
         );
     }
     Ok(ParsedOptions { encrypted, options })
+}
+
+fn multicast_needs_overlay(request: &CreateNetwork) -> String {
+    format!(
+        "option multicast requires the overlay driver, but network {} is local to this host; omit \
+         the option",
+        request.name
+    )
+}
+
+fn icc_needs_bridge(request: &CreateNetwork, key: &str, value: &str) -> String {
+    format!(
+        "option {key}={value} requires the overlay or bridge driver; create network {} with \
+         `-d bridge`",
+        request.name
+    )
+}
+
+fn needs_macvlan(request: &CreateNetwork, key: &str, value: &str) -> String {
+    format!(
+        "option {key}={value} requires the macvlan driver; create network {} with `-d macvlan`",
+        request.name
+    )
+}
+
+fn contradicts_encrypted(value: &str) -> String {
+    format!("option encrypted={value} conflicts with --encrypted; specify only one of them")
+}
+
+fn unknown_option(request: &CreateNetwork, key: &str) -> String {
+    format!(
+        "unknown option {key} for network {}; valid options are mtu, multicast, encrypted, icc, \
+         transient, parent and macvlan_mode",
+        request.name
+    )
 }
 
 /// Rejects an MTU below the IPv6 minimum (RFC 8200 §5) on a network with an IPv6 subnet.

@@ -1,4 +1,5 @@
-//! Decides which external names a container may resolve, and which of them admit their addresses.
+//! Decides which external names a container may resolve, and whether it may then connect to the
+//! addresses in the answer.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -33,52 +34,48 @@ impl<'a> NameRules<'a> {
     /// Derives the rules for `endpoint`. `None` is a source of unknown identity.
     pub fn of(cluster: &'a Cluster, network: &Network, endpoint: Option<&Endpoint>) -> Self {
         let mut rules = Self::default();
+        if network.internal {
+            return rules;
+        }
+
         let is_learning = cluster.rules(network.id).any(|(_, policy)| {
             let selects = |endpoint| policy.from.matches(cluster.identity(endpoint)).is_certain();
             policy.is_learning() && endpoint.is_some_and(selects)
         });
 
-        let mut denied = Vec::new();
-        let mut allowed = Vec::new();
-        let mut responsible = None;
-        let policies = cluster.rules(network.id);
-        for (name, policy) in policies.filter(|(_, policy)| policy.is_egress() && !network.internal)
-        {
-            let selected = test(cluster, &policy.from, endpoint);
-            let ranges = policy.ranges().iter().map(|range| range.net());
-            match (policy.action, selected) {
+        let mut ranges = EgressRanges::default();
+        for (name, policy) in cluster.rules(network.id) {
+            if !policy.is_egress() || policy.is_dismissal() {
+                continue;
+            }
+
+            match (policy.action, test(cluster, &policy.from, endpoint)) {
                 (_, Match::No) => {}
-                _ if policy.is_dismissal() => {}
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
                 (PolicyAction::Allow, Match::Yes) => {
-                    rules.has_domains |= policy.has_domains();
                     if policy.has_domains() {
+                        rules.has_domains = true;
                         rules.admitting.push((name, policy));
                     }
                     if policy.is_lookup() {
                         rules.resolving.push((name, policy));
                     }
-                    allowed.extend(ranges);
+                    ranges.allow(policy);
                 }
                 (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
 
+                    let blocks_all_ports = !policy.audit && policy.ports == PolicyPorts::All;
                     let is_lifted = is_learning && policy.is_default_deny();
-                    if !policy.audit && policy.ports == PolicyPorts::All && !is_lifted {
-                        // The policy with the widest range explains a refusal best.
-                        let widest = ranges.clone().map(|net| (net.prefix_len(), name)).min();
-                        responsible = responsible.into_iter().chain(widest).min();
-                        denied.extend(ranges);
+                    if blocks_all_ports && !is_lifted {
+                        ranges.deny(name, policy);
                     }
                 }
             }
         }
 
-        let mut families = network.pools.iter().map(|pool| pool.subnet.family());
-        if families.all(|family| covers(&denied, family) && !covers(&allowed, family)) {
-            rules.closed_by = responsible.map(|(_, name)| name);
-        }
+        rules.closed_by = ranges.closing_policy(network);
         rules
     }
 
@@ -90,7 +87,46 @@ impl<'a> NameRules<'a> {
 
     /// Returns the policy that closes egress, unless another allows queries for `name`.
     fn closing(&self, name: &str) -> Option<&'a Label> {
-        self.closed_by.filter(|_| self.allowing(name).is_none())
+        let policy = self.closed_by?;
+        if self.allowing(name).is_some() { None } else { Some(policy) }
+    }
+}
+
+/// The address ranges in the egress policies that select one endpoint.
+#[derive(Default)]
+struct EgressRanges<'a> {
+    allowed: Vec<IpNet>,
+    /// The ranges that are denied on all ports.
+    denied: Vec<IpNet>,
+    /// The prefix length and the policy of the widest denied range, which explains a refusal best.
+    widest_deny: Option<(u8, &'a Label)>,
+}
+
+impl<'a> EgressRanges<'a> {
+    fn allow(&mut self, policy: &PolicyRule) {
+        self.allowed.extend(policy.ranges().iter().map(|range| range.net()));
+    }
+
+    fn deny(&mut self, name: &'a Label, policy: &PolicyRule) {
+        for range in policy.ranges() {
+            self.denied.push(range.net());
+
+            let candidate = (range.net().prefix_len(), name);
+            if self.widest_deny.is_none_or(|widest| candidate < widest) {
+                self.widest_deny = Some(candidate);
+            }
+        }
+    }
+
+    /// Returns the responsible policy if egress is closed: in each IP family of `network`, the denies
+    /// cover every address, and the allows do not.
+    fn closing_policy(&self, network: &Network) -> Option<&'a Label> {
+        let (_, name) = self.widest_deny?;
+        let is_closed = network.pools.iter().all(|pool| {
+            let family = pool.subnet.family();
+            covers(&self.denied, family) && !covers(&self.allowed, family)
+        });
+        is_closed.then_some(name)
     }
 }
 
@@ -100,8 +136,9 @@ fn covers(ranges: &Vec<IpNet>, family: Family) -> bool {
     IpNet::aggregate(ranges).iter().any(is_whole)
 }
 
-/// Returns the deny policy for which DNS refuses the external `name` to the container of `from`. The
-/// empty name stands for one that no policy lists.
+/// Returns the deny policy that makes DNS refuse a query for the external `name` from the container
+/// of `from`, or `None` if the query is allowed. An empty `name` stands for any name that no policy
+/// lists.
 #[doc(hidden)]
 pub fn refusing_name(
     cluster: &Cluster,
@@ -114,10 +151,14 @@ pub fn refusing_name(
 
     // All of the container's networks must be closed to the name, and one must have a domain policy.
     let mut has_domains = rules.has_domains;
-    for (network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal) {
-        let rules = NameRules::of(cluster, network, Some(sibling));
-        rules.closing(name)?;
-        has_domains |= rules.has_domains;
+    for (other_network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal)
+    {
+        let other_rules = NameRules::of(cluster, other_network, Some(sibling));
+        let is_open = other_rules.closing(name).is_none();
+        if is_open {
+            return None;
+        }
+        has_domains |= other_rules.has_domains;
     }
     has_domains.then(|| policy.clone())
 }
@@ -160,8 +201,8 @@ pub fn decide_named(
     })
 }
 
-/// Returns the addresses of the cluster's hosts. No name admits them, because they lead to the hosts'
-/// own services and to published ports.
+/// Returns the addresses of the cluster's hosts. A domain policy never allows egress to them,
+/// because that would expose the hosts' own services and published ports.
 #[doc(hidden)]
 pub fn host_addresses(cluster: &Cluster) -> BTreeSet<IpAddr> {
     addresses(cluster).collect_tree()

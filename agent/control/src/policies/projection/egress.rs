@@ -9,13 +9,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
-    net::Ipv4Addr,
+    net::{IpAddr, Ipv4Addr},
 };
 
 use ipnet::IpNet;
 use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
 use weft_model::{
-    CollectTree as _, Egress, Endpoint, Label, Network, Node, PolicyPorts, PolicyRule,
+    CollectTree as _, Egress, Endpoint, Label, Match, Network, Node, PolicyPorts, PolicyRule,
 };
 
 use super::{
@@ -24,12 +24,17 @@ use super::{
     groups::Groups,
     own_addresses,
     published::{PublishedPorts, Restrictions},
+    table::Table,
 };
 use crate::{
     services::published_paths::PublishedRange,
     state::{EndpointState, LocalState},
 };
 
+/// Compiles the egress verdicts for the local endpoints of `network`. `host` is this host's record,
+/// and `paths` are the published ports that lead back into the network.
+///
+/// The result is empty if the network is internal, or if no policy concerns an external address.
 pub(super) fn compile(
     host: Option<&Node>,
     policies: &Policies<'_>,
@@ -42,48 +47,52 @@ pub(super) fn compile(
         return result;
     }
 
-    let published = PublishedPorts::of(policies, paths, |ip| network.pool_of(*ip).is_none());
-    let with_domains =
+    // Divide the external addresses into classes.
+    let is_external = |ip: &IpAddr| network.pool_of(*ip).is_none();
+    let published = PublishedPorts::of(policies, paths, is_external);
+    let domain_policies =
         Vec::from_iter(policies.by_name.iter().filter(|(_, policy)| policy.has_domains()));
-    let has_domains = !with_domains.is_empty();
+    let has_domains = !domain_policies.is_empty();
     let listed = listed_prefixes(host, policies, &published, has_domains);
     let classes = classes(&listed, &mut result.classes);
     if classes.is_empty() {
         return result;
     }
 
-    let source = |endpoint: Option<&Endpoint>| Source {
-        policies: policies.applying(|policy| {
-            policies.test(&policy.from, endpoint).and(policy.is_egress().into())
-        }),
-        paths: published.restrictions(policies, &policies.with_source(endpoint), endpoint),
-    };
-    let mut groups = Groups::new(source(None));
-    for local in
-        state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching)
-    {
-        result.groups.insert(local.endpoint.mac, groups.id(source(Some(&local.endpoint))));
+    // Divide the local endpoints into groups.
+    let unknown_source = Source::new(policies, &published, None);
+    let mut groups = Groups::new(unknown_source);
+    for local in state.endpoints.of(network.id) {
+        if local.state != EndpointState::Detaching {
+            let source = Source::new(policies, &published, Some(&local.endpoint));
+            result.groups.insert(local.endpoint.mac, groups.id(source));
+        }
     }
 
+    // Add the verdicts from each group to each class.
     for (group, source) in groups.iter() {
         for (destination, class) in &classes {
-            let table = policies.table(&(&source.policies & &destination.policies));
-            let table = published.restrict(table, &destination.paths, &source.paths);
-            for (tag, port, (verdict, name)) in table.entries() {
-                let connection = EgressConnection { group, class: class | tag, port };
-                result
-                    .decisions
-                    .insert(connection, Decision { verdict, policy: Some(name.clone()) });
-            }
+            let table = source.table_for(destination, policies, &published);
+            add_decisions(&mut result, group, *class, &table);
         }
 
-        for (class, (name, policy)) in (EgressPolicy::DOMAIN_CLASS..).zip(&with_domains) {
+        // Each domain policy has a class of its own, which DNS fills with addresses.
+        for (class, (name, policy)) in (EgressPolicy::DOMAIN_CLASS..).zip(&domain_policies) {
             if source.policies.contains(*name) {
                 allow_domains(&mut result, group, class, name, policy);
             }
         }
     }
     result
+}
+
+/// Adds the entries of `table` for the connections from `group` to `class`.
+fn add_decisions(result: &mut EgressPolicy, group: u32, class: u32, table: &Table<'_>) {
+    for (tag, port, (verdict, name)) in table.entries() {
+        // The tag uses spare bits of the class to encode the size of the port block.
+        let connection = EgressConnection { group, class: class | tag, port };
+        result.decisions.insert(connection, Decision { verdict, policy: Some(name.clone()) });
+    }
 }
 
 /// Lets `group` reach the addresses that DNS admits to `class`, on the ports of the domain `policy`.
@@ -109,6 +118,34 @@ fn allow_domains(
 struct Source<'a> {
     policies: Names<'a>,
     paths: Restrictions<'a>,
+}
+
+impl<'a> Source<'a> {
+    /// Matches the policies against `endpoint`. `None` is a source of unknown identity.
+    fn new(
+        policies: &Policies<'a>,
+        published: &PublishedPorts<'a>,
+        endpoint: Option<&Endpoint>,
+    ) -> Self {
+        let for_egress = policies.applying(|policy| {
+            if policy.is_egress() { policies.test(&policy.from, endpoint) } else { Match::No }
+        });
+        let for_endpoints = policies.with_source(endpoint);
+        let paths = published.restrictions(policies, &for_endpoints, endpoint);
+        Self { policies: for_egress, paths }
+    }
+
+    /// Returns the verdicts for the connections to `destination`: those of the policies that select
+    /// both ends, and the restrictions on the ports that are published there.
+    fn table_for(
+        &self,
+        destination: &Destination<'a>,
+        policies: &Policies<'a>,
+        published: &PublishedPorts<'a>,
+    ) -> Table<'a> {
+        let selecting_both = &self.policies & &destination.policies;
+        published.restrict(policies.table(&selecting_both), &destination.paths, &self.paths)
+    }
 }
 
 /// Everything that determines the egress verdicts for one prefix.
@@ -174,7 +211,8 @@ fn classes<'a>(
             .filter_map(|supernet| listed.get(&supernet));
         let policies = outer.flat_map(|outer| &outer.policies).copied().collect_tree();
 
-        let next = classes.len() as u32 + if *is_host { EgressPolicy::HOST_CLASS } else { 1 };
+        let first_class = if *is_host { EgressPolicy::HOST_CLASS } else { 1 };
+        let next = first_class + classes.len() as u32;
         let destination = Destination { policies, paths: paths.clone(), is_host: *is_host };
         let class = classes.entry(destination).or_insert(next);
         by_prefix.insert(*prefix, *class);

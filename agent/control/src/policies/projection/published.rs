@@ -31,11 +31,30 @@ struct PublishedPort<'a> {
     count: u16,
     target: PolicyPort,
     /// The backends, grouped by the policies that protect them.
-    alike: BTreeMap<Names<'a>, Vec<EndpointId>>,
+    backends_by_policies: BTreeMap<Names<'a>, Vec<EndpointId>>,
+}
+
+impl<'a> PublishedPort<'a> {
+    /// Returns the strictest outcome of a connection from `source` to any backend other than itself,
+    /// or `None` if all those connections are allowed.
+    fn restriction(
+        &self,
+        policies: &Policies<'a>,
+        from: &Names<'a>,
+        source: Option<EndpointId>,
+    ) -> Option<Outcome<'a>> {
+        let outcomes = self
+            .backends_by_policies
+            .iter()
+            .filter(|(_, backends)| backends.iter().any(|id| Some(*id) != source))
+            .filter_map(|(to, _)| policies.table(&(from & to)).get(Some(self.target)));
+        strictest(outcomes).filter(|(verdict, _)| *verdict != Verdict::Allowed)
+    }
 }
 
 impl<'a> PublishedPorts<'a> {
-    /// Collects the `paths` on the addresses that `is_checked` selects.
+    /// Collects the `paths` on the addresses that `is_checked` selects. A range of ports is split
+    /// wherever a policy treats its ports differently.
     pub(super) fn of(
         policies: &Policies<'a>,
         paths: &[PublishedRange<'_>],
@@ -44,9 +63,12 @@ impl<'a> PublishedPorts<'a> {
         let mut published = Self { ports: Vec::new(), by_address: BTreeMap::new() };
         for range in paths.iter().filter(|range| range.first.addresses.iter().any(&is_checked)) {
             let path = &range.first;
-            let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            let mut backends_by_policies: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for backend in &path.backends {
-                alike.entry(policies.with_destination(Some(backend))).or_default().push(backend.id);
+                backends_by_policies
+                    .entry(policies.with_destination(Some(backend)))
+                    .or_default()
+                    .push(backend.id);
             }
 
             for part in boundaries(policies, range).windows(2) {
@@ -58,48 +80,43 @@ impl<'a> PublishedPorts<'a> {
                     port: after(path.port, offset),
                     count: part[1] - offset,
                     target: after(path.target, offset),
-                    alike: alike.clone(),
+                    backends_by_policies: backends_by_policies.clone(),
                 });
             }
         }
         published
     }
 
-    /// Returns for each port the strictest outcome of a connection from `source` to a backend other
-    /// than itself, unless all of them are allowed. `from` are the policies that select `source`.
+    /// Returns the [restriction](PublishedPort::restriction) of `source` on each port. `from` are
+    /// the policies that select `source`.
     pub(super) fn restrictions(
         &self,
         policies: &Policies<'a>,
         from: &Names<'a>,
         source: Option<&Endpoint>,
     ) -> Restrictions<'a> {
-        let is_other = |id: &EndpointId| source.is_none_or(|source| source.id != *id);
-        let restriction = |port: &PublishedPort<'a>| {
-            let others = port.alike.iter().filter(|(_, ids)| ids.iter().any(is_other));
-            let outcomes =
-                others.filter_map(|(to, _)| policies.table(&(from & to)).get(Some(port.target)));
-            strictest(outcomes).filter(|(verdict, _)| *verdict != Verdict::Allowed)
-        };
-        self.ports.iter().map(restriction).collect()
+        let source_id = source.map(|source| source.id);
+        self.ports.iter().map(|port| port.restriction(policies, from, source_id)).collect()
     }
 
     /// Adds a source's `restrictions` to its `table` for an address with the ports at `indexes`.
     pub(super) fn restrict(
         &self,
-        table: Table<'a>,
+        mut table: Table<'a>,
         indexes: &BTreeSet<usize>,
         restrictions: &Restrictions<'a>,
     ) -> Table<'a> {
-        let table_of = |&index: &usize| {
+        for &index in indexes {
+            let Some(outcome) = restrictions[index] else { continue };
             let PublishedPort { port, count, .. } = self.ports[index];
-            Some(Table::of_ports(port, after(port, count - 1), restrictions[index]?))
-        };
-        indexes.iter().filter_map(table_of).fold(table, Table::strictest)
+            table = table.strictest(Table::of_ports(port, after(port, count - 1), outcome));
+        }
+        table
     }
 }
 
-/// Returns the offsets that divide `range` around the backend ports that a policy names, from 0 to
-/// its length.
+/// Returns the sorted offsets at which `range` must be split, so that every policy treats the
+/// backend ports of each part alike. The first offset is 0, and the last is the range's length.
 fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
     let first = range.first.target;
     let mut offsets = BTreeSet::from([0, range.count]);

@@ -24,17 +24,19 @@ impl<'a> Table<'a> {
     pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a PolicyRule)>) -> Self {
         let (learning, others): (Vec<_>, Vec<_>) =
             policies.partition(|(_, policy)| policy.is_learning());
-        let learner = first(learning.into_iter().map(|(name, policy)| (verdict(policy), name)));
-        let outcome = |(name, policy): (&'a Label, &PolicyRule)| {
-            learner.filter(|_| policy.is_default_deny()).unwrap_or_else(|| (verdict(policy), name))
+        let learner =
+            prevailing(learning.into_iter().map(|(name, policy)| (verdict(policy), name)));
+        let outcome = |(name, policy): (&'a Label, &PolicyRule)| match learner {
+            Some(learner) if policy.is_default_deny() => learner,
+            _ => (verdict(policy), name),
         };
 
         let for_all = others.iter().filter(|(_, policy)| policy.ports == PolicyPorts::All);
-        let mut table = Self { rest: first(for_all.copied().map(outcome)), ..Self::default() };
+        let mut table = Self { rest: prevailing(for_all.copied().map(outcome)), ..Self::default() };
         for (name, policy) in others {
             let added = outcome((name, policy));
             for range in policy.ports.merged() {
-                table.update(range.ends(), |other| first(other.into_iter().chain([added])));
+                table.update(range.ends(), |other| prevailing(other.into_iter().chain([added])));
             }
         }
         table
@@ -47,11 +49,11 @@ impl<'a> Table<'a> {
 
     /// Returns the outcome for `port`, or `None` if no policy matches it.
     pub(super) fn get(&self, port: Option<PolicyPort>) -> Option<Outcome<'a>> {
-        let listed = port.and_then(|port| {
-            let (_, (last, outcome)) = self.ranges.range(..=port).next_back()?;
-            (port <= *last).then_some(*outcome)
-        });
-        listed.or(self.rest)
+        let Some(port) = port else { return self.rest };
+        match self.ranges.range(..=port).next_back() {
+            Some((_, (last, outcome))) if port <= *last => Some(*outcome),
+            _ => self.rest,
+        }
     }
 
     /// Returns the kernel's entries, each with the tag of its [`PortBlock`] and its first port.
@@ -118,14 +120,16 @@ impl<'a> Table<'a> {
     }
 }
 
-/// Returns the outcome that takes precedence. An explicit deny comes before a learning policy.
-fn first<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Option<Outcome<'a>> {
+/// Returns the outcome that takes precedence: an allow, then a deny, then an audit. Among denies,
+/// the one without an expiry wins, and then the learning policy that expires last.
+fn prevailing<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Option<Outcome<'a>> {
     outcomes.min_by_key(|&(verdict, name)| {
         (verdict, Reverse(Policy::expiry(name).unwrap_or(u64::MAX)), name)
     })
 }
 
-/// Returns the strictest of `outcomes`.
+/// Returns the strictest of `outcomes`: a deny, then an audit, then an allow. Among denies, the one
+/// without an expiry wins, and then the learning policy that expires first.
 pub(super) fn strictest<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Option<Outcome<'a>> {
     outcomes.min_by_key(|&(verdict, name)| {
         (verdict == Verdict::Allowed, verdict, Policy::expiry(name), name)

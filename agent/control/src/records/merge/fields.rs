@@ -85,7 +85,8 @@ impl Field {
         matches!(self, Self::Extension(_))
     }
 
-    /// Returns whether a narrowing extension hides the field from agents that do not know it.
+    /// Returns whether the field opens ports or the Docker API. A narrowing extension hides such
+    /// fields from agents that do not know the extension.
     pub(super) fn grants_access(&self) -> bool {
         matches!(self, Self::Published(..) | Self::LabelPorts | Self::DockerApi)
     }
@@ -191,7 +192,9 @@ impl Definition for Box<Service> {
             return Settings { lists, extensions }.to_record(network).map(Self::new);
         }
 
-        fields.get(&Field::Service)?;
+        if !fields.contains_key(&Field::Service) {
+            return None;
+        }
         let (vips, lease) = get(fields, &Field::Vip);
         let mut service = Service {
             vips,

@@ -20,8 +20,9 @@ use crate::services::host_port::clash;
 /// The values of each field of published ports. An empty list unsets the field.
 type Lists<'a> = BTreeMap<&'a Field, BTreeMap<Dot, Vec<Publication>>>;
 
-/// Adds the fields to `written` whose conflicts or removals the write of a range overrides. `new` is
-/// the definition after the write.
+/// Extends `written` with each port field that overlaps a written range and is unset or has
+/// conflicting values, so that the write overrides those values too. `new` is the definition after
+/// the write.
 pub(super) fn settle(
     written: &mut BTreeSet<Field>,
     values: &BTreeMap<Field, Values>,
@@ -29,7 +30,7 @@ pub(super) fn settle(
 ) {
     let lists = lists(values);
 
-    // A field that is added overrides its own neighbours in turn.
+    // Repeat the search for each added field, because it may overlap further ones.
     let mut due: Vec<_> =
         written.iter().filter(|field| matches!(field, Field::Published(..))).cloned().collect();
     while let Some(field) = due.pop() {
@@ -62,8 +63,9 @@ fn is_settled(values: &Values, new: Option<&String>) -> bool {
     new.is_some() && values.values().all(|value| value.as_ref() == new)
 }
 
-/// Restricts each publication in `resolved` by the concurrent values of the fields that it overlaps.
-/// Of two that still overlap, the one with the lower first port stays.
+/// Restricts each publication in `resolved` by the concurrent values of the fields that it
+/// overlaps. If two publications still overlap afterwards, only the one with the lower first port
+/// is kept.
 pub(super) fn narrow(resolved: &mut Fields, values: &BTreeMap<Field, Values>) {
     let lists = lists(values);
     if !lists.values().flat_map(|writes| writes.values().flatten()).any(Publication::is_range) {
@@ -103,13 +105,15 @@ fn restrict_by_field(
             *ranges =
                 ranges.iter().flat_map(|range| restricted(range, theirs, has_replaced)).collect();
         } else if has_replaced && !is_replacement(lists, other, dot) {
+            // The concurrent write has removed the old range, so remove its replacement too.
             ranges.retain(|range| !starts_in(other, range));
         }
     }
 }
 
-/// Returns the parts of `own` that the overlapping publications of `theirs` accept too. Those on other
-/// host addresses count only with `on_any_address`.
+/// Narrows `own` to the connections that an overlapping publication in `theirs` also accepts.
+/// Returns `own` unchanged if none overlaps it. A publication on another host address overlaps only
+/// if `on_any_address` is set.
 fn restricted(own: &Publication, theirs: &[Publication], on_any_address: bool) -> Vec<Publication> {
     let overlaps =
         |other: &&Publication| shares_ports(own, other) && (on_any_address || clash(own, other));
@@ -130,6 +134,7 @@ fn is_replacement(lists: &Lists<'_>, field: &Field, dot: &Dot) -> bool {
     written.any(|range| starts_in(field, range))
 }
 
+/// Returns whether the first host port of `field` lies in `range`.
 fn starts_in(field: &Field, range: &Publication) -> bool {
     matches!(field, Field::Published(port, protocol)
         if *protocol == range.protocol && range.ports().numbers().contains(&port.get()))
@@ -139,6 +144,7 @@ fn shares_ports(one: &Publication, other: &Publication) -> bool {
     PortRange::of(one).intersection(&PortRange::of(other)).is_some()
 }
 
+/// Decodes the values of all fields that publish ports.
 fn lists(values: &BTreeMap<Field, Values>) -> Lists<'_> {
     let published = values.iter().filter(|(field, _)| matches!(field, Field::Published(..)));
     let decoded = |writes: &Values| {

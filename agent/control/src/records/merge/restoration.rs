@@ -3,11 +3,13 @@
 //! An agent that unsets an extension records that write in the history. An agent that does not know
 //! the extension leaves no such write, so the copy with the latest write has the true value.
 //!
-//! The same agent erases the fields that a narrowing extension hides from it. It keeps their writes
-//! in the history, so a copy with the same write has the value.
+//! An agent that does not know a narrowing extension also erases the fields that the extension
+//! hides. It keeps their writes in the history, so the values can be taken from a copy with the
+//! same writes.
 //!
-//! The result keeps its revision, because a higher one could hide the next write of release 0.2.0.
-//! A record that older agents must read as closed is the exception, so that they adopt it.
+//! The result keeps its revision, because a higher one could override the next write by release
+//! 0.2.0. The revision is raised only if the restoration changes access, so that older agents adopt
+//! the result.
 
 use weft_model::{
     CollectTree as _, NetworkId, Revised, Revision, is_reserved_label,
@@ -18,8 +20,8 @@ use super::{
     Definition, Dot, Field, Fields, Registers, Values, fields_of, has_conflict, has_seen, history,
 };
 
-/// Returns `record`, which includes all of `copies`, with their latest extensions. Returns `None` if
-/// it already has them.
+/// Returns `record` with the latest extensions from `copies`, or `None` if it already has them.
+/// `record` is the merge of those copies.
 pub(super) fn restore<'a, T: Definition + 'a>(
     network: NetworkId,
     record: &Revised<T>,
@@ -31,19 +33,9 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         return None;
     }
 
-    // Take the later writes of extensions from the other copies, and then the fields that they hide.
     let mut registers = Registers::of(record);
-    let mut restored = Vec::new();
-    let others: Vec<_> = others.map(registers_of).collect();
-    for (field, values) in others.iter().flat_map(extensions) {
-        if is_later(field, values, &registers) {
-            registers.values.insert(field.clone(), values.clone());
-            restored.push(field.clone());
-        }
-    }
-    for copy in &others {
-        restored.extend(restore_hidden(&mut registers, copy));
-    }
+    let other_registers: Vec<_> = others.map(registers_of).collect();
+    let restored = restore_registers(&mut registers, &other_registers);
 
     let before = fields_of(&record.state);
     let fields = resolve_again(record, &before, &registers, &restored);
@@ -67,8 +59,25 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         .iter()
         .chain(ports)
         .any(|field| controls_access(field) && after.get(field) != before.get(field));
-    let revision = record.revision.saturating_add(changes_access.into());
+    let revision = if changes_access { record.revision.saturating_add(1) } else { record.revision };
     Some(Revised { state, revision, history: registers.store(&after), ..record.clone() })
+}
+
+/// Takes the later writes of extensions from `copies`, and then the fields that those extensions hide.
+/// Returns the fields that it has restored.
+fn restore_registers(registers: &mut Registers, copies: &[Registers]) -> Vec<Field> {
+    let mut restored = Vec::new();
+    for (field, values) in copies.iter().flat_map(extensions) {
+        if is_later(field, values, registers) {
+            registers.values.insert(field.clone(), values.clone());
+            restored.push(field.clone());
+        }
+    }
+
+    for copy in copies {
+        restored.extend(restore_hidden(registers, copy));
+    }
+    restored
 }
 
 /// Returns the `fields` of `record`, with new values from `registers` for the `restored` ones.
@@ -82,9 +91,9 @@ fn resolve_again<T>(
     restored: &[Field],
 ) -> Fields {
     let is_outdated = |field: &Field| {
-        kind(field).is_some()
-            || matches!(field, Field::Published(..)) && has_conflict(record)
-            || restored.contains(field)
+        let is_known_extension = kind(field).is_some();
+        let may_be_conflicting_port = matches!(field, Field::Published(..)) && has_conflict(record);
+        is_known_extension || may_be_conflicting_port || restored.contains(field)
     };
 
     let mut fields = fields.clone();
@@ -106,27 +115,15 @@ pub(super) fn is_erased<T: Definition>(record: &Revised<T>, copy: &Revised<T>) -
     extensions(&copy).any(|(field, values)| is_later(field, values, &current))
 }
 
-/// Takes the values of hidden fields from `copy`, if it has a current extension. Returns the fields
-/// that have changed.
+/// Fills the erased values of hidden fields in `current` from the same writes in `copy`. Returns
+/// the fields that it has restored.
 fn restore_hidden(current: &mut Registers, copy: &Registers) -> Vec<Field> {
-    let is_current = |(field, values): (&Field, &Values)| {
-        let current = current.values.get(field);
-        values
-            .iter()
-            .any(|(dot, value)| current.is_some_and(|current| current.get(dot) == Some(value)))
-    };
-
-    // Release 0.3.0 writes a reserved label only when it removes the service. A service that has
-    // been created again must not inherit the ports.
-    let is_removal = |(field, values): (&Field, &Values)| {
-        matches!(field, Field::Label(key) if is_reserved_label(key))
-            && values.keys().any(|dot| !has_seen(&copy.context, dot.writer, dot.revision))
-    };
+    // A service that has been created again must not inherit the ports of the removed one.
+    if !shares_extension(current, copy) || was_removed_since(current, copy) {
+        return Vec::new();
+    }
 
     let mut restored = Vec::new();
-    if !extensions(copy).any(is_current) || current.values.iter().any(is_removal) {
-        return restored;
-    }
     for (field, values) in current.values.iter_mut().filter(|(field, _)| field.grants_access()) {
         for (dot, value) in values.iter_mut().filter(|(_, value)| value.is_none()) {
             *value = copy.values.get(field).and_then(|copied| copied.get(dot)).cloned().flatten();
@@ -136,6 +133,23 @@ fn restore_hidden(current: &mut Registers, copy: &Registers) -> Vec<Field> {
         }
     }
     restored
+}
+
+/// Returns whether both have the same write of an extension, with the same value.
+fn shares_extension(current: &Registers, copy: &Registers) -> bool {
+    extensions(copy).any(|(field, values)| {
+        let Some(current_values) = current.values.get(field) else { return false };
+        values.iter().any(|(dot, value)| current_values.get(dot) == Some(value))
+    })
+}
+
+/// Returns whether release 0.3.0 has removed the service after `copy` was written. That release writes
+/// a reserved label only when it removes a service.
+fn was_removed_since(current: &Registers, copy: &Registers) -> bool {
+    current.values.iter().any(|(field, values)| {
+        matches!(field, Field::Label(key) if is_reserved_label(key))
+            && values.keys().any(|dot| !has_seen(&copy.context, dot.writer, dot.revision))
+    })
 }
 
 /// Returns the registers of a copy. Without a history, the age of its extensions is unknown.
@@ -153,6 +167,8 @@ fn extensions(registers: &Registers) -> impl Iterator<Item = (&Field, &Values)> 
     registers.values.iter().filter(|(field, _)| field.is_extension())
 }
 
+/// Returns whether `values` were written later than the values of `field` in `than`. The writes are
+/// compared from the latest to the earliest.
 fn is_later(field: &Field, values: &Values, than: &Registers) -> bool {
     than.values.get(field).is_none_or(|current| values.keys().rev().gt(current.keys().rev()))
 }

@@ -10,8 +10,9 @@ use weft_model::{
 
 use super::fields::{Field, decode, encode};
 
-/// Returns the value that results from two concurrent writes. The later one wins in a field that
-/// does not control access.
+/// Returns the value that results from two concurrent writes, where `None` unsets the field. A
+/// field that controls access gets the more restrictive value. In any other field, the later write
+/// wins.
 pub(super) fn combine(
     field: &Field,
     earlier: Option<String>,
@@ -22,8 +23,10 @@ pub(super) fn combine(
     }
 
     match field {
+        // A removal wins, except that a deny policy stays.
         Field::Service | Field::Allow => earlier.and(later),
         Field::Deny => later.or(earlier),
+        // Intersect the lists. If either write unsets the field, it is unset.
         Field::Published(..) => nonempty(pairs(&earlier?, &later?, publication)),
         Field::LabelPorts => nonempty(pairs(&earlier?, &later?, PortRange::intersection)),
         Field::DockerApi => {
@@ -88,7 +91,8 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
     }
 
     let mode = if earlier.mode == PublishMode::Host { earlier.mode } else { later.mode };
-    // Keep the limit to the hosts with a backend, which either `Host` or `Local` provides.
+    // If `earlier` serves clients only on hosts with a backend, keep that restriction. Host mode
+    // already implies it. Otherwise it needs `Source::Local`.
     let is_local = earlier.source == Source::Local && mode != PublishMode::Host;
     let source = match later.source {
         _ if is_local => Source::Local,
@@ -111,7 +115,8 @@ fn address(a: IpAddr, b: IpAddr) -> Option<IpAddr> {
     }
 }
 
-/// Returns the clients that both lists admit. An empty list admits all, so `None` stands for none.
+/// Returns the clients that both lists admit, or `None` if there are none. An empty list admits all
+/// clients.
 fn clients(a: &AllowFrom, b: &AllowFrom) -> Option<AllowFrom> {
     if a.is_empty() || b.is_empty() {
         return Some(if a.is_empty() { *b } else { *a });

@@ -44,6 +44,8 @@ pub(super) fn slots(key: Key) -> Vec<Key> {
     slots
 }
 
+/// Returns the key of `bucket` in the group of `key`. A record that cannot be split has only one
+/// key.
 fn slot(key: Key, bucket: Bucket) -> Key {
     match key {
         Key::Node | Key::Network(_) | Key::Want(_) => key,
@@ -59,7 +61,8 @@ fn slot(key: Key, bucket: Bucket) -> Key {
     }
 }
 
-/// Distributes the entries that `wanted` has under `slots`.
+/// Redistributes the entries of the `wanted` records over the keys in `slots`, and returns the
+/// resulting records.
 ///
 /// An entry stays under the key that it has in `published` while it fits there. Peers apply writes
 /// one at a time, so they may briefly miss an entry that moves. Other entries go to the first key

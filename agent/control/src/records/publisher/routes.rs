@@ -7,11 +7,12 @@ use weft_model::{Node, reserved::SiteRange};
 
 use crate::addresses::plan::MIN_ROUTE_PREFIX_LEN;
 
-/// The maximum number of private IPv4 prefixes. They are summarised separately, so that a large
-/// public routing table does not widen the routes near which networks get their subnets.
+/// The maximum number of private IPv4 prefixes. Networks get their subnets from private ranges, so
+/// these routes are summarised separately, and stay precise even beside a large public routing
+/// table.
 const MAX_PRIVATE_ROUTES: usize = 768;
-/// The maximum number of other prefixes in each IP family, and of the site's other ranges. A summary
-/// always fits, because only 256 prefixes have the shortest length.
+/// The maximum number of other prefixes in each IP family, and of the site's other ranges. A
+/// summary always fits, because there are only 256 prefixes of the shortest length, /8.
 const MAX_OTHER_ROUTES: usize = 256;
 const MAX_RESOLVERS: usize = 64;
 
@@ -27,6 +28,7 @@ pub(crate) fn bounded(mut node: Node) -> Node {
     let (v4, v6): (Vec<_>, Vec<_>) = node.routes.iter().partition(|route| route.addr().is_ipv4());
     let is_private = |route: &IpNet| matches!(route, IpNet::V4(net) if net.addr().is_private());
     let (private, public) = v4.into_iter().partition(is_private);
+    // Policy routes and the engines' ranges are encoded as IPv6 prefixes, so separate them too.
     let is_route = |route: &IpNet| matches!(SiteRange::decode(*route), SiteRange::Route(_));
     let (v6, site) = v6.into_iter().partition(is_route);
 

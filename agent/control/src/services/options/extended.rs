@@ -105,12 +105,16 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for BaseFields<A> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, A::Error> {
-        match self.map.next_key_seed(KeySeed(seed))?.transpose() {
-            Ok(key) => Ok(key),
-            Err((field, seed)) => match self.more.0.insert(field, self.map.next_value()?) {
-                None => self.next_key_seed(seed),
-                Some(_) => Err(A::Error::duplicate_field(field)),
-            },
+        match self.map.next_key_seed(KeySeed(seed))? {
+            None => Ok(None),
+            Some(MapKey::Base(key)) => Ok(Some(key)),
+            Some(MapKey::NewerOption { field, unused_seed }) => {
+                let value = self.map.next_value()?;
+                if self.more.0.insert(field, value).is_some() {
+                    return Err(A::Error::duplicate_field(field));
+                }
+                self.next_key_seed(unused_seed)
+            }
         }
     }
 
@@ -119,17 +123,27 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for BaseFields<A> {
     }
 }
 
-/// Reads a key of the base type, or returns the field of a newer option and the unused seed.
+/// A key of the JSON object.
+enum MapKey<V, K> {
+    /// A key of the base type, as its seed has read it.
+    Base(V),
+    NewerOption {
+        field: &'static str,
+        unused_seed: K,
+    },
+}
+
+/// Reads a key with the base type's seed, unless it names a newer option.
 struct KeySeed<K>(K);
 
 impl<'de, K: DeserializeSeed<'de>> DeserializeSeed<'de> for KeySeed<K> {
-    type Value = Result<K::Value, (&'static str, K)>;
+    type Value = MapKey<K::Value, K>;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Self::Value, D::Error> {
         let key = String::deserialize(deserializer)?;
         match OPTIONS.iter().find(|option| option.extension.is_some() && option.field == key) {
-            Some(option) => Ok(Err((option.field, self.0))),
-            None => self.0.deserialize(key.into_deserializer()).map(Ok),
+            Some(option) => Ok(MapKey::NewerOption { field: option.field, unused_seed: self.0 }),
+            None => self.0.deserialize(key.into_deserializer()).map(MapKey::Base),
         }
     }
 }

@@ -5,7 +5,6 @@ use weft_model::{Check, CheckResult, Condition, Label, Liveness, Probe, Service,
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, host_context, network, state_with},
-    projection::desired_services,
     services::{host_port::overlap, port_targets::internal_port},
 };
 
@@ -41,7 +40,8 @@ fn two(network: &Network) -> Builder {
 }
 
 fn project(cluster: &Cluster, state: &LocalState, warming_up: bool) -> DesiredServices {
-    desired_services(host_context(), cluster, state, None, warming_up)
+    let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
+    projection.update(cluster, state, warming_up, |_| false).clone()
 }
 
 fn backends(pool: &Pool) -> Vec<String> {
@@ -290,7 +290,9 @@ fn unchanged_state_reuses_allocation() {
     let cluster = two(&app).vip(1, &app, &mut service, "10.1.0.100").service(1, 1, &service);
     let cluster = cluster.build();
     let first = project(&cluster, &state, false);
-    let again = desired_services(host_context(), &cluster, &state, Some(&first), false);
+    let mut projection =
+        ServicesProjection::new(host_context(), Aliases::default(), Some(first.clone()));
+    let again = projection.update(&cluster, &state, false, |_| false);
     assert!(Arc::ptr_eq(&first.networks[&app.id], &again.networks[&app.id]));
     assert!(Arc::ptr_eq(&first.host, &again.host));
 }
@@ -355,14 +357,14 @@ fn drain_ack_overrides_stale_peer_cache() {
     let cluster = two(&app).vip(1, &app, &mut service, "10.1.0.100").service(1, 1, &service);
     let cached = cluster.change(2, |member| member.liveness = Liveness::Suspect).build();
     let count = |state: &LocalState| {
-        let desired = desired_services(host_context(), &cached, state, None, true);
+        let desired = project(&cached, state, true);
         desired.networks[&app.id].frontends.values().next().unwrap().backends.len()
     };
     assert_eq!(count(&state), 2);
     state.services.drained = Drained::from([(app.id, BTreeSet::from([far]))]);
     assert_eq!(count(&state), 1);
 
-    let desired = desired_services(host_context(), &cached, &state, None, true);
+    let desired = project(&cached, &state, true);
     let acknowledged = |held| {
         let before = Acknowledged { drained: &state.services.drained, held };
         let status = ServicesStatus::default();

@@ -62,7 +62,8 @@ pub(super) fn state_if_reachable(
     health(condition, name, checked)
 }
 
-/// Returns the state that a backend has without any drain.
+/// Returns the state that follows from the health check of the service `name` alone. `checked` is
+/// whether the backend has such a check.
 pub(super) fn health(condition: Option<&Condition>, name: &Label, checked: bool) -> BackendState {
     match condition.and_then(|condition| condition.verdicts.get(name)) {
         _ if !checked => BackendState::Ready,

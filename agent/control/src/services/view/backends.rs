@@ -1,15 +1,15 @@
 //! Finds the services that each endpoint backs.
 //!
-//! An endpoint backs the service that it names. One that names no service backs every declared
-//! service that matches its name or an alias. A service that is declared for the endpoint's project
-//! replaces the implied one. If the network permits it, the endpoint's labels configure its service,
-//! unless that is declared.
+//! An endpoint backs the service that it names. An endpoint that names no service backs every
+//! declared service that matches its name or an alias. A service that is declared for the
+//! endpoint's project replaces the implied service of that name. If the network permits it, the
+//! endpoint's labels configure its service, unless the service is declared.
 
 use std::collections::BTreeMap;
 
 use weft_model::{
     Capability, Check, ClusterView, CollectTree as _, Endpoint, Label, Network, NetworkSettings,
-    PortRange, Prefer, QualifiedName, reserved::OverriddenPorts,
+    Node, PortRange, Prefer, QualifiedName, reserved::OverriddenPorts,
 };
 
 use super::{
@@ -81,8 +81,9 @@ impl Matcher<'_> {
             return;
         }
 
-        // Release 0.3.0 restarts a Compose container under Podman without its service, so that it backs
-        // the service only by an alias. The ports that this service has overridden must stay closed.
+        // Keep the ports closed that a declared service has overridden, even if the endpoint backs
+        // that service only by an alias. This happens when release 0.3.0 restarts a Compose
+        // container under Podman, because it drops the container's service name.
         let by_alias: Vec<_> = served
             .keys()
             .copied()
@@ -125,6 +126,7 @@ impl Matcher<'_> {
                 .collect_tree(),
         };
 
+        // Labels configure only an undeclared service, and only on a network with label ports.
         let labelled = labelled_service(endpoint);
         if !self.settings.label_ports.is_empty()
             && !self.is_declared(labelled)
@@ -133,6 +135,7 @@ impl Matcher<'_> {
             served.insert(labelled, Some(labels));
         }
 
+        // A service that is declared for the endpoint's project replaces the implied one.
         let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());
         for (scope, record_name) in names.filter_map(|name| self.scoped.get(name)).flatten() {
             if scope.has_project_of(endpoint) {
@@ -160,9 +163,10 @@ impl Matcher<'_> {
         // Expect no result from a host that was rolled back to a release without projects' services.
         let has_check =
             check.is_some() || definition.is_some_and(|definition| definition.check.is_some());
-        let is_checked = has_check
-            && (service.scope.is_none()
-                || member.node.as_ref().is_none_or(|node| node.supports(Capability::Projects)));
+        let lacks_projects = |node: &Node| !node.supports(Capability::Projects);
+        let is_unknown_to_host =
+            service.scope.is_some() && member.node.as_ref().is_some_and(lacks_projects);
+        let is_checked = has_check && !is_unknown_to_host;
 
         // A project's new service uses the result of the labels' check until it has its own.
         let mut result_name = name;
@@ -173,9 +177,12 @@ impl Matcher<'_> {
             result_name = &scope.service;
         }
 
-        let fallback_tier = condition
-            .and_then(|condition| Tier::of_draining(self.view, condition))
-            .filter(|_| health(condition, result_name, is_checked).is_ready());
+        // A draining backend is a fallback only while it is healthy.
+        let draining_tier = condition.and_then(|condition| Tier::of_draining(self.view, condition));
+        let fallback_tier = match draining_tier {
+            Some(tier) if health(condition, result_name, is_checked).is_ready() => Some(tier),
+            _ => None,
+        };
         DerivedBackend {
             key,
             reach: Reach::Works,

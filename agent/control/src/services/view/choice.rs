@@ -1,9 +1,9 @@
 //! Chooses the backends that this host uses, for DNS, VIPs, published ports and the Docker API.
 //!
-//! The backends' states, on which all hosts agree, give the candidates: the ready backends, and the
-//! *kept* ones, which were ready until their host became suspect a moment ago. This host then uses
-//! the candidates of the best [`Precedence`]. The choice changes no state, so it affects no election,
-//! withdrawal or finding.
+//! The candidates are the ready backends, on which all hosts agree, and the *kept* ones, which were
+//! ready until their host became suspect a moment ago. This host uses the candidates with the best
+//! [`Precedence`]. The choice changes no backend's state, so it affects no election, withdrawal or
+//! finding.
 
 use std::{
     cmp::Reverse,
@@ -27,7 +27,8 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 #[doc(hidden)]
 pub struct Precedence {
-    /// Lost hosts follow every reachable tier. The latest comes first, because it was the last in use.
+    /// The time at which the backend's host was lost. Reachable hosts sort first, and then the most
+    /// recently lost host, because it was the last one in use.
     lost_since: Option<Reverse<Duration>>,
     tier: Tier,
     has_failed_path: bool,
@@ -110,15 +111,16 @@ impl<'a> ServiceView<'a> {
         candidates
     }
 
-    /// Returns whether the unreachable `backend` is still a candidate. A drain or a failed check that
-    /// another peer relays ends that.
+    /// Returns whether the unreachable `backend` is still a candidate. It stops being one if
+    /// another peer relays that it is draining or has failed its check.
     pub(crate) fn is_kept(&self, backend: &Backend<'_>) -> bool {
         backend.derived.is_kept
             && (backend.derived.is_fallback || self.is_ready_if_reachable(backend))
     }
 
     fn precedence(&self, backend: &Backend<'_>) -> Precedence {
-        // The states have already decided between the other tiers.
+        // Distinguish only paused backends. The other tiers are already reflected in the backends'
+        // states.
         let tier = if self.is_paused(backend) { Tier::Paused } else { Tier::Regular };
         Precedence::new(tier, backend.derived.reach)
     }
@@ -148,6 +150,8 @@ impl Services {
 }
 
 impl DerivedService {
+    /// Marks each backend on a recently lost host as kept, if it was a candidate `before` and no ready
+    /// backend replaces it.
     fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
         let were_candidates: BTreeSet<_> = before
             .backends
@@ -156,8 +160,9 @@ impl DerivedService {
             .map(|backend| (backend.key.node, backend.key.endpoint))
             .collect_tree();
 
-        // Each project has its own name for the service, so only its own replicas replace a backend.
-        // A new active backend does so in any project, because two must never be in use.
+        // Only a replica in the same project replaces a lost backend, because each project resolves
+        // the service's name separately. In an active/standby group, any new active backend
+        // replaces it, because two must never be in use at once.
         let mut served_projects = BTreeSet::new();
         let mut elected_groups = BTreeSet::new();
         for ready in self.backends.iter().filter(|backend| backend.state.is_ready()) {

@@ -10,8 +10,8 @@ use crate::services::host_port::clash;
 type Published<'a> = (ServiceView<'a>, &'a Publication);
 
 impl Cluster {
-    /// Returns the ports from labels that lead to none of their containers in `after`, on some
-    /// address or for some part of their range.
+    /// Returns the ports from labels that would be closed in `after`. A port counts as closed if
+    /// any of its addresses or port numbers would no longer reach any of its current containers.
     #[doc(hidden)]
     pub fn label_ports_closed_in(&self, after: &Self) -> Vec<(ServiceView<'_>, &Publication)> {
         let remaining: Vec<_> = after.all_published().collect();
@@ -28,8 +28,8 @@ impl Cluster {
     }
 }
 
-/// Returns whether the `remaining` ports lead every address and number of `port` to one of its
-/// present containers.
+/// Returns whether the `remaining` ports still forward every address and number of `port` to at
+/// least one of its current containers.
 fn stays_open(service: &ServiceView<'_>, port: &Publication, remaining: &[Published<'_>]) -> bool {
     let present = containers(service, port);
 

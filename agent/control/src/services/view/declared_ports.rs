@@ -19,7 +19,8 @@ struct Claim<'a> {
     /// The position among the service's publications.
     position: usize,
     is_network_disabled: bool,
-    /// A host-local network yields, because other hosts do not know it and award its ports to others.
+    /// Whether the network is host-local. Its claims rank lower, because other hosts do not know
+    /// the network and award the port to another service.
     is_network_local: bool,
 }
 
@@ -53,12 +54,13 @@ impl Cluster {
     /// Decides which declared services obtain their ports. A network whose outcome changes gets a
     /// new derived state, so [`shares`](Self::shares) reports the change.
     pub(crate) fn award_declared_ports(mut self) -> Self {
-        let mut lost = self.lost_ports();
+        let mut lost_by_network = self.lost_ports();
         for (network, part) in &mut self.parts {
-            let lost = lost.remove(network).unwrap_or_default();
+            let lost = lost_by_network.remove(network).unwrap_or_default();
             let before =
                 part.services.current.iter().map(|(name, service)| (name, &service.lost_ports));
-            if !before.filter(|(_, ports)| !ports.is_empty()).eq(&lost) {
+            let is_unchanged = before.filter(|(_, ports)| !ports.is_empty()).eq(&lost);
+            if !is_unchanged {
                 for (name, service) in &mut Arc::make_mut(part).services.current {
                     service.lost_ports = lost.get(name).cloned().unwrap_or_default();
                 }
@@ -67,7 +69,11 @@ impl Cluster {
         self
     }
 
-    /// Returns the ports that overlap one of a better rank, by network and service.
+    /// Returns the ports that lose to an overlapping claim with a better rank, by network and
+    /// service.
+    ///
+    /// The claims are sorted by port and divided into runs that overlap. Within each run, they are
+    /// granted in the order of their ranks.
     fn lost_ports(&self) -> BTreeMap<NetworkId, BTreeMap<Label, LostPorts>> {
         let mut claims = self.declared_claims();
         claims.sort_by_key(|claim| (claim.publication.protocol, claim.publication.port));
@@ -131,7 +137,8 @@ fn count_overlapping(sorted: &[Claim<'_>]) -> usize {
     sorted.len()
 }
 
-/// Orders publications by the number of IPv4 and then IPv6 clients that they admit.
+/// Returns a sort key that puts the most restrictive publication first: restricted before
+/// unrestricted, then by the number of IPv4 clients, and then by the number of IPv6 clients.
 fn clients(publication: &Publication) -> (bool, [u128; 2]) {
     let count = |family| {
         let ranges =

@@ -1,9 +1,10 @@
 //! Backends that are stopping or on drained hosts, which keep serving while their service has no other
 //! ready backend.
 //!
-//! Leaving them out would move no client, and only start the outage early. Once another backend has
-//! taken over from a drained host, that host records a *withdrawal*, so that clients never return. All
-//! hosts derive the same choice, so it is part of the wire format.
+//! Clients would have no other backend to move to, so excluding these would only start the outage
+//! early. Once another backend has taken over from a drained host, that host records a
+//! *withdrawal*, so that clients never return. All hosts must derive the same choice, so this rule
+//! is part of the wire format.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -52,12 +53,16 @@ impl Tier {
     }
 }
 
-/// Returns whether the backend `id` has a successor that does not lead back to it. Hosts that are
-/// drained at the same moment name each other's backends, and all of those must keep serving.
+/// Returns whether the backend `id` has a successor, and the chain of successors does not lead back
+/// to it. Hosts that are drained at the same moment name each other's backends, and all backends in
+/// such a cycle must keep serving.
 #[doc(hidden)]
 pub fn is_withdrawn(id: EndpointId, successors: &BTreeMap<EndpointId, EndpointId>) -> bool {
-    let chain = iter::successors(successors.get(&id), |next| successors.get(next));
-    successors.contains_key(&id) && chain.take(successors.len()).all(|next| *next != id)
+    let Some(first) = successors.get(&id) else { return false };
+    let chain = iter::successors(Some(first), |next| successors.get(next));
+    // Limit the walk, because the chain may enter a cycle that does not include `id`.
+    let is_in_cycle = chain.take(successors.len()).any(|next| *next == id);
+    !is_in_cycle
 }
 
 fn is_supported(view: &ClusterView, capability: Capability) -> bool {
@@ -65,8 +70,9 @@ fn is_supported(view: &ClusterView, capability: Capability) -> bool {
     present.filter_map(|member| member.node.as_ref()).all(|node| node.supports(capability))
 }
 
-/// Makes the fallbacks ready in each group that has no backend of an earlier tier. A declared service
-/// is one group. Otherwise each project is one. `name` is the service's short name.
+/// Marks the fallbacks as ready in each group that has no backend in an earlier tier. All backends
+/// of a declared service form one group. Otherwise each project forms a group. `name` is the
+/// service's short name.
 pub(super) fn restore(
     view: &ClusterView,
     network: NetworkId,
@@ -81,7 +87,7 @@ pub(super) fn restore(
         apply_marks(view, network, name, backends);
     }
 
-    let group = |key| endpoint_at(view, network, key).project().filter(|_| !is_declared);
+    let group = |key| if is_declared { None } else { endpoint_at(view, network, key).project() };
 
     let mut first_tiers = BTreeMap::new();
     for backend in &*backends {
@@ -141,8 +147,8 @@ impl<'a> ServiceView<'a> {
             && matches!(self.readiness(backend), Readiness::Ready | Readiness::Standby)
     }
 
-    /// Returns a replica that serves in place of the draining `backend` and that `is_proven` accepts,
-    /// unless `backend` is withdrawn already.
+    /// Returns a ready replica that replaces the draining `backend` and that `is_proven` accepts.
+    /// Returns `None` if there is none, or if `backend` is already withdrawn.
     pub(crate) fn new_successor(
         &self,
         backend: &Backend<'a>,

@@ -166,8 +166,10 @@ impl Cluster {
 fn covers(definition: &Service, Labelled { labels, endpoint, .. }: &Labelled<'_>) -> bool {
     let wanted = Options::extensions_in(&endpoint.labels);
     let declared = definition.extensions();
-    labels.published.iter().all(|port| definition.published.contains(port))
-        && (labels.check.is_none() || labels.check == definition.check)
-        && labels.prefer.is_none_or(|prefer| prefer == definition.prefer)
-        && wanted.0.iter().all(|(name, value)| declared.0.get(name) == Some(value))
+
+    let has_ports = labels.published.iter().all(|port| definition.published.contains(port));
+    let has_check = labels.check.is_none() || labels.check == definition.check;
+    let has_preference = labels.prefer.is_none_or(|prefer| prefer == definition.prefer);
+    let has_options = wanted.0.iter().all(|(name, value)| declared.0.get(name) == Some(value));
+    has_ports && has_check && has_preference && has_options
 }

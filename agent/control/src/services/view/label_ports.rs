@@ -3,8 +3,9 @@
 //! Host ports are shared by all networks. A declared service keeps its ports, and among labels the
 //! oldest container wins, so a new container cannot take a port that is in use.
 //!
-//! Claims that differ only in their network are one application that is moving. They rank together,
-//! and the port goes to the oldest one that is not drained. Health never moves a port.
+//! Claims that differ only in their network belong to one application that is moving between
+//! networks. They rank together, and the port goes to the oldest of them that is not drained. A
+//! change in health never moves a port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +23,8 @@ use crate::{
     services::{definition::check, port_index::PortIndex},
 };
 
-/// A port in the labels of one project's backends of a service.
+/// A host port that backends request with a label. The *members* of a claim are the backends of one
+/// service and project that request the same port.
 #[derive(Clone, Debug)]
 pub(super) struct Claim {
     pub(super) publication: Publication,
@@ -102,6 +104,7 @@ pub(super) enum PortRefusal {
     Unusable(String),
 }
 
+/// Returns the reason why a label cannot publish `publication` on `network`, or `None` if it can.
 pub(super) fn refusal(
     publication: &Publication,
     network: &Network,
@@ -142,7 +145,8 @@ impl Cluster {
         self
     }
 
-    /// Returns the new outcome of each claim whose outcome differs.
+    /// Grants the claims in order, after the ports of declared services. Returns the outcomes that
+    /// differ from the current ones.
     fn changed_awards(&self) -> Vec<Award> {
         let mut claims = self.label_claims();
         if claims.is_empty() {
@@ -200,8 +204,8 @@ impl Cluster {
     }
 }
 
-/// Moves each application's claims up to its oldest one, with the drained ones last. `claims` must be
-/// sorted by age.
+/// Sorts `claims` so that all claims of an application take the position of its oldest claim, with
+/// the drained ones last. `claims` must already be sorted by age.
 fn rank_by_application(claims: &mut [PlacedClaim<'_>]) {
     let mut oldest = BTreeMap::new();
     for placed in &*claims {

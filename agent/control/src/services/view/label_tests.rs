@@ -10,7 +10,7 @@ use weft_model::{Capability, CheckResult};
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, host_context, network, node_id, state_with},
-    projection::{Aliases, HostContext, desired_services},
+    projection::{Aliases, HostContext},
     request::{PublishedPort, ServiceKey},
     services::{labels::ServiceLabels, projection::ServicesProjection},
     state::LocalState,
@@ -62,9 +62,19 @@ fn ports_in(desired: &DesiredServices) -> Vec<(u16, Vec<u8>)> {
     desired.host.ports.iter().map(|(at, to)| (at.port, containers(to))).collect()
 }
 
+fn derive_desired(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    warming_up: bool,
+) -> DesiredServices {
+    let mut projection = ServicesProjection::new(context, Aliases::default(), None);
+    projection.update(cluster, state, warming_up, |_| false).clone()
+}
+
 fn ports(cluster: &Cluster, node: u8) -> Vec<(u16, Vec<u8>)> {
     let context = HostContext { me: node_id(node), ..host_context() };
-    ports_in(&desired_services(context, cluster, &local_state(cluster), None, false))
+    ports_in(&derive_desired(context, cluster, &local_state(cluster), false))
 }
 
 fn faults(cluster: &Cluster) -> Vec<String> {
@@ -165,7 +175,7 @@ fn declarations_and_container_ports_beat_labels() {
     let own = json!({"host_ip": "127.0.0.1", "host_port": 80, "container_port": 1});
     let own: PublishedPort = from_value(own).unwrap();
     state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own]);
-    let desired = desired_services(host_context(), &cluster, &state, None, false);
+    let desired = derive_desired(host_context(), &cluster, &state, false);
     assert_eq!(ports_in(&desired), [(80, vec![9])]);
 }
 
@@ -206,8 +216,7 @@ fn restarted_agent_keeps_the_active_backend() {
     let cluster = cluster.change(1, |member| member.liveness = Liveness::Suspect).build();
     let context = HostContext { me: node_id(2), ..host_context() };
     let mut state = local_state(&cluster);
-    let active =
-        |state: &LocalState| ports_in(&desired_services(context, &cluster, state, None, true));
+    let active = |state: &LocalState| ports_in(&derive_desired(context, &cluster, state, true));
     assert_eq!(active(&state), [(80, vec![10])]);
     state.services.lost = cluster.lost_standby_nodes();
     assert_eq!(active(&state), [(80, vec![20])]);

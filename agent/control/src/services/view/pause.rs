@@ -38,7 +38,8 @@ impl<'a> ServiceView<'a> {
             })
     }
 
-    /// Returns whether `backend` is ready, and not paused beside a ready replica.
+    /// Returns whether `backend` receives connections: it is ready, and if it is paused, no ready
+    /// replica replaces it.
     #[doc(hidden)]
     pub fn is_used(&self, backend: &Backend<'_>) -> bool {
         backend.state.is_ready() && !self.is_replaced(backend, |other| other.state.is_ready())

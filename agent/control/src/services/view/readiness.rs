@@ -1,7 +1,8 @@
 //! The readiness that status, metrics and the dashboard show for a backend.
 //!
-//! It differs from the backend's [state](BackendState), which decides about traffic, if Docker's
-//! health check has not passed and the service does not use that check, or if it is paused or stopping.
+//! The backend's [state](BackendState) decides whether it receives traffic. Its readiness also
+//! shows that the container is paused or stopping, and that Docker's health check has not passed,
+//! even if the service does not use that check.
 
 use weft_model::{CheckResult, reserved::container_state::engine_result};
 
@@ -60,6 +61,8 @@ impl Readiness<'_> {
 }
 
 impl<'a> ServiceView<'a> {
+    /// Returns the readiness to show for `backend`. An unreachable host takes precedence, then a drain,
+    /// then a pause, and then the health checks.
     #[doc(hidden)]
     pub fn readiness(&self, backend: &Backend<'a>) -> Readiness<'a> {
         let member = self.cluster.member(backend.node);

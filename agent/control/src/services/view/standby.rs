@@ -32,8 +32,8 @@ impl DerivedBackend {
 
 /// Settles the preference of each group of `backends`, and marks the standbys.
 ///
-/// A declared service is one group. Otherwise each project is one, and takes the most restrictive
-/// preference in its labels.
+/// All backends of a declared service form one group. Otherwise each project forms a group, which
+/// takes the most restrictive preference in its containers' labels.
 pub(super) fn elect<'a>(
     backends: &mut [DerivedBackend],
     is_declared: bool,
@@ -45,7 +45,7 @@ pub(super) fn elect<'a>(
 
     let mut groups: BTreeMap<Option<String>, Vec<&mut DerivedBackend>> = BTreeMap::new();
     for backend in backends {
-        let project = endpoint(backend.key).project().filter(|_| !is_declared);
+        let project = if is_declared { None } else { endpoint(backend.key).project() };
         groups.entry(project).or_default().push(backend);
     }
 

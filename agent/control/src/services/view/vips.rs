@@ -23,9 +23,12 @@ pub(super) fn confirmed(
 
     let layout = Layout::after(network, &ipam_records.successors);
     let is_known = |node: NodeId| view.members.contains_key(&node);
-    let is_lender_known = || layout.lender(grant.unit).is_some_and(is_known);
-    !is_known(holder)
-        && layout.covers(grant.unit, grant.ip)
-        && (view.removed.contains(&holder) || !is_lender_known())
-        && weft_ipam::is_free(network, grant.ip, ipam_records)
+    if is_known(holder) || !layout.covers(grant.unit, grant.ip) {
+        return false;
+    }
+
+    let is_holder_removed = view.removed.contains(&holder);
+    let is_owner_known = layout.lender(grant.unit).is_some_and(is_known);
+    let trusts_record = is_holder_removed || !is_owner_known;
+    trusts_record && weft_ipam::is_free(network, grant.ip, ipam_records)
 }

@@ -62,7 +62,8 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     site.sh(1, "weft compose deploy --place web=h1,h2 --place tool=h2")?;
     site.expect_running(&["web", "tool web"])?;
 
-    site.sh(2, "echo COLOUR=blue >.env")?;
+    // The draft of an interrupted deployment belongs to root.
+    site.sh(2, "echo COLOUR=blue >.env; touch .weft-draft")?;
     site.sh(1, "echo COLOUR=green >.env; echo 2 >conf/a; rm old")?;
     let plan = site.deploy("")?.ok()?;
     assert!(plan.contains("h2 keeps its edited ./.env."), "{plan}");
@@ -123,7 +124,7 @@ fn quorum_forms_and_a_bad_update_stops() -> anyhow::Result<()> {
 fn data_beside_the_files_survives_updates() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['.:/app']}}}}"))?;
-    site.deploy("--place web=h2")?.ok()?;
+    site.deploy("--place web=h1,h2")?.ok()?;
     site.sh(2, "echo new >db.sqlite; docker compose down")?;
     site.sh(1, "echo old | tee db.sqlite db.sqlite-wal")?;
 

@@ -124,6 +124,8 @@ read_file() {
 write_file() {
   local draft=${1%/*}/.weft-draft
   mkdir -p "${1%/*}"
+  # An interrupted deployment can have left a draft that belongs to another user.
+  rm -f "$draft"
   cat >"$draft"
   [[ $(stat -c %s "$draft") == "$2" ]]
   if cmp -s "$draft" "$1"; then

@@ -226,11 +226,11 @@ pub(crate) mod transport {
         match tried {
             Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {
                 tracing::warn!(%advertise, "advertised address is not on this host; listening on all addresses");
-                let every: IpAddr = match advertise {
+                let wildcard: IpAddr = match advertise {
                     SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
                     SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
                 };
-                SocketAddr::new(every, advertise.port())
+                SocketAddr::new(wildcard, advertise.port())
             }
             _ => advertise,
         }

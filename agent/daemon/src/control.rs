@@ -90,7 +90,7 @@ impl Control {
         self.send_for_network(Request::UpdateNetwork { network, update }).await
     }
 
-    /// Adds to the lists in a network's settings.
+    /// Appends the entries of `more` to the lists in a network's settings.
     pub(crate) async fn extend_network(
         &self,
         network: String,
@@ -122,7 +122,7 @@ impl Control {
         self.send(Request::EncryptNetwork { network: network.to_string() }).await.map(drop)
     }
 
-    /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
+    /// Accepts how a network's conflicting changes were resolved, and discards the losing changes.
     pub(crate) async fn dismiss_conflicts(&self, network: String) -> Result<(), Refusal> {
         self.send(Request::DismissConflicts { network }).await.map(drop)
     }
@@ -283,7 +283,7 @@ impl Control {
         self.send(Request::RemovePolicy { network, name }).await.map(drop)
     }
 
-    /// Makes the changes of `batch` up to the first that is refused, and returns their number.
+    /// Applies the changes in `batch` until one is refused. Returns how many were applied.
     pub(crate) async fn change_policies(&self, batch: Batch) -> Result<usize, Refusal> {
         match self.send(batch.request).await? {
             Answer::Made(count) => Ok(count),

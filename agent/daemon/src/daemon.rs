@@ -96,6 +96,8 @@ pub(crate) fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Resul
     Err(error)
 }
 
+/// Starts the agent and runs it until it has a reason to exit. Stores the state directory's lock in
+/// `lock`, so that the caller decides when to release it.
 async fn serve(
     config: AgentConfig,
     findings: Findings,
@@ -187,6 +189,7 @@ struct Agent {
 }
 
 impl Agent {
+    /// Starts all subsystems except HTTP, in the order that the module documentation gives.
     async fn start(env: &Environment) -> anyhow::Result<Self> {
         let stored = StoredCluster::load(env)?;
         let LocalHost { watcher, mut observed, encryption, plane, parents, desired } =
@@ -295,7 +298,7 @@ impl Agent {
     }
 }
 
-/// Starts the event log.
+/// Starts the event log, and creates the handle for diagnostic requests.
 fn start_observers(env: &Environment, report: &Report) -> (events::Events, Diagnosis) {
     let (events, recorder) = events::record(report.clone(), env.stop.child_token());
     env.tracker.spawn(recorder);

@@ -44,7 +44,7 @@ pub struct Listeners {
     counters: Counters,
     lookups: Lookups,
     pub(crate) findings: Findings,
-    /// Has a token for each task that is still opening its listeners after the agent has started.
+    /// Tracks the tasks that are still opening their initial listeners. Each holds a token.
     opening: TaskTracker,
     tracker: TaskTracker,
 }
@@ -89,7 +89,8 @@ impl Listeners {
         self.opening.wait().await;
     }
 
-    /// Keeps the queries of Docker's containers from Docker's DNS server for another 10 s.
+    /// Directs Docker containers' queries to the agent instead of Docker's DNS server for another
+    /// 10 s.
     pub(crate) async fn renew_keepalives(&self) {
         self.server.lock().await.send_heartbeats((sandboxes::RESOLVER, DNS_HEARTBEAT_PORT).into());
     }
@@ -178,19 +179,18 @@ impl Listeners {
         name: &str,
         gateways: &[IpAddr],
     ) {
-        let failed = self.listen(network, gateways).await.err();
-        let failed = failed.map(|error| Chain(&error).to_string());
+        let outcome = self.listen(network, gateways).await;
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = match &failed {
-            Some(error) => {
-                let reporter = self.findings.report(network_failure(network, name, error));
-                faults.insert(network, (error.clone(), reporter))
-            }
-            None => faults.remove(&network),
+        let Err(error) = outcome else {
+            faults.remove(&network);
+            return;
         };
 
-        let before = before.map(|(error, _)| error);
-        if let Some(error) = failed.filter(|error| before.as_ref() != Some(error)) {
+        let error = Chain(&error).to_string();
+        let reporter = self.findings.report(network_failure(network, name, &error));
+        let previous = faults.insert(network, (error.clone(), reporter));
+        let is_repeated = previous.is_some_and(|(previous_error, _)| previous_error == error);
+        if !is_repeated {
             tracing::warn!(network = %name, %error, "failed to start the network's DNS listener");
         }
     }
@@ -210,7 +210,8 @@ impl Listeners {
         self.counters.unresolved()
     }
 
-    /// Returns the short names for which other projects have recently affected a client's answer.
+    /// Returns the recently queried short names whose answer was affected by another project that
+    /// uses the same name.
     pub(crate) fn collisions(&self) -> Vec<(weft_dns::ClientKey, weft_dns::Collision, Label)> {
         self.counters.collisions()
     }
@@ -267,9 +268,10 @@ impl Listeners {
 
     /// Returns whether DNS is served on all `gateways` in the current namespace of `network`.
     pub fn is_serving(&self, network: NetworkId, gateways: &[IpAddr]) -> bool {
-        let Ok(now) = self.plane.namespace(network) else { return false };
+        let Ok(namespace) = self.plane.namespace(network) else { return false };
         self.served_mut().get(&network).is_some_and(|served| {
-            served.namespace.is(&now) && gateways.iter().all(|ip| served.gateways.contains(ip))
+            served.namespace.is(&namespace)
+                && gateways.iter().all(|ip| served.gateways.contains(ip))
         })
     }
 

@@ -98,6 +98,8 @@ struct Served {
 }
 
 impl Sockets {
+    /// Keeps the sockets, catalogues and findings in step with the cluster. The catalogues are
+    /// first derived once the agent has caught up with its peers.
     async fn follow(mut self, mut snapshots: Snapshots) {
         let findings = self.control.findings.reporter();
         let mut catch_up = Some(CatchUp::new());
@@ -206,14 +208,18 @@ impl Sockets {
         )
     }
 
+    /// Derives the catalogue again for each served network whose records have changed.
     fn update(&mut self, cluster: &Arc<Cluster>) {
         let previous = self.previous.replace(Arc::clone(cluster));
         for (id, served) in &mut self.served {
-            if !previous.as_ref().is_some_and(|previous| previous.shares(cluster, *id)) {
-                served.feed.send_if_modified(|feed| feed.update(cluster, *id));
-                if let Some(catalogue) = &served.feed.borrow().catalogue {
-                    served.disagreements.update(cluster, catalogue);
-                }
+            let is_unchanged =
+                previous.as_ref().is_some_and(|previous| previous.shares(cluster, *id));
+            if is_unchanged {
+                continue;
+            }
+            served.feed.send_if_modified(|feed| feed.update(cluster, *id));
+            if let Some(catalogue) = &served.feed.borrow().catalogue {
+                served.disagreements.update(cluster, catalogue);
             }
         }
     }
@@ -233,6 +239,8 @@ impl CatchUp {
         Self { started: Instant::now(), most_entries: 0, last_growth: Instant::now() }
     }
 
+    /// Counts the records in `snapshot`. Returns whether the warm-up has ended and their number has
+    /// stopped growing, or the wait for that has timed out.
     fn is_over(&mut self, snapshot: &Snapshot) -> bool {
         let cluster = &snapshot.cluster;
         let mut entries = 0;
@@ -245,8 +253,8 @@ impl CatchUp {
             self.last_growth = Instant::now();
         }
 
-        !snapshot.warming_up
-            && (self.last_growth.elapsed() >= CATCH_UP_QUIET
-                || self.started.elapsed() >= MAX_CATCH_UP)
+        let is_quiet = self.last_growth.elapsed() >= CATCH_UP_QUIET;
+        let has_timed_out = self.started.elapsed() >= MAX_CATCH_UP;
+        !snapshot.warming_up && (is_quiet || has_timed_out)
     }
 }

@@ -66,6 +66,7 @@ impl Drains {
     ) -> Result<Vec<DrainDetails>, Refusal> {
         let snapshot = self.snapshot();
         let targets = self.find(&snapshot, request)?;
+        // Fail before draining anything if a container could not be stopped afterwards.
         if request.to_stop {
             for local in targets.endpoints(&snapshot) {
                 self.stop_method(local)?;
@@ -133,6 +134,7 @@ impl Drains {
         }
     }
 
+    /// Decides how to stop the container of `local`. Fails with advice if weft cannot stop it.
     fn stop_method(&self, local: &LocalEndpoint) -> Result<StopMethod, Refusal> {
         let name = &local.endpoint.name;
         let refuse = |remedy: String| {
@@ -201,6 +203,7 @@ impl Drains {
         find(snapshot, request, by_container)
     }
 
+    /// Returns the drain progress of the container endpoints that `is_wanted` accepts.
     async fn status(
         &self,
         plane: Option<&DataPlane>,
@@ -219,7 +222,8 @@ impl Drains {
         {
             let Some(network) = snapshot.cluster.network(local.endpoint.network) else { continue };
 
-            // Skip the sites for a container's own drain, which takes it out of all of them.
+            // A container that is drained individually leaves all its Traefik sites, so skip the
+            // lookup.
             let sites = if endpoints.draining.contains(id) {
                 None
             } else {
@@ -258,6 +262,7 @@ impl Drains {
 
         let mut grace = Duration::ZERO;
         match sites {
+            // The endpoint has left its Traefik sites, but the proxy uses it until its next reload.
             Some(sites) if sites.is_empty() => grace = PROXY_RELOAD,
             Some(sites) if serves.is_empty() => serves = sites,
             Some(_) | None => {}
@@ -311,9 +316,9 @@ impl Targets {
 /// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
 /// its network that have not acknowledged the drain.
 ///
-/// Unreachable nodes count only `with_unreachable`. They cannot acknowledge, and their clients are
-/// cut off by the same fault. A host whose agent is stopped counts, because its kernel keeps
-/// balancing.
+/// Unreachable nodes are included only if `with_unreachable` is set. They cannot acknowledge, and
+/// their clients are cut off by the same fault. A host whose agent is stopped is included, because
+/// its kernel keeps balancing.
 fn awaited(
     cluster: &Cluster,
     network: NetworkId,
@@ -370,21 +375,31 @@ fn find(
     }
     let endpoints = whole_containers(snapshot, &named, network);
 
-    match (endpoints.is_empty(), lookup::optional_node(cluster, text)?) {
-        (false, Some(node)) if node.id == *me => Err(Refusal::field(
+    let node = lookup::optional_node(cluster, text)?;
+    let names_this_node = node.as_ref().is_some_and(|node| node.id == *me);
+    let names_other_node = node.is_some() && !names_this_node;
+    let names_endpoints = !endpoints.is_empty();
+
+    if names_endpoints && names_this_node {
+        Err(Refusal::field(
             "target",
             format!("{text} is the name of both an endpoint and this node; specify the ID instead"),
-        )),
-        (false, _) => Ok(Targets::Endpoints(endpoints)),
-        (true, Some(node)) if node.id == *me && network.is_none() => Ok(Targets::Node),
-        (true, Some(node)) if node.id != *me => Err(Refusal::missing(format!(
+        ))
+    } else if names_endpoints {
+        Ok(Targets::Endpoints(endpoints))
+    } else if names_this_node && network.is_none() {
+        Ok(Targets::Node)
+    } else if names_other_node {
+        Err(Refusal::missing(format!(
             "{text} is another node; repeat the command with `--node {text}`"
-        ))),
-        (true, _) => Err(not_here(cluster, text, network)),
+        )))
+    } else {
+        Err(not_here(cluster, text, network))
     }
 }
 
-/// Returns all endpoints of the containers that have a `named` one, within `network` if it is given.
+/// Expands the `named` endpoints to all endpoints of the same containers, limited to `network` if
+/// it is given.
 fn whole_containers(
     snapshot: &Snapshot,
     named: &BTreeSet<EndpointId>,

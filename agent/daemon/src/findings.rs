@@ -32,7 +32,8 @@ struct Entries {
 }
 
 impl Findings {
-    /// Returns the registry of the released functions, which take no handle. Only they may call this.
+    /// Returns the process-wide registry. It exists only for the released functions, whose
+    /// signatures have no `Findings` parameter. Other code must not use it.
     pub(crate) fn of_process() -> Self {
         static REGISTRY: LazyLock<Findings> = LazyLock::new(Findings::default);
         REGISTRY.clone()

@@ -37,7 +37,8 @@ const READABLE: &[&str] = &[
 /// The one readable path whose response is not JSON.
 pub(crate) const METRICS: &str = "/metrics";
 
-/// The end of the error for any other path. It is the same in every release.
+/// The suffix of the error for a path that peers may not read. It must stay the same in every
+/// release, because callers match on it to detect an older agent.
 pub(crate) const NOT_READABLE: &str = "is not available to other nodes";
 
 /// Returns a handler that serves other members' reads and drains from the local API socket.

@@ -31,28 +31,36 @@ pub(crate) struct Subscriptions([Snapshots; INPUTS.len()]);
 const INPUTS: [Input; 4] = [Input::Everything, Input::Cluster, Input::Endpoints, Input::Workloads];
 
 impl Input {
+    /// Returns whether this part of the snapshot has changed. Compares pointers first, to avoid
+    /// most deep comparisons.
     fn differs(self, old: &Snapshot, new: &Snapshot) -> bool {
         let is_same_cluster =
             Arc::ptr_eq(&old.cluster, &new.cluster) && old.warming_up == new.warming_up;
         let is_same_state = Arc::ptr_eq(&old.state, &new.state);
-        let before = &old.state;
-        let after = &new.state;
 
         match self {
             Self::Everything => {
-                !(is_same_cluster && is_same_state)
-                    || (&old.disk_failure, &old.unpublished, &old.disconnected)
-                        != (&new.disk_failure, &new.unpublished, &new.disconnected)
+                let has_same_failures = || {
+                    old.disk_failure == new.disk_failure
+                        && old.unpublished == new.unpublished
+                        && old.disconnected == new.disconnected
+                };
+                !(is_same_cluster && is_same_state && has_same_failures())
             }
             Self::Cluster => !is_same_cluster,
-            Self::Endpoints => !is_same_state && before.endpoints.by_id != after.endpoints.by_id,
+            Self::Endpoints => {
+                !is_same_state && old.state.endpoints.by_id != new.state.endpoints.by_id
+            }
             Self::Workloads => {
                 let has_local_change = !is_same_state
-                    && (before.endpoints != after.endpoints || before.listings != after.listings);
-                let is_unchanged = |network| old.cluster.shares(&new.cluster, network);
-                has_local_change
-                    || (!is_same_cluster
-                        && !after.endpoints.networks().into_iter().all(is_unchanged))
+                    && (old.state.endpoints != new.state.endpoints
+                        || old.state.listings != new.state.listings);
+                if has_local_change {
+                    return true;
+                }
+
+                let has_changed = |network| !old.cluster.shares(&new.cluster, network);
+                !is_same_cluster && new.state.endpoints.networks().into_iter().any(has_changed)
             }
         }
     }

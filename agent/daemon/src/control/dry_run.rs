@@ -16,8 +16,10 @@ use super::{
 };
 
 impl Control {
-    /// Returns the cluster that `changes` would produce, or the index of the first that the core
-    /// would refuse, with the reason.
+    /// Applies `changes` to a copy of the core, and returns the resulting cluster.
+    ///
+    /// The inner error has the index of the first refused change and the reason. The outer error
+    /// means that the agent is shutting down.
     pub(crate) async fn dry_run(
         &self,
         changes: Vec<Change>,
@@ -52,7 +54,7 @@ impl Control {
         Ok(Ok(Arc::clone(copy.cluster())))
     }
 
-    /// Performs `work` if it leaves the host unchanged.
+    /// Executes a read-only kernel operation for a dry run. Returns `None` for any other operation.
     fn inspect(&self, work: KernelWork) -> Option<KernelResult> {
         match work {
             KernelWork::ScanPorts { request, ports } => {

@@ -69,7 +69,11 @@ fn read(local: &LocalEndpoint, ips: &[IpAddr]) -> Option<Vec<FloatingReading>> {
     let endpoint = &local.endpoint;
     let inside = NetnsState::read(&local.sandbox.path()).ok()?;
     let mac = Some(endpoint.mac.octets());
+
     let interfaces: Vec<_> = inside.interfaces.iter().filter(|(_, link)| link.mac == mac).collect();
+    if interfaces.is_empty() {
+        return None;
+    }
 
     // An IPv4 address with a label, such as `eth0:1`, is listed under that label.
     let is_of_endpoint =
@@ -83,5 +87,5 @@ fn read(local: &LocalEndpoint, ips: &[IpAddr]) -> Option<Vec<FloatingReading>> {
         claim: endpoint.floating.get(ip).copied(),
         is_assigned: assigned.iter().any(|net| net.addr() == *ip),
     };
-    (!interfaces.is_empty()).then(|| ips.iter().map(reading).collect())
+    Some(ips.iter().map(reading).collect())
 }

@@ -60,6 +60,7 @@ impl Kernel {
         });
     }
 
+    /// Executes one kernel operation. Returns `None` if there is no result to report to the core.
     async fn execute(&self, work: KernelWork) -> Option<KernelResult> {
         Some(match work {
             KernelWork::Attach(work) => {
@@ -131,21 +132,23 @@ impl Kernel {
         attached
     }
 
+    /// Creates the sandbox's interface, then sets up its default route, DNS and bandwidth limit.
     async fn try_attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
         let AttachWork { spec, default_route, reserved_ifnames, resolvers, endpoint } = work;
         let network = spec.network;
-        // An invalid label was either refused with the request or is reported as a finding.
+        // Ignore an invalid label. It was either refused with the request or is reported as a
+        // finding.
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels).ok().flatten();
 
         // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
-        let names = async {
+        let serve_dns = async {
             if let Some(dns_sandbox) = DnsSandbox::of(&endpoint)
                 && let Err(error) = self.sandbox_listeners.serve(&dns_sandbox).await
             {
                 dns_sandbox.log_failure(&error);
             }
         };
-        let (attached, ()) = tokio::join!(connect(&self.plane, spec, reserved_ifnames), names);
+        let (attached, ()) = tokio::join!(connect(&self.plane, spec, reserved_ifnames), serve_dns);
         let attached = attached?;
 
         if let Some(route) = default_route {
@@ -185,7 +188,7 @@ impl Kernel {
         let path = local.sandbox.path();
         let results = self.results.clone();
         let endpoint = local.endpoint.id;
-        let before = local.endpoint.mac;
+        let original_mac = local.endpoint.mac;
 
         self.tracker.spawn(async move {
             for pause in MAC_POLL_DELAYS_MS {
@@ -197,7 +200,7 @@ impl Kernel {
                     MacAddr::try_from(inside.interfaces.get(&ifname)?.mac?).ok()
                 });
                 let Some(mac) = mac.await else { return };
-                if mac != before {
+                if mac != original_mac {
                     let _ = results.send(KernelResult::MacChanged { endpoint, mac }).await;
                     return;
                 }

@@ -15,7 +15,8 @@ use weft_vxlan::DataPlane;
 /// The time that a new tunnel gets to establish a session and find a path.
 const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Polls the status, which changes with every probe's round-trip time, for failures and recoveries.
+/// Detects path failures and recoveries. It polls instead of subscribing, because the status also
+/// changes with every probe's round-trip time.
 #[derive(Default)]
 pub(super) struct PathWatcher {
     /// `None` if this host has no tunnel.
@@ -58,13 +59,13 @@ impl PathWatcher {
 struct Tunnels {
     /// The cluster from which `deadlines` was derived.
     cluster: Weak<Cluster>,
-    /// The uptime from which each tunnel that matters must work.
+    /// For each monitored tunnel, the agent uptime after which being down counts as a failure.
     deadlines: BTreeMap<NodeId, Duration>,
 }
 
 impl Tunnels {
-    /// Selects the tunnels that this host uses. Those to stopped agents matter even if unused, so
-    /// that every host reports the same states.
+    /// Selects the tunnels to monitor: those that this host uses, and those to stopped agents. The
+    /// latter are monitored even if unused, so that every host reports the same states.
     fn follow(&mut self, me: NodeId, cluster: &Arc<Cluster>, uptime: Duration) {
         if self.cluster.as_ptr() == Arc::as_ptr(cluster) {
             return;
@@ -84,6 +85,7 @@ impl Tunnels {
         }
     }
 
+    /// Returns the state of each monitored tunnel, omitting those that are still being set up.
     fn states(
         &mut self,
         works: impl Fn(NodeId) -> bool,
@@ -92,6 +94,7 @@ impl Tunnels {
         let mut states = BTreeMap::new();
         for (&node, deadline) in &mut self.deadlines {
             if works(node) {
+                // End the setup period, so that a later failure is reported immediately.
                 *deadline = uptime;
                 states.insert(node, PathState::Works);
             } else if uptime >= *deadline {

@@ -31,9 +31,9 @@ impl StateFile {
 
         // Early releases used `book.json`. After migration it holds an unsupported version number,
         // so that an old agent refuses to start instead of starting with an empty state.
-        let earlier = state_dir.join("book.json");
+        let legacy_path = state_dir.join("book.json");
         let marker = state_dir.join(MARKER);
-        let Some(state) = Self::at(&earlier).load()? else {
+        let Some(state) = Self::at(&legacy_path).load()? else {
             if marker.exists() {
                 return Err(StateFileError::Lost { path });
             }
@@ -47,8 +47,8 @@ impl StateFile {
         file.write(&state)?;
         mark(marker)?;
         let moved = format!("{{\"version\":{},\"moved_to\":\"state.json\"}}", VERSION + 1);
-        write_atomic(&earlier, moved.as_bytes())
-            .map_err(|source| StateFileError::Unwritable { path: earlier, source })?;
+        write_atomic(&legacy_path, moved.as_bytes())
+            .map_err(|source| StateFileError::Unwritable { path: legacy_path, source })?;
         Ok((file, state))
     }
 
@@ -79,7 +79,7 @@ impl StateFile {
     }
 }
 
-/// Copies the files that the first 0.1.0 build cannot read after the migration to `rollback/`.
+/// Backs up files to `rollback/`, because the first 0.1.0 build cannot read them once migrated.
 fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
     let copies = state_dir.join("rollback");
     create_directory(&copies)

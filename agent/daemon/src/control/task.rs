@@ -307,8 +307,9 @@ impl Task {
         }
     }
 
-    /// Gives the core the host's current routes, against which it checks a new subnet. The watcher's
-    /// last poll may still have the route of a bridge that the network replaces.
+    /// Passes the host's current routes to the core, which checks new subnets against them. The
+    /// watcher's last poll is not enough, because it may include the route of a bridge that was
+    /// just deleted to make way for the new network.
     async fn refresh_node(&mut self) {
         let (reply, observed) = oneshot::channel();
         if let Some(underlay) = &self.underlay
@@ -383,9 +384,10 @@ impl Task {
             }
             Effect::Kernel(work) => self.kernel.begin(work),
             Effect::Answer(id, answer) => {
-                let refused = self.replies.remove(&id)?.send(answer).err();
-                // Release an address whose caller has stopped waiting.
-                if let Some(Ok(Answer::Reservation(reservation))) = refused {
+                let reply = self.replies.remove(&id)?;
+                let undelivered = reply.send(answer).err();
+                // Release a reserved address if the caller has stopped waiting for it.
+                if let Some(Ok(Answer::Reservation(reservation))) = undelivered {
                     let release = Request::Release(reservation.id);
                     return Some(Event::Request(self.next_request_id(), release));
                 }
@@ -410,7 +412,8 @@ impl Task {
         for id in snapshot.state.endpoints.networks().into_iter().filter(is_programmed) {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let gateways = gateway_ips(network);
-            // Sockets outlive a namespace that is only remounted. A retry then clears the failure.
+            // Retry after a failure even if the sockets are serving, as they are when the namespace
+            // was only remounted. The retry clears the recorded failure.
             let is_up =
                 !failed.contains_key(&id) && self.outputs.listeners.is_serving(id, &gateways);
             if !network.driver.has_gateway() || is_up {

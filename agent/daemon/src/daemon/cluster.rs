@@ -41,6 +41,7 @@ pub(super) struct StoredCluster {
 }
 
 impl StoredCluster {
+    /// Loads the seeds, the membership statements and the peer cache from the state directory.
     pub(super) fn load(env: &Environment) -> anyhow::Result<Self> {
         let state_dir = &env.config.state_dir;
         former_node::set_aside(state_dir, &env.identity)?;
@@ -82,7 +83,7 @@ impl Cluster {
         encryption: &Encryption,
     ) -> anyhow::Result<Self> {
         let Environment { config, identity, advertise, tracker, stop, .. } = env;
-        let view: transport::ViewCell = Arc::default();
+        let view_cell: transport::ViewCell = Arc::default();
         let (revoked_sender, revoked) = watch::channel(stored.removed);
         let (dismissed_sender, dismissed) =
             watch::channel(decisions::dismissed(&stored.statements));
@@ -93,9 +94,9 @@ impl Cluster {
             relay: encryption.relay_path(),
         };
         let local = Arc::new(LocalRules::configured(config, identity, stored.blocked));
-        let mut quic = transport::configured(config, identity, options, &view);
-        let started = Arc::default();
-        transport::check_all_names(&mut quic, Arc::clone(&started), Arc::clone(&local));
+        let mut quic = transport::configured(config, identity, options, &view_cell);
+        let gossip_cell = Arc::default();
+        transport::check_all_names(&mut quic, Arc::clone(&gossip_cell), Arc::clone(&local));
         let carrier = Arc::new(transport::start(quic, local.roster.clone())?);
 
         let previous_generation = identity.last_generation()?;
@@ -113,8 +114,8 @@ impl Cluster {
             Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
 
         // The transport had to start first, so it gets its handles to gossip only now.
-        let _ = view.set(gossip.view());
-        let _ = started.set(gossip.clone());
+        let _ = view_cell.set(gossip.view());
+        let _ = gossip_cell.set(gossip.clone());
         let roster = local.roster.clone();
         let attached = gossip.clone();
         tracker.spawn(async move { roster.attach(attached).await });

@@ -52,8 +52,11 @@ pub(super) async fn restore(
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
     let setting = env.config.uplink_pool.is_some().then_some(pool);
     let choice = Choice::load(&env.config.state_dir, setting, &state, node, seeds)?;
-    let links = Some(choice.link_pool(pool)).filter(|links| *links != pool);
-    let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));
+    let link_pool = choice.link_pool(pool);
+    let mut reserved = Vec::from_iter(choice.range.map(IpNet::V4));
+    if link_pool != pool {
+        reserved.push(IpNet::V4(link_pool));
+    }
     node.routes.extend(&reserved);
     let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
 
@@ -71,11 +74,11 @@ pub(super) async fn restore(
             .trim()
             .to_owned(),
     };
-    let stored = start.state.endpoints.by_id.keys().copied();
-    let reconnected = stored.filter(|id| !start.ports.contains(id)).collect();
+    let stored_endpoints = start.state.endpoints.by_id.keys().copied();
+    let reconnected = stored_endpoints.filter(|id| !start.ports.contains(id)).collect();
 
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
-    let config = core_config(env, encryption, choice.link_pool(pool));
+    let config = core_config(env, encryption, link_pool);
     let core = Controller::restore_with(config, aliases, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
     Ok(Restored { core, file, reconnected, previous, reserved })

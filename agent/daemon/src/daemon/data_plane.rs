@@ -41,7 +41,8 @@ impl LocalHost {
         let watcher = watcher.selected(*selection, last).sharing(settings);
         let watcher = watcher.after(env.fallbacks.clone());
 
-        // The tunnel needs the MTU, and the node's record needs the tunnel's offer, so read twice.
+        // Read the underlay twice: first for the MTU that the tunnel needs, then for the node's
+        // record, which includes the tunnel's offer.
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption =
             Encryption::start_configured(config, identity.node(), advertise.ip(), mtu, tracker);

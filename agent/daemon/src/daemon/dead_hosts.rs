@@ -15,7 +15,8 @@ use weft_model::{AgentLiveness, ClusterView, CollectTree as _, NodeId};
 use weft_seal::{PathStatus, TunnelStatus};
 use weft_vxlan::{DataPlane, DeadHosts, VxlanPathState, VxlanPaths};
 
-/// Passes the dead hosts to the data plane and renews them, until `stop` is cancelled.
+/// Tells the data plane to refuse connections to dead hosts, and renews the refusals before they
+/// expire. Runs until `stop` is cancelled.
 pub(super) async fn refuse(
     plane: DataPlane,
     mut views: watch::Receiver<Arc<ClusterView>>,
@@ -44,7 +45,8 @@ pub(super) async fn refuse(
                 "changed the unreachable hosts to which connections are refused"
             );
         }
-        if dead != refused || (now >= renew_at && dead != DeadHosts::default()) {
+        let needs_renewal = now >= renew_at && dead != DeadHosts::default();
+        if dead != refused || needs_renewal {
             plane.refuse(dead.clone());
             refused = dead;
             renew_at = now + RENEWAL_INTERVAL;
@@ -57,7 +59,8 @@ pub(super) async fn refuse(
             changed = views.changed(), if has_outages => if changed.is_err() { return },
             Ok(()) = paths.changed(), if has_outages => {}
             Ok(()) = tunnel.changed(), if has_outages => {}
-            // The channels change far more often, and only the end of an outage is urgent.
+            // Poll while there is no outage. The channels change very often, and only the end of an
+            // outage needs an immediate reaction.
             () = time::sleep(POLL_INTERVAL) => {}
         }
     }
@@ -73,12 +76,14 @@ struct Outages {
 impl Outages {
     /// Records the hosts whose probes have `failed`, and returns the dead ones.
     fn update(&mut self, now: Instant, view: &ClusterView, failed: &[NodeId]) -> BTreeSet<NodeId> {
-        if self.updated.replace(now).is_some_and(|last| now - last > MAX_PAUSE) {
+        let last_update = self.updated.replace(now);
+        let was_paused = last_update.is_some_and(|last| now - last > MAX_PAUSE);
+        if was_paused {
             self.since.clear();
         }
 
-        // Start from the failed probes, because after a restart the view lacks the hosts that only
-        // the peer cache has.
+        // Iterate over the failed probes instead of the view. After a restart, some hosts are only
+        // in the peer cache and not yet in the view.
         let suspect = failed.iter().filter(|node| {
             view.agent(**node) == AgentLiveness::Unreachable && !view.stopped.contains(node)
         });
@@ -110,7 +115,8 @@ const DEAD_AFTER: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A third of the time after which the kernel lifts a refusal.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
-/// An agent that was paused for longer has sent no probes, so its outages start again.
+/// The longest gap between updates. After a longer one the outage timers restart, because the agent
+/// was paused and sent no probes.
 const MAX_PAUSE: Duration = Duration::from_secs(9);
 
 #[cfg(test)]

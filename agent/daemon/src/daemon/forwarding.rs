@@ -28,7 +28,8 @@ pub(super) async fn report(
         let peers: BTreeMap<_, _> = {
             let view = Arc::clone(&views.borrow_and_update());
             let members = view.members.keys().map(|&node| (node, view.agent(node)));
-            // `members` lacks a stopped agent whose records have not arrived.
+            // Add stopped agents separately, because `members` omits those whose records have not
+            // arrived.
             let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
             plane.set_liveness(members.chain(stopped).collect_tree());
 
@@ -67,7 +68,8 @@ pub(super) async fn check_hosts(
     let mut probed = gossip.probed_hosts();
     let mut checked = plane.checked_hosts();
     loop {
-        // The handles keep both channels open, and an overflow is harmless because probes repeat.
+        // Ignore receive errors. The handles keep both channels open, and a lost message is
+        // harmless because probes repeat.
         let answered = tokio::select! {
             () = stop.cancelled() => return,
             answered = checked.recv() => answered,

@@ -72,8 +72,11 @@ pub(super) async fn wait_until_open(listeners: &Listeners) {
     }
 }
 
-/// Renews the keepalives that keep queries from Docker's DNS server, now and until the process exits.
-/// Must follow every step that can fail, so that the keepalives of an agent that cannot start expire.
+/// Renews the DNS keepalives, now and until the process exits. While they last, containers' queries
+/// go to the agent instead of Docker's DNS server.
+///
+/// Call this after every startup step that can fail, so that the keepalives expire if the agent
+/// cannot start.
 pub(super) async fn send_keepalives(listeners: &Listeners) {
     listeners.renew_keepalives().await;
     let listeners = listeners.clone();

@@ -28,10 +28,11 @@ use self::client::{Attachment, Client, Upstream};
 use super::lookups::Lookups;
 use crate::snapshots::Snapshots;
 
-/// The longest wait of a query for a new container's labels, and of an answer for the kernel.
+/// How long a query waits for a new container's labels, and how long an answer waits for the kernel
+/// to admit its addresses.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// The time for which an answer waits for its network's first pass after the agent has started. It
-/// is below the timeout of glibc and Go.
+/// How long an answer waits if the data plane has not yet reconciled its network since the agent
+/// started. This is shorter than the query timeouts of glibc and Go.
 const FIRST_PASS_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The number of answers that are recorded for a container that no egress policy selects.
 const MAX_UNRESTRICTED_ANSWERS: usize = 512;
@@ -87,25 +88,35 @@ impl EgressGate {
         Arc::clone(clients.by_address.entry(address).or_insert_with(derive))
     }
 
-    /// Returns the name under which the policies judge `name`. A client that caches a CNAME record
-    /// queries its target directly, which then stands for the name that led to it.
-    fn judged_name<'a>(&self, client: &Client, name: &'a str) -> Cow<'a, str> {
+    /// Returns the name to match against the policies when the client queries `name`.
+    ///
+    /// A client that has cached a CNAME record queries its target directly. In that case this
+    /// returns the name that the client originally queried, if the policies allow more for that
+    /// name.
+    fn policy_name<'a>(&self, client: &Client, name: &'a str) -> Cow<'a, str> {
         if client.covers(name) {
             return Cow::Borrowed(name);
         }
-        let attachments = client.attachments.iter();
-        let mut origins = attachments
-            .filter_map(|attachment| self.lookups.origin(attachment.source.endpoint, name));
-        let allows_more = |origin: &String| {
-            client.covers(origin) || client.refuses(name) && !client.refuses(origin)
-        };
-        origins.find(allows_more).map_or(Cow::Borrowed(name), Cow::Owned)
+
+        for attachment in &client.attachments {
+            let Some(origin) = self.lookups.origin(attachment.source.endpoint, name) else {
+                continue;
+            };
+            if client.covers(&origin) {
+                return Cow::Owned(origin);
+            }
+            let only_origin_resolves = client.refuses(name) && !client.refuses(&origin);
+            if only_origin_resolves {
+                return Cow::Owned(origin);
+            }
+        }
+        Cow::Borrowed(name)
     }
 
     /// Chooses the upstream route of a query. Returns `None` if the policies refuse the name.
     async fn decide(&self, address: Address, name: &str) -> Option<Route> {
         let mut client = self.client(address);
-        let name = &*self.judged_name(&client, name);
+        let name = &*self.policy_name(&client, name);
         if client.is_undecided(name) {
             self.await_description(address, client.endpoint, name).await;
             client = self.client(address);
@@ -123,7 +134,8 @@ impl EgressGate {
         })
     }
 
-    /// Waits until the client's identity decides `name`. All queries of one endpoint share a deadline.
+    /// Waits until enough is known about a new container to allow or refuse `name`. All queries of
+    /// one endpoint share a deadline.
     async fn await_description(&self, address: Address, endpoint: Option<EndpointId>, name: &str) {
         let mut deadline = Instant::now() + TIMEOUT;
         if let Some(endpoint) = endpoint {
@@ -149,20 +161,21 @@ impl EgressGate {
         name: &str,
         Answer { addresses, aliases, mail_hosts }: &Answer,
     ) -> bool {
-        // The source address may have changed its owner while the query was upstream.
+        // Reject the answer if another endpoint took the source address while the query was
+        // upstream.
         let client = self.client(address);
         if client.endpoint != Some(endpoint) {
             return false;
         }
 
-        let name = &*self.judged_name(&client, name);
+        let name = &*self.policy_name(&client, name);
         let is_unrestricted = client.upstream == Upstream::Unrestricted
             && client.attachments.iter().all(|attachment| attachment.admitting.is_empty());
         let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
 
         let (network, _) = address;
-        let has_passed = self.plane.status().borrow().networks.contains_key(&network);
-        let deadline = Instant::now() + if has_passed { TIMEOUT } else { FIRST_PASS_TIMEOUT };
+        let is_reconciled = self.plane.status().borrow().networks.contains_key(&network);
+        let deadline = Instant::now() + if is_reconciled { TIMEOUT } else { FIRST_PASS_TIMEOUT };
 
         for attachment in &client.attachments {
             // Record first, so that a policy that arrives from now on finds the answer.
@@ -172,16 +185,22 @@ impl EgressGate {
         }
 
         let mut is_usable = true;
-        for attachment in
-            client.attachments.iter().filter(|attachment| !attachment.admitting.is_empty())
-        {
+        for attachment in &client.attachments {
+            if attachment.admitting.is_empty() {
+                continue;
+            }
             let admitted =
                 time::timeout_at(deadline, self.admit_to(attachment, name, addresses)).await;
-            if !matches!(admitted, Ok(Ok(()))) {
-                if lock(&self.failed).insert(attachment.source.endpoint) {
-                    self.has_failed.notify_one();
-                }
-                is_usable &= !attachment.is_enforced;
+            if matches!(admitted, Ok(Ok(()))) {
+                continue;
+            }
+
+            // Let the `readmit` task retry.
+            if lock(&self.failed).insert(attachment.source.endpoint) {
+                self.has_failed.notify_one();
+            }
+            if attachment.is_enforced {
+                is_usable = false;
             }
         }
         is_usable
@@ -197,7 +216,7 @@ impl EgressGate {
         let source = attachment.source;
         let mut status = self.plane.status();
         loop {
-            // A policy may have been removed since the last attempt.
+            // Read the rules again, because a policy may have been removed since the last attempt.
             let client = self.client((source.network, source.address));
             let current = client
                 .attachments
@@ -247,7 +266,7 @@ impl Gate for EgressGate {
 
     fn observe(&self, address: Address, Observed { name, record_type, is_refused }: Observed<'_>) {
         let client = self.client(address);
-        let name = &*self.judged_name(&client, name);
+        let name = &*self.policy_name(&client, name);
         for attachment in &client.attachments {
             if !is_refused {
                 self.lookups.add_resolved(attachment.source, name, record_type);
@@ -259,8 +278,8 @@ impl Gate for EgressGate {
     }
 }
 
-/// Never returns if the sender has closed, which it does when the agent exits. The query then gets no
-/// negative answer, and the client repeats it to the next agent.
+/// Waits forever if the channel has closed, which means that the agent is exiting. The query then
+/// stays unanswered instead of failing, and the client retries it with the next agent.
 async fn unless_exiting(changed: Result<(), RecvError>) {
     if changed.is_err() {
         std::future::pending::<()>().await;

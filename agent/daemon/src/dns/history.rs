@@ -43,21 +43,21 @@ impl NameHistoryTask {
         served: watch::Sender<Arc<Directory>>,
         stop: CancellationToken,
     ) {
-        let mut unsaved = None;
+        let mut save_deadline = None;
         loop {
             let mut directory = known.borrow_and_update().as_ref().clone();
             directory.host.clone_from(&self.host);
             if self.history.follow(&mut directory, clock::unix_seconds()) {
-                unsaved.get_or_insert_with(|| Instant::now() + DELAY);
+                save_deadline.get_or_insert_with(|| Instant::now() + DELAY);
             }
             served.send_replace(Arc::new(directory));
 
-            let save_at = unsaved.unwrap_or_else(Instant::now);
+            let save_at = save_deadline.unwrap_or_else(Instant::now);
             tokio::select! {
                 () = stop.cancelled() => break,
                 changed = known.changed() => if changed.is_err() { break },
-                () = time::sleep_until(save_at), if unsaved.is_some() => {
-                    unsaved = None;
+                () = time::sleep_until(save_at), if save_deadline.is_some() => {
+                    save_deadline = None;
                     self.save();
                 }
             }

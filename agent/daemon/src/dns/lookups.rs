@@ -83,13 +83,14 @@ type Histories = Vec<Arc<History>>;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct History {
     source: Source,
-    /// The names of each address, with the numbers of their latest answers.
+    /// The names that resolved to each address, each with the sequence number of its latest answer.
     answers: BTreeMap<IpAddr, Vec<(String, u64)>>,
     /// The number of names in `answers`.
     size: usize,
-    /// The number of the latest answer.
+    /// The sequence number of the latest answer.
     latest: u64,
-    /// The queried name of each CNAME target, with the number of its latest answer.
+    /// Maps each CNAME target to the name that was queried and the sequence number of its latest
+    /// answer.
     aliases: BTreeMap<String, (String, u64)>,
     refused: BTreeMap<String, Refusals>,
     #[serde(default)]
@@ -174,7 +175,7 @@ impl Lookups {
         let history = state.history(source);
         history.latest += 1;
 
-        let before = history.size;
+        let previous_size = history.size;
         for address in addresses {
             let names = history.answers.entry(*address).or_default();
             // Move a known name to the end, so that the names stay in the order of their answers.
@@ -188,8 +189,9 @@ impl Lookups {
             names.push((name, history.latest));
         }
 
-        let is_new = history.size > before;
+        let is_new = history.size > previous_size;
         if history.size > limit {
+            // Evict an eighth at once, so that the next answers do not each need an eviction.
             history.evict(limit / 8 * 7);
         }
         state.is_unsaved |= is_new;
@@ -239,7 +241,8 @@ impl Lookups {
         let resolved = &mut state.history(source).resolved;
         let known = resolved.remove(name);
         let is_new = known.is_none();
-        // A name that is queried again and again outlasts a flood of single ones.
+        // Evict the least queried name, so that a flood of one-off names cannot displace frequent
+        // ones.
         make_room(resolved, MAX_RESOLVED, |queries| (queries.count, queries.last));
         resolved.insert(name.to_owned(), known.unwrap_or_default().and_one(record_type));
         state.is_unsaved |= is_new;
@@ -313,7 +316,8 @@ impl Lookups {
             }
         }
 
-        // Count from the latest exit, so that the oldest histories exceed the limit.
+        // Go from the latest exit to the oldest, so that the size limit deletes the oldest
+        // histories.
         exited.sort_unstable();
         let mut total = 0;
         for (left, endpoint, records) in exited.into_iter().rev() {
@@ -345,6 +349,7 @@ impl QueryCount {
         self.last = self.last.max(other.last);
     }
 
+    /// Counts one more query, made now.
     fn and_one(mut self, record_type: &str) -> Self {
         self.add(Self { types: [record_type.to_owned()].into(), count: 1, last: 0 });
         Self { last: clock::unix_seconds(), ..self }
@@ -376,8 +381,10 @@ impl History {
         })
     }
 
+    /// Reduces the answers to `keep` pairs of a name and an address.
     fn evict(&mut self, keep: usize) {
-        // An answer has one name, so its number identifies a name of the address.
+        // Identify each pair by its address and sequence number, because an answer has only one
+        // name.
         let entries =
             self.entries().map(|(address, name, number)| ((address, number), name, number));
         for (address, number) in surplus(entries.collect(), keep) {

@@ -56,8 +56,7 @@ pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The preferred port to which DNS queries are redirected. Port 53 stays free for a container that
 /// runs its own DNS server.
 const PORT: u16 = 5311;
-/// The poll interval while any sandbox has no process whose exit can be awaited, or has no DNS
-/// listener.
+/// The poll interval while some sandbox lacks a DNS listener, or lacks a process to watch for exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The poll interval while every sandbox has a watched process. Polling is still needed, because a
 /// process can move to another namespace.
@@ -225,10 +224,13 @@ impl DnsSandbox {
     /// Reports a failure in `weft status` until the result is dropped, unless the sandbox has exited
     /// or has its own DNS server.
     fn report(&self, findings: &Findings, error: &ServeError) -> Option<Reporter> {
-        (!matches!(error, ServeError::Ended | ServeError::Taken))
-            .then(|| super::report_container(findings, &self.name, error))
+        match error {
+            ServeError::Ended | ServeError::Taken => None,
+            _ => Some(super::report_container(findings, &self.name, error)),
+        }
     }
 
+    /// Merges `other`, which was derived from another endpoint of the same sandbox.
     fn join(&mut self, other: Self) {
         self.clients.extend(other.clients);
         if self.resolvers.is_empty() {
@@ -303,6 +305,7 @@ impl SandboxListeners {
         served.into_values().for_each(|served| served.redirect.leave());
     }
 
+    /// Opens and closes listeners after each new snapshot, process exit or poll.
     async fn follow(
         &self,
         mut opening: Option<TaskTrackerToken>,
@@ -487,7 +490,9 @@ impl SandboxListeners {
     /// Spawns a task that waits for the process in a `/proc` path to exit. Returns `None` for other
     /// paths.
     fn watch(&self, path: &Path) -> Option<DropGuard> {
-        let pid = path.strip_prefix("/proc").ok()?.iter().next()?.to_str()?.parse().ok()?;
+        let pid_directory = path.strip_prefix("/proc").ok()?.iter().next()?;
+        let pid = pid_directory.to_str()?.parse().ok()?;
+
         let process_exited = Arc::clone(&self.process_exited);
         let stop = CancellationToken::new();
         let stopped = stop.clone();
@@ -510,12 +515,13 @@ impl SandboxListeners {
         dns_sandboxes: &'a BTreeMap<SandboxId, DnsSandbox>,
     ) -> Vec<&'a DnsSandbox> {
         let mut served = self.served.lock().await;
-        let mut left = Vec::new();
+        let mut detached = Vec::new();
         let mut due = Vec::new();
 
         // Both maps are sorted by sandbox, so walk through them together instead of searching.
         let mut wanted = dns_sandboxes.values().peekable();
         for (sandbox, served) in served.iter_mut() {
+            // The wanted sandboxes that sort before this one have no listener yet.
             due.extend(iter::from_fn(|| wanted.next_if(|next| next.sandbox < *sandbox)));
             match wanted.next_if(|next| next.sandbox == *sandbox) {
                 Some(next) => {
@@ -524,13 +530,14 @@ impl SandboxListeners {
                         due.push(next);
                     }
                 }
-                None if served.is_known => left.push(sandbox.clone()),
+                None if served.is_known => detached.push(sandbox.clone()),
+                // Keep the listener, because the snapshot may be older than the attach.
                 None => {}
             }
         }
         due.extend(wanted);
 
-        for sandbox in left {
+        for sandbox in detached {
             if let Some(Served { client: (network, ip), path, redirect, .. }) =
                 served.remove(&sandbox)
             {

@@ -1,9 +1,11 @@
 //! Derives the containers that a network's API lists, and the events between two such lists.
 //!
-//! A catalogue starts from the listings of the hosts that are up. Three rules then leave containers
-//! out: `reserves` those that are drained or paused and have a replica, `reach` those that this host
-//! reaches worse than a replica, and `traefik` those whose labels contradict another version of a
-//! site.
+//! A catalogue starts from the listings of the hosts that are up. Three modules then omit
+//! containers:
+//!
+//! - `reserves` omits a drained or paused container that has a replica.
+//! - `reach` omits a container if this host has a better path to one of its replicas.
+//! - `traefik` omits a container whose labels contradict another version of its site.
 
 mod grace;
 
@@ -73,7 +75,8 @@ impl Container {
         }
     }
 
-    /// A container of a lost host is not in `tiers`. Any tier will do for it, because it ranks last.
+    /// Describes the container for the `reach` rule. A container on a lost host is not in `tiers`
+    /// and gets the default tier, which is harmless because it ranks last anyway.
     fn as_replica(&self, tiers: &BTreeMap<EndpointId, Tier>, reach: Reach) -> Replica<'_> {
         Replica {
             id: self.id,
@@ -89,7 +92,7 @@ impl Container {
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Details {
     id: EndpointId,
-    /// The name in weft, such as an ID for a container whose own name is no DNS label.
+    /// The container's name in weft. It may be an ID if the engine's name is not a valid DNS label.
     pub(super) label: Label,
     /// The name in the container's engine.
     pub(super) name: String,
@@ -119,6 +122,7 @@ struct Decoded {
 }
 
 impl Decoded {
+    /// Decodes the listing of `endpoint`. Returns `None` if `parts` do not form a valid listing.
     fn new(
         endpoint: &Endpoint,
         parts: Vec<Arc<ListingPart>>,
@@ -203,6 +207,8 @@ struct Entry {
 }
 
 impl Published {
+    /// Collects the containers that the hosts have published for `network`. Reuses the decoded
+    /// listings of `before` where they are unchanged.
     fn read(
         cluster: &Cluster,
         network: NetworkId,
@@ -280,7 +286,8 @@ impl Catalogue {
             entries.iter().map(|entry| (entry.container.id, entry.standing.tier)).collect_tree();
         let mut known = Vec::from_iter(entries.into_iter().map(|entry| entry.container));
 
-        // Apply this host's reach only now, so that it affects no withdrawal.
+        // Consider reachability only after choosing the reserves, so that this host's own path
+        // failures cannot affect a withdrawal.
         let mut omitted = reserves.omitted.clone();
         if cluster.is_impaired(id) {
             if let Some(before) = before {

@@ -14,7 +14,8 @@ use weft_model::EndpointId;
 use super::catalogue::{Catalogue, Container};
 use crate::findings::{Found, found};
 
-/// The time without progress after which a disagreement no longer counts as a deployment.
+/// How long a disagreement must stay unchanged before it is reported. Until then, it is assumed to
+/// be a deployment in progress.
 const DEPLOYMENT_PAUSE: Duration = Duration::from_secs(120);
 
 /// The disagreements in one network, by the name of the Traefik object.
@@ -29,6 +30,8 @@ struct Disagreement {
 }
 
 impl Disagreements {
+    /// Rebuilds the disagreements from `catalogue`. A disagreement's timer restarts whenever its
+    /// set of losing containers changes.
     pub(super) fn update(&mut self, cluster: &Cluster, catalogue: &Catalogue) {
         let mut losers_by_object: BTreeMap<&String, BTreeSet<EndpointId>> = BTreeMap::new();
         for (id, conflict) in &catalogue.conflicts {
@@ -55,7 +58,8 @@ impl Disagreements {
     }
 }
 
-/// Describes the conflict of the first of `losers`, which all concern the same object.
+/// Builds the finding for one disputed Traefik object. It names the first container in `losers`
+/// and counts the rest.
 fn finding(
     cluster: &Cluster,
     catalogue: &Catalogue,
@@ -64,7 +68,8 @@ fn finding(
     let loser = catalogue.get(losers.first()?)?;
     let conflict = &catalogue.conflicts[&loser.id];
     let object = &conflict.object;
-    // Accept an unlisted winner. With three versions of a site, it may have lost another conflict.
+    // Look among the unlisted containers too. If a site has three versions, the winner of this
+    // conflict may have lost another one.
     let winner = catalogue.get(&conflict.winner)?;
 
     let name = |container: &Container| {

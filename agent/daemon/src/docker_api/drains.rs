@@ -70,6 +70,7 @@ pub(super) async fn withdraw(
     true
 }
 
+/// Returns whether `replacement` is in regular service and has passed its probation.
 fn is_proven(
     catalogue: &Catalogue,
     proven: &BTreeSet<EndpointId>,

@@ -58,42 +58,51 @@ impl Subscription {
 
         tracker.spawn(async move {
             tokio::select! {
-                _ = self.send(feed, next, &sender) => {}
+                () = self.send(feed, next, &sender) => {}
                 () = sender.closed() => {}
             }
         });
         Lines(lines)
     }
 
-    /// Sends the events from number `next` on. Ends if the client falls so far behind that events
-    /// are lost, which makes it list the containers again.
+    /// Sends the matching events, starting with number `next`, until the subscription or the feed
+    /// ends or the client disconnects.
     async fn send(
         &self,
         mut feed: watch::Receiver<Feed>,
         mut next: usize,
         sender: &mpsc::Sender<Bytes>,
-    ) -> Option<()> {
+    ) {
         loop {
             let event = {
                 let Feed { events, dropped, .. } = &*feed.borrow_and_update();
-                events.get(next.checked_sub(*dropped)?).cloned()
+                // End the stream if the client has missed events, so that it lists the containers
+                // again.
+                let Some(index) = next.checked_sub(*dropped) else { return };
+                events.get(index).cloned()
             };
             let Some(event) = event else {
                 // Wait for the next event, but not beyond the subscription's end.
                 let left =
                     self.until.map_or(Duration::MAX, |until| until.saturating_sub(unix_time()));
-                time::timeout(left, feed.changed()).await.ok()?.ok()?;
-                continue;
+                match time::timeout(left, feed.changed()).await {
+                    Ok(Ok(())) => continue,
+                    Ok(Err(_)) | Err(_) => return,
+                }
             };
 
             if self.until.is_some_and(|until| event.time > until) {
-                return None;
+                return;
             }
             next += 1;
-            if self.since.is_none_or(|since| event.time >= since)
-                && self.filters.match_event(&event)
-            {
-                sender.send(format!("{}\n", json::event(&event)).into()).await.ok()?;
+            let is_too_old = self.since.is_some_and(|since| event.time < since);
+            if is_too_old || !self.filters.match_event(&event) {
+                continue;
+            }
+
+            let line = format!("{}\n", json::event(&event));
+            if sender.send(line.into()).await.is_err() {
+                return;
             }
         }
     }

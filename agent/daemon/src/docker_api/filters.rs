@@ -122,8 +122,8 @@ fn is_plain(pattern: &str) -> bool {
     text.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c))
 }
 
-/// Matches a [plain](is_plain) pattern. The name gets literal anchors, so that those of the pattern
-/// match like any other character.
+/// Returns whether `name` matches a [plain](is_plain) pattern. The name is wrapped in `^` and `$`,
+/// so that the pattern's anchors can be compared like any other character.
 fn has_name(name: &str, pattern: &str) -> bool {
     if pattern.is_empty() {
         return true;

@@ -82,8 +82,9 @@ pub(super) fn inspection(network: &Network, container: &Container) -> Value {
     })
 }
 
-/// Returns the response to a container that inspects itself by its engine's ID. A proxy looks for its
-/// own networks there, before it is ready.
+/// Returns the response to a container that inspects itself by its engine's ID. It includes the
+/// network even if the container is not ready, because a proxy looks up its own networks at
+/// startup.
 pub(super) fn own_inspection(network: &Network, container: &Container) -> Value {
     let mut inspection = inspection(network, container);
     inspection["Id"] = json!(container.details.engine_id);
@@ -101,7 +102,8 @@ pub(super) fn health(container: &Container) -> Option<&'static str> {
     }
 }
 
-/// Returns the time of creation, capped at the last second of RFC 3339, because a peer can send any.
+/// Returns the creation time. A peer can send any value, so it is capped at the end of the year
+/// 9999, the latest time that RFC 3339 can express.
 fn created(container: &Container) -> u64 {
     container.details.created.min(253_402_300_799)
 }
@@ -112,8 +114,9 @@ fn ports(container: &Container) -> impl Iterator<Item = (u16, &'static str)> {
     tcp.chain(listing.udp.iter().map(|port| (*port, "udp")))
 }
 
-/// Returns no network for a container that is not ready, because most clients ignore its health.
-/// With an empty address, Prometheus would scrape its own host.
+/// Returns the container's `Networks` object, which is empty until the container is ready because
+/// most clients ignore its health. Blanking only the address would make Prometheus scrape its own
+/// host.
 fn usable_attachments(network: &Network, container: &Container) -> Value {
     if container.state.is_ready() { attachments(network, container) } else { json!({}) }
 }

@@ -67,7 +67,7 @@ struct Update {
 }
 
 impl Inputs {
-    fn are(
+    fn matches(
         &self,
         local: &LocalEndpoint,
         prefixes: &BTreeSet<String>,
@@ -97,8 +97,8 @@ struct Reported {
 }
 
 impl Reported {
-    /// Returns `None` until the endpoint's engine has reported its containers, so that the stored
-    /// listing stays after a restart.
+    /// Finds the containers in the network namespace of `local`. Returns `None` if its engine has
+    /// not reported them yet, so that the caller keeps the stored listing after a restart.
     fn occupants(&self, snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Occupants> {
         let id = local.endpoint.id;
         if let Some(container) =
@@ -147,13 +147,13 @@ pub(super) async fn follow(
         updates.retain(|id, update| update.is_running || wanted.contains_key(id));
         for (id, (local, prefixes)) in wanted {
             let Some(occupants) = reported.occupants(&snapshot, local) else { continue };
-            let before = updates.get(&id);
-            let is_due = match before {
+            let last_update = updates.get(&id);
+            let is_due = match last_update {
                 None => true,
                 Some(update) if update.is_running => false,
                 Some(update) => {
                     update.needs_repeat(&snapshot)
-                        || !update.inputs.are(local, prefixes, &occupants)
+                        || !update.inputs.matches(local, prefixes, &occupants)
                 }
             };
             if !is_due || running.len() >= MAX_UPDATES {
@@ -162,7 +162,7 @@ pub(super) async fn follow(
 
             let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
             running.spawn(publish(control.clone(), inputs.clone()));
-            let outcome = before.map_or(Ok(false), |before| before.outcome.clone());
+            let outcome = last_update.map_or(Ok(false), |update| update.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }
         findings.set(updates.values().filter_map(|update| failure(&snapshot, update)));
@@ -223,13 +223,13 @@ fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
 async fn publish(control: Control, inputs: Inputs) -> (EndpointId, Result<bool, String>) {
     let id = inputs.local.endpoint.id;
     let outcome = async {
-        let (listing, omission) = read(&inputs).await?;
+        let (listing, ports_error) = read(&inputs).await?;
         if let Err(refusal) = control.list_container(id, listing).await {
-            // Remove the previous listing, because the labels that it lacks could be access rules.
+            // Remove the outdated listing, because it might lack new labels that restrict access.
             let _ = control.set_listing(id, None).await;
             return Err(refusal.message);
         }
-        omission.map_or(Ok(true), Err)
+        ports_error.map_or(Ok(true), Err)
     };
     (id, outcome.await)
 }
@@ -237,7 +237,7 @@ async fn publish(control: Control, inputs: Inputs) -> (EndpointId, Result<bool, 
 /// Reads a container's listing. Also returns the error if the listing lacks the exposed ports.
 async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), String> {
     let Inputs { local, prefixes, occupants } = inputs;
-    let (mut owner, omission) = match &occupants.container {
+    let (mut owner, ports_error) = match &occupants.container {
         Some(container) => (Inspected::clone(container), None),
         None => inspect_other(local).await?,
     };
@@ -256,7 +256,7 @@ async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), Str
             });
         }
     }
-    Ok((whole, omission))
+    Ok((whole, ports_error))
 }
 
 /// Describes a container that Docker does not manage. Also returns the error if its ports are unknown.
@@ -301,7 +301,8 @@ fn listing(container: &Inspected, name: &Label, prefixes: &BTreeSet<String>) -> 
     }
 }
 
-/// Returns the lowest ports that a container exposes or names in `weft.port`.
+/// Returns the ports that a container exposes or names in `weft.port`, limited to the lowest
+/// `MAX_PORTS`.
 fn exposed_ports(container: &Inspected, wanted: Protocol) -> BTreeSet<u16> {
     let mut numbers = BTreeSet::new();
     for text in container.ports.iter().chain(container.labels.get("weft.port")) {

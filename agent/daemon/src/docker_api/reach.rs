@@ -19,7 +19,7 @@ pub(super) struct Replica<'a> {
     pub(super) reach: Reach,
 }
 
-/// Returns those of `replicas` that are left out for one that this host reaches better.
+/// Returns the replicas to omit because this host has a better path to another replica.
 pub(super) fn replaced(
     cluster: &Cluster,
     network: NetworkId,
@@ -40,6 +40,8 @@ pub(super) fn replaced(
 }
 
 impl Replica<'_> {
+    /// Returns whether replicas with a better precedence can take over this container's Traefik
+    /// sites.
     fn is_replaced_in_traefik(&self, replicas: &[Self]) -> bool {
         let definitions = self.definitions;
         let better = replicas
@@ -48,18 +50,22 @@ impl Replica<'_> {
             .map(|other| other.definitions);
         let is_served = |object| better.clone().any(|other| other.replaces(definitions, object));
 
-        // A lost container leaves if any of its sites has a replica, whose failover must not wait.
+        // Omit a container on a lost host as soon as any of its sites has a replica, so that the
+        // failover of that site is not delayed.
         if self.reach.is_in_grace() {
             return definitions.services().any(is_served)
                 || definitions.routers().any(|router| self.has_route_in(better.clone(), router));
         }
 
-        // A failed path must not remove a site, so all of them need a replica.
+        // A failed path must not take a site down, so omit the container only if all its sites have
+        // a replica.
         let others =
             replicas.iter().map(|other| other.definitions).filter(|other| *other != definitions);
-        definitions.essentials(others).all(is_served)
-            || definitions.routers().next().is_some()
-                && definitions.routers().all(|router| self.has_route_in(better.clone(), router))
+        if definitions.essentials(others).all(is_served) {
+            return true;
+        }
+        let has_routers = definitions.routers().next().is_some();
+        has_routers && definitions.routers().all(|router| self.has_route_in(better.clone(), router))
     }
 
     /// Returns whether one of `others` takes the requests of `router`. Another version of a site can

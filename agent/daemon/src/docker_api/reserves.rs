@@ -1,4 +1,4 @@
-//! Decides which paused or stopping containers, and which on drained hosts, stay in the list.
+//! Decides whether a container stays in the list while it is paused, stopping or on a drained host.
 //!
 //! The rule is that of weft's services, but a container's replicas are the other servers of its
 //! Traefik services. Only a container without Traefik labels follows its weft services.
@@ -28,6 +28,8 @@ pub(super) struct Reserves {
 }
 
 impl Reserves {
+    /// Decides, for each server outside the regular tier, whether to omit it and whether its stored
+    /// withdrawal is out of date.
     pub(super) fn choose(servers: &[Server<'_>]) -> Self {
         let successors =
             servers.iter().filter_map(|server| Some((server.id, server.successor?))).collect_tree();
@@ -44,15 +46,17 @@ impl Reserves {
 
             let services = Vec::from_iter(server.definitions.services().map(str::to_owned));
             let is_spare = server.standing.is_spare && services.is_empty();
-            if is_spare || handover.successor(|_| true).is_some() || !is_usable(server) {
+            let is_replaced = handover.successor(|_| true).is_some();
+            if is_spare || is_replaced || !is_usable(server) {
                 choice.omitted.insert(server.id);
             }
             if !services.is_empty() {
                 choice.sites.insert(server.id, services);
             }
 
-            let regular = handover.successor(|replacement| replacement.tier == Tier::Regular);
-            if regular != server.successor && !is_withdrawn(server.id, &successors) {
+            let regular_successor =
+                handover.successor(|replacement| replacement.tier == Tier::Regular);
+            if regular_successor != server.successor && !is_withdrawn(server.id, &successors) {
                 choice.withdrawals.insert(server.id, handover);
             }
         }
@@ -65,8 +69,9 @@ impl Reserves {
 pub(super) struct Handover {
     /// The replacements for each object without which its site would break.
     essentials: Vec<Vec<Replacement>>,
-    /// The replacements for each of its routes. They suffice, because another version of the site can
-    /// have the same routes, but a service of its own.
+    /// The replacements for each of its routes. Replacing all routes is enough even without the
+    /// essentials, because another version of the site can serve the same routes with its own
+    /// service.
     routes: Vec<Vec<Replacement>>,
     /// The successor that the container's host has stored.
     pub(super) stored: Option<EndpointId>,
@@ -99,7 +104,8 @@ impl Handover {
         }
     }
 
-    /// Returns one of the eligible containers, if together they replace the whole container.
+    /// Chooses the successor among the eligible replacements. Returns `None` unless they cover all
+    /// of the container's essential objects, or all of its routes.
     pub(super) fn successor(
         &self,
         is_eligible: impl Fn(&Replacement) -> bool,

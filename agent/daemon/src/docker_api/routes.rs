@@ -76,7 +76,8 @@ impl Api {
 
         let Query(Parameters { filters, since, until, limit }) =
             Query::try_from_uri(uri).map_err(|error| invalid(error.body_text()))?;
-        let filters = |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
+        let parse_filters =
+            |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
 
         let is_version = |word: &&str| word.starts_with("v1.");
         let words = uri.path().split('/').filter(|word| !word.is_empty()).skip_while(is_version);
@@ -87,11 +88,11 @@ impl Api {
             ["version"] => json::version(),
             ["info"] => json::info(&*self.catalogue().await?),
             ["containers", "json"] => {
-                return self.list(filters(filters::OF_CONTAINERS)?, count(&limit)?).await;
+                return self.list(parse_filters(filters::OF_CONTAINERS)?, count(&limit)?).await;
             }
             ["containers", text, "json"] => self.inspect(text).await?,
             ["events"] => {
-                let filters = filters(filters::OF_EVENTS)?;
+                let filters = parse_filters(filters::OF_EVENTS)?;
                 let since = time(&since)?;
                 let until = time(&until)?;
                 let lines =
@@ -99,7 +100,7 @@ impl Api {
                 return Ok(json_response(Body::new(lines)));
             }
             ["networks"] => {
-                let filters = filters(filters::OF_NETWORKS)?;
+                let filters = parse_filters(filters::OF_NETWORKS)?;
                 let catalogue = self.catalogue().await?;
                 if filters.match_network(&catalogue.network) {
                     json!([json::network(&catalogue.network)])
@@ -121,6 +122,8 @@ impl Api {
         Ok(Json(value).into_response())
     }
 
+    /// Inspects the container that `text` identifies. Tries the listed containers, then those that
+    /// have just left the list, and finally the IDs that the container engines use.
     async fn inspect(&self, text: &str) -> Result<Value, Failure> {
         let catalogue = self.catalogue().await?;
         self.last_read.send_replace(Some(Instant::now()));

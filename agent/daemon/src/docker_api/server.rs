@@ -16,7 +16,7 @@ use crate::{findings::Reporter, host::http};
 
 /// The maximum number of open connections. Further clients wait.
 const MAX_CONNECTIONS: usize = 64;
-/// The pause after which a client counts as having inspected all containers of its last list.
+/// The idle time after which a client is assumed to have inspected all containers in its last list.
 const LINGER: Duration = Duration::from_secs(1);
 /// The longest that such a client may delay the agent's exit.
 const MAX_LINGER: Duration = Duration::from_secs(4);

@@ -14,7 +14,7 @@ use weft_model::{CollectTree as _, EndpointId, Labels};
 #[derive(Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Definitions {
     objects: BTreeMap<String, Settings>,
-    /// Whether the container has `traefik.enable=true`. Traefik may ignore any other.
+    /// Whether the container has `traefik.enable=true`. Without that label, Traefik may ignore it.
     is_enabled: bool,
 }
 
@@ -56,12 +56,12 @@ impl Definitions {
                     Some(true) => definitions.is_enabled = true,
                     Some(false) | None => return Self::default(),
                 },
-                [protocol, kind, name, key] => {
+                [protocol, kind, object_name, setting_key] => {
                     let kind = format!("{protocol}.{kind}").to_ascii_lowercase();
                     if PROTOCOLS.iter().any(|known| protocol.eq_ignore_ascii_case(known)) {
                         let settings =
-                            definitions.objects.entry(format!("{kind}.{name}")).or_default();
-                        settings.extend(setting(key, value));
+                            definitions.objects.entry(format!("{kind}.{object_name}")).or_default();
+                        settings.extend(setting(setting_key, value));
                     }
                 }
                 _ => {}
@@ -74,6 +74,7 @@ impl Definitions {
         definitions
     }
 
+    /// Adds Traefik's defaults for each protocol that the labels use, or for HTTP if they use none.
     fn add_defaults(&mut self, name: &str) {
         let mut protocols = Vec::from(PROTOCOLS);
         protocols.retain(|protocol| self.objects.keys().any(|object| object.starts_with(protocol)));
@@ -86,6 +87,8 @@ impl Definitions {
         }
     }
 
+    /// Adds the service, router and router settings that Traefik creates where the labels omit
+    /// them.
     fn add_defaults_for(&mut self, protocol: &str, name: &str) {
         let services = format!("{protocol}.services.");
         if self.names(&services).is_empty() {
@@ -144,13 +147,14 @@ impl Definitions {
         self.is_enabled || !other.is_enabled
     }
 
-    /// Returns whether Traefik gets `object` of the container `other` from this one too.
+    /// Returns whether this container can stand in for `other` as the source of `object`.
     pub(super) fn replaces(&self, other: &Self, object: &str) -> bool {
-        self.objects.contains_key(object) && self.is_as_visible_as(other)
-            || self.has_route(other, object)
+        let defines_object = self.objects.contains_key(object) && self.is_as_visible_as(other);
+        defines_object || self.has_route(other, object)
     }
 
-    /// Returns whether a router has the rule and the entry points of the `router` of `other`.
+    /// Returns whether this container has a router with the same rule and entry points as `router`
+    /// in `other`.
     pub(super) fn has_route(&self, other: &Self, router: &str) -> bool {
         let wanted = &other.objects[router];
         let is_same = |name: &str| {
@@ -191,8 +195,9 @@ impl Definitions {
 /// agree on it.
 ///
 /// Containers with equal definitions form a group. Groups with a common router are versions of one
-/// site. The version with the most ready containers wins, so that at least half of the replicas serve
-/// during a deployment, and the older one wins a tie. It loses if only the other can be spared.
+/// site. The version with the most ready containers wins, so that at least half of the replicas
+/// serve during a deployment, and the older one wins a tie. If omitting the loser would break a
+/// site, the winner is omitted instead, provided that this breaks none.
 pub(super) fn conflicts<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
 ) -> BTreeMap<EndpointId, Conflict> {
@@ -231,8 +236,8 @@ fn ranked_groups<'a>(candidates: impl Iterator<Item = Candidate<'a>>) -> Vec<Gro
     groups
 }
 
-/// Returns the ready ones of the `listed` containers that define an object differently from an older
-/// one. Neither could be spared, so Traefik sees the conflict.
+/// Returns the conflicts that remain among the `listed` containers, and that Traefik therefore
+/// sees. Each is a ready container that defines an object differently from an older ready one.
 pub(super) fn remaining<'a>(
     listed: impl Iterator<Item = Candidate<'a>>,
 ) -> BTreeMap<EndpointId, Conflict> {
@@ -317,7 +322,7 @@ impl<'a> Listed<'a> {
         })
     }
 
-    /// Returns whether omitting a group takes nothing from any site.
+    /// Returns whether a group can be omitted without breaking any site.
     fn can_spare(&self, rank: usize) -> bool {
         let group = self.groups[&rank];
         let mut objects = group.definitions.objects.keys();
@@ -370,12 +375,13 @@ fn is_middleware(object: &str) -> bool {
     object.split('.').nth(1) == Some("middlewares")
 }
 
-/// Returns a setting in one spelling, or `None` if it cannot cause a conflict.
+/// Normalises the spelling of a setting. Returns `None` if the setting cannot cause a conflict.
 fn setting(key: &str, value: &str) -> Option<(String, String)> {
     let lower = key.to_ascii_lowercase();
     // Keep the case of header names and of a plugin's options, because they are map keys.
-    let verbatim = VERBATIM_AFTER.iter().find_map(|word| Some(lower.find(word)? + word.len()));
-    let (key, value) = match verbatim {
+    let verbatim_start =
+        VERBATIM_AFTER.iter().find_map(|word| Some(lower.find(word)? + word.len()));
+    let (key, value) = match verbatim_start {
         Some(at) => (format!("{}{}", &lower[..at], &key[at..]), value.to_owned()),
         None if lower == "rule" => (lower, value.to_owned()),
         None => {

@@ -19,8 +19,9 @@ use crate::{
 
 /// Returns the clients of the endpoint's open TCP connections, those with a name first.
 ///
-/// Health checks and scrapes of a port that serves only metrics do not count, because they continue
-/// during a drain. Without `plane`, TCP and HTTP checks count. `narrow` can remove others.
+/// Health checks and scrapes of a port that serves only metrics are excluded, because they continue
+/// during a drain. Without `plane`, TCP and HTTP checks cannot be recognised and are included.
+/// `narrow` lets the caller remove further connections.
 pub(super) async fn read(
     cluster: &Cluster,
     network: &Network,
@@ -46,9 +47,9 @@ pub(super) async fn read(
     {
         let checks = connections::all(&gateway).await?;
         // Read again, because a check that has ended since the first read may have left no socket.
-        let later = read().await?.open;
+        let still_open = read().await?.open;
         inbound.open.retain(|connection @ (from, _)| {
-            !may_be_check(from) || (later.contains(connection) && !checks.contains(connection))
+            !may_be_check(from) || (still_open.contains(connection) && !checks.contains(connection))
         });
     }
     Ok(peers(cluster, network, endpoint, &inbound, &targets))
@@ -79,6 +80,7 @@ fn target_ports(cluster: &Cluster, local: &LocalEndpoint) -> BTreeSet<u16> {
     ports
 }
 
+/// Counts the open connections by client address and port, and names each client if it is known.
 fn peers(
     cluster: &Cluster,
     network: &Network,
@@ -110,8 +112,8 @@ fn peers(
     peers
 }
 
-/// Returns the scraped ports that serve nothing else. No service or Traefik label leads to them, and
-/// the application has another port.
+/// Returns the scraped ports that serve only metrics. A port qualifies if no service or Traefik
+/// label routes to it, and the application has another port that is not scraped.
 fn metrics_ports(
     endpoint: &Endpoint,
     listening: &BTreeSet<u16>,
@@ -122,8 +124,11 @@ fn metrics_ports(
         endpoint.labels.iter().filter(|(key, _)| key.ends_with(".loadbalancer.server.port"));
     let proxied: BTreeSet<u16> = proxied.filter_map(|(_, port)| port.parse().ok()).collect_tree();
 
-    let has_another = listening.union(targets).any(|port| !scraped.contains(port));
-    scraped.retain(|port| has_another && !targets.contains(port) && !proxied.contains(port));
+    let has_application_port = listening.union(targets).any(|port| !scraped.contains(port));
+    if !has_application_port {
+        return BTreeSet::new();
+    }
+    scraped.retain(|port| !targets.contains(port) && !proxied.contains(port));
     scraped
 }
 

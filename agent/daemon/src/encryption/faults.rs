@@ -28,17 +28,21 @@ impl SessionState<'_> {
             ));
         }
 
-        match (self.has_root, self.expired, self.failure) {
-            (true, _, _) => None,
-            (false, true, _) => Some(format!(
+        if self.has_root {
+            return None;
+        }
+        if self.expired {
+            return Some(format!(
                 "the certificate of this node or of {} has expired; run `weft status` on both nodes",
                 peer.name
-            )),
-            (false, false, Some(last)) => Some(format!(
+            ));
+        }
+        match self.failure {
+            Some(last) => Some(format!(
                 "cannot connect to its agent at {}: {}",
                 peer.address, last.failure.text
             )),
-            (false, false, None) => Some("no connection has been established yet".into()),
+            None => Some("no connection has been established yet".into()),
         }
     }
 }

@@ -68,18 +68,21 @@ impl Keyring {
         for (peer, roots) in &mut self.peers {
             update_timers(roots, live, now);
 
-            let mut count = roots.len();
+            let is_removed = removed.contains(peer);
+            let mut remaining = roots.len();
             roots.retain(|held| {
-                let expired = held.root.expires() <= now;
-                let kept = !expired && !removed.contains(peer) && held.is_needed(now, count);
-                if !kept {
-                    self.spent.insert(held.session, now);
-                    count -= 1;
+                let is_expired = held.root.expires() <= now;
+                if !is_expired && !is_removed && held.is_needed(now, remaining) {
+                    return true;
                 }
-                if expired && count == 0 && !removed.contains(peer) {
+
+                self.spent.insert(held.session, now);
+                remaining -= 1;
+                let has_last_key_expired = is_expired && remaining == 0;
+                if has_last_key_expired && !is_removed {
                     self.expired.insert(*peer);
                 }
-                kept
+                false
             });
         }
 
@@ -112,16 +115,18 @@ impl HeldRoot {
     /// Returns whether the peer may still encrypt with this key. `count` is the number of root keys
     /// shared with the peer.
     fn is_needed(&self, now: Instant, count: usize) -> bool {
-        let recent = |since: Option<Instant>| since.is_none_or(|since| now < since + OVERLAP);
-        match (self.ended, self.root.is_confirmed()) {
-            (None, _) => true,
-            (Some(_), true) => recent(self.superseded) && count <= MAX_ROOTS_PER_PEER,
-            (Some(_), false) => recent(self.ended) || count == 1,
+        let Some(ended) = self.ended else { return true };
+        if self.root.is_confirmed() {
+            let is_obsolete = self.superseded.is_some_and(|since| now >= since + OVERLAP);
+            !is_obsolete && count <= MAX_ROOTS_PER_PEER
+        } else {
+            let is_last_key = count == 1;
+            now < ended + OVERLAP || is_last_key
         }
     }
 }
 
-/// Records since when each of one peer's `roots` has had a closed session, and a working successor.
+/// Starts or clears the `ended` and `superseded` timers of one peer's `roots`.
 fn update_timers(roots: &mut [HeldRoot], live: &BTreeSet<SessionKey>, now: Instant) {
     for held in roots.iter_mut() {
         let has_ended = !live.contains(&held.session);

@@ -142,6 +142,8 @@ impl Readings<'_> {
         others.filter_map(|node| self.unreachable_peer(cluster, node)).collect_tree()
     }
 
+    /// Returns the name of `node` and the reason why the tunnel cannot reach it, or `None` if it
+    /// can.
     fn unreachable_peer(&self, cluster: &Cluster, node: NodeId) -> Option<(Label, String)> {
         let name: Label =
             cluster.node_name(node).parse().expect("node names and short IDs are valid labels");
@@ -204,15 +206,17 @@ fn why(missing: &Missing) -> String {
     format!("{}; {}", missing.reason, missing.remedy)
 }
 
+/// Returns the reason why the tunnel to `peer` does not work, if any.
 fn fault(peer: &PeerStatus) -> Option<String> {
-    let path_fault = || match (peer.confirmed, peer.path) {
-        (true, PathStatus::Down) => {
-            Some(format!("no direct or relayed path to {} works", peer.name))
-        }
-        (false, _) => Some(format!("{} has not confirmed the session key yet", peer.name)),
-        (true, _) => None,
-    };
-    peer.fault.clone().or_else(path_fault)
+    if peer.fault.is_some() {
+        peer.fault.clone()
+    } else if !peer.confirmed {
+        Some(format!("{} has not confirmed the session key yet", peer.name))
+    } else if peer.path == PathStatus::Down {
+        Some(format!("no direct or relayed path to {} works", peer.name))
+    } else {
+        None
+    }
 }
 
 fn offload(status: &OffloadStatus) -> OffloadReport {

@@ -47,7 +47,9 @@ impl Sessions {
         let mut last_cluster = None;
         loop {
             let cluster = Arc::clone(&self.snapshots.borrow_and_update().cluster);
-            if !last_cluster.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
+            let is_unchanged =
+                last_cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &cluster));
+            if !is_unchanged {
                 // Keep these connections open even when gossip is idle, because the keys need them.
                 self.carrier.keep(cluster.tunnel_peers(self.me));
                 self.reassembling.send_replace(nodes_with(Capability::SplitDatagrams, &cluster));
@@ -56,7 +58,7 @@ impl Sessions {
             self.update(&mut keyring, &cluster);
             last_cluster = Some(cluster);
 
-            let woken = async {
+            let should_continue = async {
                 // Every `select!` branch is cancel-safe, and no branch handler awaits.
                 tokio::select! {
                     () = changes.next() => true,
@@ -65,7 +67,7 @@ impl Sessions {
                     () = clock::sleep(INTERVAL) => true,
                 }
             };
-            if stop.run_until_cancelled(woken).await != Some(true) {
+            if stop.run_until_cancelled(should_continue).await != Some(true) {
                 return;
             }
             // Wait briefly, so that a burst of changes causes a single update.

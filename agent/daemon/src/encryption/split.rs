@@ -9,7 +9,7 @@ use bytes::Bytes;
 use weft_model::NodeId;
 use weft_seal::path::relay_overhead;
 
-/// Starts each half. To a QUIC endpoint, it is a long header with an unknown version.
+/// The prefix of each half. A QUIC endpoint would read it as a long header with an unknown version.
 const MAGIC: &[u8] = b"\x80weft";
 /// The magic, the datagram's ID (4 bytes) and the index of the half (1 byte).
 const HEADER: usize = MAGIC.len() + 5;
@@ -34,15 +34,18 @@ pub(super) struct Reassembler {
 }
 
 impl Reassembler {
-    /// Returns the datagram that `part` is or completes.
+    /// Accepts a whole datagram or a half. Returns the complete datagram, or `None` while the other
+    /// half is missing.
     pub(super) fn push(&mut self, from: NodeId, part: Bytes) -> Option<Bytes> {
         if part.len() < HEADER || !part.starts_with(MAGIC) {
             return Some(part);
         }
 
-        let index = HEADER - 1;
+        let index_byte = HEADER - 1;
         let is_other_half = |(node, other): &(NodeId, Bytes)| {
-            *node == from && other[..index] == part[..index] && other[index] != part[index]
+            *node == from
+                && other[..index_byte] == part[..index_byte]
+                && other[index_byte] != part[index_byte]
         };
         let Some(at) = self.waiting.iter().position(is_other_half) else {
             self.waiting.truncate(MAX_WAITING - 1);
@@ -51,7 +54,7 @@ impl Reassembler {
         };
 
         let (_, other) = self.waiting.remove(at)?;
-        let (first, second) = if part[index] == 0 { (part, other) } else { (other, part) };
+        let (first, second) = if part[index_byte] == 0 { (part, other) } else { (other, part) };
         Some([&first[HEADER..], &second[HEADER..]].concat().into())
     }
 }

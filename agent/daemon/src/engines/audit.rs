@@ -36,11 +36,12 @@ use crate::{
 
 /// The minimum interval between audits.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The time for which an identity may be unknown, and a new container's interfaces may change.
+/// The start-up period of a container. During it, an unknown identity is not reported and the
+/// interfaces are read more often.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The interval at which the interfaces of a running container are read again.
 const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
-/// The interval while the container can bypass a policy.
+/// The interval at which the interfaces are read again while the container can bypass a policy.
 const BYPASS_REFRESH: Duration = Duration::from_secs(2);
 
 /// Returns a finding for each local endpoint that has invalid `weft.*` labels.
@@ -60,7 +61,8 @@ pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found>
     })
 }
 
-/// Reports the containers that policies do not cover exactly, until `stop`.
+/// Reports the containers whose identity is unknown to a policy, or that can bypass an egress
+/// policy. Runs until `stop` is cancelled.
 pub(crate) async fn follow(mut snapshots: Snapshots, findings: Reporter, stop: CancellationToken) {
     let mut audit = Audit::default();
     let work = async {
@@ -84,7 +86,7 @@ pub(crate) async fn follow(mut snapshots: Snapshots, findings: Reporter, stop: C
 
 #[derive(Default)]
 struct Audit {
-    /// The time since which a policy cannot be decided for each endpoint.
+    /// The endpoints for which it is unknown whether a policy selects them, and since when.
     undecided: BTreeMap<EndpointId, Instant>,
     /// The sandboxes of the endpoints that egress policies select.
     sandboxes: BTreeMap<EndpointId, Reading>,
@@ -107,6 +109,7 @@ impl Audit {
         self.next = Some(self.next.map_or(at, |next| next.min(at)));
     }
 
+    /// Returns a finding for each container whose identity has been unknown for `START_GRACE`.
     fn unknown_identities(&mut self, snapshot: &Snapshot) -> Vec<Found> {
         let before = std::mem::take(&mut self.undecided);
         let mut findings = Vec::new();
@@ -125,8 +128,10 @@ impl Audit {
         findings
     }
 
+    /// Returns a finding for each container that can bypass its egress policies. Reads a sandbox's
+    /// interfaces only if the cached reading has expired or its endpoints have changed.
     async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
-        let mut before = std::mem::take(&mut self.sandboxes);
+        let mut cached_readings = std::mem::take(&mut self.sandboxes);
         let mut findings = Vec::new();
         let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
         for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
@@ -139,9 +144,10 @@ impl Audit {
             }
 
             let siblings = &by_sandbox[&local.endpoint.sandbox];
-            let known =
-                before.remove(&local.endpoint.id).filter(|reading| reading.siblings == *siblings);
-            let mut reading = match known {
+            let cached = cached_readings
+                .remove(&local.endpoint.id)
+                .filter(|reading| reading.siblings == *siblings);
+            let mut reading = match cached {
                 Some(reading) if Instant::now() < reading.expires => reading,
                 stale => {
                     let first = stale.map_or_else(Instant::now, |stale| stale.first);
@@ -150,8 +156,8 @@ impl Audit {
             };
 
             if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
-                // Read again soon, because no snapshot shows when it leaves one of its engine's
-                // networks.
+                // Read again soon, because no snapshot announces that the container has left one of
+                // its engine's own networks.
                 reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
                 findings.push(bypass);
             }
@@ -181,6 +187,7 @@ fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {
         .filter(|local| local.state == EndpointState::Attached && local.sandbox != Sandbox::Host)
 }
 
+/// Returns a finding if the container's labels are incomplete and a policy depends on them.
 fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
     let endpoint = &local.endpoint;
     let (cause, remedy) = match (Pending::of(&endpoint.labels), &local.sandbox) {
@@ -213,8 +220,9 @@ fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
     Some(found(FindingId::IdentityUnknown, subject(name, network), problem, remedy))
 }
 
-/// Reports an allow policy that selects only a container which shares the endpoint. A deny policy
-/// needs no finding, because it applies.
+/// Reports an allow policy that has no effect, because it selects a container that shares the
+/// endpoint's network namespace but not the endpoint's owner. A deny policy does apply in that
+/// case, so it needs no finding.
 fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
     let policy = undecided_policy(cluster, endpoint, |rule| rule.action == PolicyAction::Allow)?;
     let name = &endpoint.name;
@@ -233,6 +241,7 @@ fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
     ))
 }
 
+/// Returns the first policy that `is_counted` accepts and that may or may not select `endpoint`.
 fn undecided_policy<'a>(
     cluster: &'a Cluster,
     endpoint: &Endpoint,

@@ -30,6 +30,8 @@ pub(super) fn is_restricted(cluster: &Cluster, endpoint: &Endpoint) -> bool {
     rules(cluster, endpoint).iter().any(|(_, policy)| policy.action == PolicyAction::Deny)
 }
 
+/// Returns the egress policies that apply to `endpoint`. If its identity is incomplete, a deny
+/// policy that might select it applies, but an allow policy does not.
 fn rules<'a>(cluster: &'a Cluster, endpoint: &Endpoint) -> Vec<Rule<'a>> {
     let applying = cluster.rules(endpoint.network).filter(|(_, policy)| {
         let selected = || policy.from.matches(cluster.identity(endpoint));
@@ -92,15 +94,15 @@ fn remedy(cluster: &Cluster, local: &LocalEndpoint, network: &Label) -> String {
     format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")
 }
 
-/// Describes each interface of the sandbox that admits egress which `endpoint` is denied, with the
-/// policy that denies it.
+/// Finds the sandbox's other interfaces that allow egress which is denied to `endpoint`. Returns
+/// the bypassed policy and a description for each.
 fn wider_paths<'a>(
     snapshot: &'a Snapshot,
     endpoint: &Endpoint,
     inside: &NetnsState,
 ) -> Vec<(&'a Label, String)> {
     let cluster = &snapshot.cluster;
-    let own = rules(cluster, endpoint);
+    let own_rules = rules(cluster, endpoint);
 
     let mut paths = Vec::new();
     for (name, interface) in &inside.interfaces {
@@ -114,11 +116,12 @@ fn wider_paths<'a>(
             && let Some(network) = cluster.network(sibling.network)
         {
             if let Some(policy) =
-                bypassed(&own, &rules(cluster, sibling), |family| has_egress(network, family))
+                bypassed(&own_rules, &rules(cluster, sibling), |family| has_egress(network, family))
             {
                 paths.push((policy, format!("interface {name} (network {})", network.name)));
             }
-        } else if let Some(policy) = bypassed(&own, &[], |_| true) {
+        } else if let Some(policy) = bypassed(&own_rules, &[], |_| true) {
+            // weft does not manage this interface, so no policy restricts it.
             paths.push((policy, format!("interface {name} ({ip})")));
         }
     }
@@ -165,6 +168,7 @@ fn bypassed<'a>(
                 applying.remove(&rule);
             }
         }
+        // Compare each combination of rules only once.
         if !compared.insert(applying.clone()) {
             continue;
         }
@@ -207,28 +211,35 @@ fn range_edges(
 /// Compares the rules for one address. Returns a policy of `own` that is stricter for some port.
 fn bypassed_on_a_port<'a>(own: &[Rule<'a>], other: &[Rule<'a>]) -> Option<&'a Label> {
     let policies = own.iter().chain(other).map(|(_, policy)| *policy);
-    ports(policies).into_iter().find_map(|port| {
-        let required = restriction(own, port)?;
-        let is_covered = restriction(other, port)
-            .is_some_and(|given| given.is_enforced || !required.is_enforced);
-        (!is_covered).then_some(required.policy)
-    })
+    for port in ports(policies) {
+        let Some(required) = restriction(own, port) else { continue };
+        let is_weaker = match restriction(other, port) {
+            Some(actual) => required.is_enforced && !actual.is_enforced,
+            None => true,
+        };
+        if is_weaker {
+            return Some(required.policy);
+        }
+    }
+    None
 }
 
-/// Returns a policy of `own` that restricts all addresses on a port for which `other` allows a
-/// domain or the host, and `own` does not.
+/// Looks for a domain, or the host, that `other` allows on some port but `own` does not. Returns
+/// the policy in `own` that denies it, considering only policies that name it or cover all
+/// addresses.
 fn bypassed_by_name<'a>(
     own: &[Rule<'a>],
     other: &[Rule<'a>],
     is_routed: impl Fn(Family) -> bool,
 ) -> Option<&'a Label> {
-    let is_whole = |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
+    let covers_all_addresses =
+        |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
 
     for (_, allow) in other {
         for destination in Named::in_rule(allow) {
             let mut applying = own.to_vec();
             applying.retain(|(_, policy)| {
-                destination.is_in(policy) || policy.ranges().iter().any(is_whole)
+                destination.is_in(policy) || policy.ranges().iter().any(covers_all_addresses)
             });
 
             let ports = ports(applying.iter().map(|(_, policy)| *policy).chain([*allow]));
@@ -265,7 +276,8 @@ impl Named {
     }
 }
 
-/// Returns one of each run of ports that `policies` treat alike.
+/// Splits the ports into ranges that `policies` treat alike, and returns one sample from each
+/// range.
 fn ports<'a>(policies: impl Iterator<Item = &'a PolicyRule>) -> BTreeSet<Option<PolicyPort>> {
     policies.flat_map(|policy| policy.ports.edges()).map(Some).chain([None]).collect_tree()
 }

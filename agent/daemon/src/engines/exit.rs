@@ -22,7 +22,8 @@ pub(crate) enum Failure {
 }
 
 impl Failure {
-    /// Returns `None` for success, and for SIGINT and SIGTERM, which request a stop.
+    /// Classifies an exit status. Returns `None` for success, and for the statuses after SIGINT and
+    /// SIGTERM, which mean that a stop was requested.
     pub(crate) fn of_status(status: i32) -> Option<Self> {
         (![0, 130, 143].contains(&status)).then_some(Self::Status(status))
     }
@@ -39,7 +40,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// An engine's account of a container that has lost an endpoint.
+/// An engine's report on the state and last exit of a container that has lost an endpoint.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) struct Account {
     pub(crate) phase: Phase,
@@ -55,15 +56,15 @@ impl Account {
     pub(super) fn of_removed(history: &[Event]) -> Option<Self> {
         let ending = last_ending(history).filter(|ending| matches!(ending, Ending::Failed(_)))?;
 
-        // `--rm` excludes a restart policy, so a container that exited before was removed on request.
+        // A container with `--rm` has no restart policy, so it exits by itself only once. If it did
+        // so more often, it was removed on request.
         let runs = history.split(|event| *event == Event::Start);
-        let exits = runs.filter(|run| !run.contains(&Event::Stop) && last_ending(run).is_some());
-        (exits.count() == 1).then_some(Self {
-            phase: Phase::Stopped,
-            ending,
-            is_server: false,
-            is_removed: true,
-        })
+        let unrequested_exits =
+            runs.filter(|run| !run.contains(&Event::Stop) && last_ending(run).is_some());
+        if unrequested_exits.count() != 1 {
+            return None;
+        }
+        Some(Self { phase: Phase::Stopped, ending, is_server: false, is_removed: true })
     }
 }
 
@@ -153,7 +154,8 @@ impl Inspection {
         self.has_restart_policy() && (limit == 0 || self.container.restart_count < limit)
     }
 
-    /// Decides about a container that its restart policy has not restarted.
+    /// Determines the ending of a container that stays exited although its policy would restart it.
+    /// This usually means a requested stop, but in Docker a crash after any signal looks the same.
     fn ending_despite_policy(&self, history: &[Event]) -> Ending {
         if !self.signals_end_restarts {
             return Ending::Clean;
@@ -164,12 +166,15 @@ impl Inspection {
             return last_ending(history).unwrap_or(Ending::Unknown);
         }
 
-        // Assume a stop between two runs of a crash loop, which may leave no event. If the history has
-        // been cut short, it could also have lost a signal.
-        let is_whole = history.contains(&Event::Start) || history.contains(&Event::Stop);
-        if is_whole { Ending::Clean } else { Ending::Unknown }
+        // Assume that the container was stopped between two runs of a crash loop, which may leave
+        // no event. A truncated history could also have lost a signal, so the ending is then
+        // unknown.
+        let is_history_complete = history.contains(&Event::Start) || history.contains(&Event::Stop);
+        if is_history_complete { Ending::Clean } else { Ending::Unknown }
     }
 
+    /// Determines the ending from the exit status alone. An unexplained SIGKILL is `Unknown`,
+    /// because it could come from `docker stop`.
     fn ending_without_history(&self, phase: Phase) -> Ending {
         let ContainerState { exit_code, oom_killed, error, .. } = &self.container.state;
         match phase {

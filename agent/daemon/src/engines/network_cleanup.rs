@@ -74,13 +74,15 @@ pub async fn follow(
 /// Returns the transient networks that this node created, that are past the minimum age and that
 /// have no endpoints.
 fn unused(snapshot: &Snapshot, now: u64) -> Vec<(NetworkId, Label)> {
+    if snapshot.warming_up {
+        return Vec::new();
+    }
+
     let cluster = &snapshot.cluster;
     let networks = cluster.networks().filter(|network| {
-        !snapshot.warming_up
-            && network.options.transient
-            && network.creator == snapshot.me
-            && network.created.saturating_add(MIN_AGE_SECS) < now
-            && cluster.endpoints(network.id).next().is_none()
+        let is_own_transient = network.options.transient && network.creator == snapshot.me;
+        let is_old_enough = network.created.saturating_add(MIN_AGE_SECS) < now;
+        is_own_transient && is_old_enough && cluster.endpoints(network.id).next().is_none()
     });
     networks.map(|network| (network.id, network.name.clone())).collect()
 }

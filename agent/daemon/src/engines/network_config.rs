@@ -100,6 +100,7 @@ impl DesiredNetwork {
         }
     }
 
+    /// Fails on the first required setting that the existing network does not have.
     fn check(&self, found: &NetworkStatus) -> Result<(), DesiredNetworkError> {
         let network = &found.network;
         let differs = |wanted: String, has: String| {

@@ -39,9 +39,10 @@ pub(crate) async fn follow(
 
             let mut failures = Vec::new();
             for (id, local) in endpoints {
-                let Some(allocation) = allocation(local).filter(|_| !done.contains(id)) else {
+                if done.contains(id) {
                     continue;
-                };
+                }
+                let Some(allocation) = allocation(local) else { continue };
                 let container = format!("nomad_init_{allocation}");
                 match docker.disable_restart(&container).await {
                     Ok(()) => drop(done.insert(*id)),

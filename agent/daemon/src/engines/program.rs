@@ -7,7 +7,7 @@ pub(crate) struct Program(pub(super) ContainerInspect);
 impl Program {
     pub(super) const NEEDS: Needs = Needs::valid(&["Path", "Args", "Config.Image"]);
 
-    /// Returns the image's name. Its ID would differ between hosts that have each built it.
+    /// Returns the image's name. Unlike the ID, it is the same on hosts that each built the image.
     pub(crate) fn image(&self) -> &str {
         &self.0.config.image
     }

@@ -32,7 +32,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 struct Stored {
     history: ProjectHistory,
-    /// Docker's last list, which is needed at boot, when its containers start before its API responds.
+    /// The last container list from Docker. It is needed at boot, when Docker starts containers
+    /// before its API responds.
     docker: Vec<Container>,
 }
 
@@ -55,6 +56,7 @@ pub(crate) async fn follow(
     file.flush().await;
 }
 
+/// Recomputes the project list after each change, persists its history and publishes the list.
 async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile<Stored>) {
     let mut stored = file.load_or_relearn().unwrap_or_default();
     let mut listed = match docker {
@@ -100,7 +102,8 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
     }
 }
 
-/// Returns the names that the projects of `containers` have anywhere in the cluster.
+/// For each project in `containers`, collects the DNS names that the project's containers use on
+/// any host. `running` and `peers` are caches that this function updates.
 fn existing_names(
     snapshot: &Snapshot,
     containers: &[Container],
@@ -135,7 +138,8 @@ fn unpublished(refusal: &Refusal) -> Found {
     )
 }
 
-/// Returns Docker's `listed` containers, and the others that have an endpoint.
+/// Returns this host's containers that belong to a project: those that Docker has `listed`, and the
+/// non-Docker containers that have an endpoint.
 fn containers(snapshot: &Snapshot, listed: &[Container]) -> Vec<Container> {
     let local = snapshot.state.endpoints.by_id.values();
     let others =
@@ -154,6 +158,7 @@ fn containers(snapshot: &Snapshot, listed: &[Container]) -> Vec<Container> {
 }
 
 impl Running {
+    /// Collects the names again for each network that has changed since the last update.
     fn update(&mut self, cluster: &Arc<Cluster>) {
         self.names
             .retain(|id, _| cluster.network(*id).is_some() && self.cluster.shares(cluster, *id));

@@ -93,6 +93,8 @@ impl Updater {
         self.is_first_pass = false;
     }
 
+    /// Refreshes one endpoint's labels if they are incomplete, or if the containers that share it
+    /// have changed.
     async fn update_one(
         &mut self,
         snapshot: &Snapshot,
@@ -170,7 +172,8 @@ fn is_incomplete(local: &LocalEndpoint) -> bool {
     Pending::of(&local.endpoint.labels).is_some() || labels::is_oversized(&local.endpoint)
 }
 
-/// Returns the endpoint's labels for the containers that share it now, if those differ.
+/// Recomputes the labels that mark the identities of the containers sharing this endpoint. Returns
+/// the endpoint's new labels, or `None` if they are unchanged.
 fn regrouped(
     local: &LocalEndpoint,
     inventory: &Inventory,
@@ -183,8 +186,8 @@ fn regrouped(
         return None;
     }
 
-    // Ignore the owner's labels. Which of them fit depends on the marks, so the two might never
-    // settle.
+    // Compute the marks without the owner's labels. The marks decide which of those labels fit into
+    // the record, so the two could otherwise keep changing each other.
     let mut after = before.clone();
     shared_identity(&members, &Labels::new()).mark(&selected(), &mut after);
     (after != *before).then_some(after)
@@ -212,6 +215,7 @@ async fn read_again(
     applied.map_err(|refusal| refusal.message)
 }
 
+/// Stores `labels` on the endpoint if they have changed, with the aliases and service they imply.
 async fn update(
     control: &Control,
     local: &LocalEndpoint,

@@ -38,9 +38,11 @@ pub(super) struct DesiredChecks {
 /// The effect of a container's pause on its health check.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Paused {
-    /// The check fails, so that a standby takes over and older releases avoid the backend too.
+    /// Another backend is available. The check fails, so that a standby takes over and older
+    /// releases avoid the backend too.
     Replaced,
-    /// The check keeps its result, so that connections wait for the end of the pause.
+    /// No other backend is available. The check keeps its result, so that connections wait for the
+    /// pause to end.
     Last,
 }
 
@@ -163,21 +165,23 @@ impl<P: Prober> Checker<P> {
             }
 
             // Carry over the result of the replaced check, or else the stored one.
-            let before = self.running.remove(subject);
-            let result = match &before {
-                Some(before) => before.tally.result(),
+            let replaced = self.running.remove(subject);
+            let result = match &replaced {
+                Some(replaced) => replaced.tally.result(),
                 None => results
                     .get(&subject.endpoint)
                     .and_then(|by_service| by_service.get(&subject.service)),
             };
             let mut running = self.start(subject, target.clone(), result.cloned(), stop);
-            running.healthy_since = before.and_then(|before| before.healthy_since);
+            running.healthy_since = replaced.and_then(|replaced| replaced.healthy_since);
             self.running.insert(subject.clone(), running);
         }
 
         self.apply_engine_health();
     }
 
+    /// Starts a check from the inherited `result`. Spawns a probe task unless Docker reports the
+    /// health.
     fn start(
         &mut self,
         subject: &Subject,
@@ -191,7 +195,9 @@ impl<P: Prober> Checker<P> {
             ProbeSchedule::new(&target, result.is_some(), rand::random(), rand::random());
         let tally = Tally::new(&target.check, result);
 
-        let task = (!is_engine_reported(&target)).then(|| {
+        let task = if is_engine_reported(&target) {
+            None
+        } else {
             let stop = stop.child_token();
             let probes = run_probes(
                 Arc::clone(&self.prober),
@@ -202,8 +208,8 @@ impl<P: Prober> Checker<P> {
                 self.outcomes.clone(),
             );
             self.tracker.spawn(stop.clone().run_until_cancelled_owned(probes));
-            stop.drop_guard()
-        });
+            Some(stop.drop_guard())
+        };
         Running { target, tally, run, healthy_since: None, _task: task }
     }
 
@@ -264,6 +270,8 @@ impl<P: Prober> Checker<P> {
         entries.collect_tree()
     }
 
+    /// Sends the current check results to the core if they have changed, and schedules the next
+    /// slow-start step.
     fn publish(&mut self) {
         let mut by_endpoint = self.engine_results();
         let now = Instant::now();
@@ -328,10 +336,14 @@ impl Running {
     /// Returns the backend's current slow-start weight in percent and the time of the next
     /// increase. Returns `None` if the backend is unhealthy or has its full weight.
     fn ramp(&self, now: Instant) -> Option<(u8, Instant)> {
-        let whole = Duration::from_millis(self.target.check.slow_start.into());
-        let since = self.healthy_since.filter(|_| self.tally.is_healthy())?;
-        let steps = (1..RAMP_STEPS).map(|step| (step, since + whole * step / RAMP_STEPS));
-        let (step, next) = steps.into_iter().find(|(_, next)| now < *next)?;
+        if !self.tally.is_healthy() {
+            return None;
+        }
+        let since = self.healthy_since?;
+
+        let slow_start = Duration::from_millis(self.target.check.slow_start.into());
+        let mut steps = (1..RAMP_STEPS).map(|step| (step, since + slow_start * step / RAMP_STEPS));
+        let (step, next) = steps.find(|(_, ends_at)| now < *ends_at)?;
         Some((u8::try_from(step * 100 / RAMP_STEPS).expect("the percentage is below 100"), next))
     }
 }
@@ -387,19 +399,19 @@ struct ProbeSchedule {
 }
 
 impl ProbeSchedule {
-    /// Creates a schedule. `first` and `second` are random numbers from 0 to 1.
+    /// Creates a schedule. The two jitter values are random numbers from 0 to 1.
     ///
     /// A new backend is probed almost immediately, and a backend with a check result within one
     /// interval. The second probe is early by a random amount, which spreads out checks that
     /// started together.
-    fn new(target: &Target, is_known: bool, first: f64, second: f64) -> Self {
+    fn new(target: &Target, is_known: bool, first_jitter: f64, second_jitter: f64) -> Self {
         let interval = Duration::from_millis(target.check.interval.max(1).into());
         let first = if is_known {
-            interval.mul_f64(first)
+            interval.mul_f64(first_jitter)
         } else {
-            (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first)
+            (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first_jitter)
         };
-        Self { first, second: interval.mul_f64(0.5 + second / 2.0), interval }
+        Self { first, second: interval.mul_f64(0.5 + second_jitter / 2.0), interval }
     }
 }
 

@@ -58,7 +58,7 @@ pub(crate) async fn accepted(
     read_inside(namespace, move || Ok(accepted_in(&read_tables(TCP)?, &ips))).await
 }
 
-/// A container's sockets, as far as other containers are concerned.
+/// A container's listening ports and outbound connections on a given set of addresses.
 pub(crate) struct Sockets {
     pub(crate) listening: BTreeSet<(Protocol, u16)>,
     /// The destination of each established outbound TCP connection, before any translation.

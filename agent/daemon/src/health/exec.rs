@@ -80,8 +80,8 @@ pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     // Suppress Podman's warnings, which would precede the failure reason in the output.
     let podman = ["podman", "--log-level", "error"];
 
-    // The agent's systemd unit may not enter all of a container's namespaces. Run Podman in a
-    // transient unit, as its own timers do.
+    // Under systemd, run Podman in a transient unit, as its own timers do. The agent's unit is not
+    // allowed to enter all of a container's namespaces.
     let unit: &[&str] = match std::env::var_os("INVOCATION_ID") {
         Some(_) => &["sh", "-c", IN_TRANSIENT_UNIT, "sh"],
         None => &[],
@@ -96,7 +96,7 @@ pub(crate) fn podman_command(arguments: &[&str]) -> Command {
 /// A script that runs its arguments in a transient unit, with the script's own output.
 ///
 /// The unit opens that output through `/proc`. `systemd-run --pipe` would send the descriptors over
-/// the system bus, which SELinux does not permit to use a service's pipes.
+/// the system bus, but SELinux forbids the bus to use a service's pipes.
 const IN_TRANSIENT_UNIT: &str = r#"exec systemd-run --quiet --collect --wait \
     sh -c 'exec "$@" >>"$0/1" 2>>"$0/2"' "/proc/$$/fd" "$@""#;
 

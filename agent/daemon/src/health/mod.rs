@@ -77,6 +77,7 @@ async fn follow(
     }
 }
 
+/// Derives the checks to run, the local backends and their pause states from `snapshot`.
 fn wanted(snapshot: &Snapshot) -> DesiredChecks {
     let mut backends = BTreeMap::new();
     let mut paused = BTreeMap::new();

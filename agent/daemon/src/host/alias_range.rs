@@ -48,7 +48,9 @@ impl Choice {
         Ok(choice)
     }
 
-    /// Chooses the range. `has_run` is whether an agent has used the state directory before.
+    /// Chooses the range: the stored one if the setting is unchanged, otherwise the upper half of
+    /// the configured pool, or a `free` range if there is no setting. `has_run` is whether an agent
+    /// has used the state directory before.
     fn new(
         setting: Option<Ipv4Net>,
         stored: Option<Self>,
@@ -68,8 +70,10 @@ impl Choice {
 
     /// Returns the part of `pool` that remains for the uplinks' own addresses.
     pub(crate) fn link_pool(self, pool: Ipv4Net) -> Ipv4Net {
-        let shared = halves(pool).filter(|(_, upper)| self.range == Some(*upper));
-        shared.map_or(pool, |(lower, _)| lower)
+        match halves(pool) {
+            Some((lower, upper)) if self.range == Some(upper) => lower,
+            _ => pool,
+        }
     }
 }
 

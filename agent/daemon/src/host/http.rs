@@ -1,4 +1,5 @@
-//! An HTTP server for clients that are not trusted with the agent's resources.
+//! An HTTP server that limits connections, so that untrusted clients cannot exhaust the agent's
+//! resources.
 
 use std::{convert::Infallible, error::Error, time::Duration};
 

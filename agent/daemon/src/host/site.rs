@@ -8,7 +8,8 @@ use weft_vxlan::{Namespace, NetlinkError, RoutedRanges};
 /// Returns the ranges, encoded for the routes of the node's record.
 pub(super) fn ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
     let RoutedRanges { policy, bridges, is_ipv6_only } = RoutedRanges::read(host)?;
-    // The pools only guide automatic choices. The Docker driver reports an unreadable file.
+    // Ignore an unreadable file, which the Docker driver reports. The pools only guide the
+    // automatic choice of subnets.
     let docker = DockerConfig::read().unwrap_or_default();
     let engines = private(bridges.into_iter().chain(docker.pools())).map(SiteRange::Engine);
     let routed = private(policy.into_iter()).map(SiteRange::PolicyRoute);

@@ -42,9 +42,9 @@ impl StateLock {
     pub fn take(state_dir: &Path) -> Result<Self, StateLockError> {
         let path = state_dir.join("lock");
         // The directory holds private keys, so restrict it regardless of how it was created.
-        let closed = fs::set_permissions(state_dir, Permissions::from_mode(0o700));
+        let restricted = fs::set_permissions(state_dir, Permissions::from_mode(0o700));
         let unusable = |source| StateLockError::Unusable { path: path.clone(), source };
-        closed.map_err(unusable)?;
+        restricted.map_err(unusable)?;
 
         let file = OpenOptions::new().create(true).append(true).mode(0o600).open(&path);
         let file = file.map_err(unusable)?;

@@ -130,7 +130,8 @@ impl Watcher {
         Self { selection, last, ..self }
     }
 
-    /// Sets the earlier replacements of the address, which the watcher undoes when it can.
+    /// Sets the record of fallbacks from earlier underlay addresses, so that the watcher can return
+    /// to such an address when it is available again.
     pub(crate) fn after(self, fallbacks: Fallbacks) -> Self {
         Self { fallbacks, ..self }
     }
@@ -178,13 +179,15 @@ impl Watcher {
         self.read(peers, &host_addresses(&self.host)?)
     }
 
+    /// Builds this node's record from the host's `addresses` and routes. While the underlay address
+    /// is missing, uses its last known interface and MTU.
     fn read(&self, peers: &[VtepAddr], addresses: &[HostAddress]) -> Result<Host, UnderlayError> {
         let vtep = VtepAddr::from(self.address.ip());
-        let present = addresses.iter().find(|address| address.ip == vtep.ip());
-        let (underlay, address) = match (present, &self.last) {
-            (Some(present), _) => {
+        let assigned = addresses.iter().find(|address| address.ip == vtep.ip());
+        let (underlay, address) = match (assigned, &self.last) {
+            (Some(assigned), _) => {
                 let underlay = Underlay::of(vtep, peers, &self.host)?;
-                let address = LastAddress::of(present, self.selection.origin, addresses);
+                let address = LastAddress::of(assigned, self.selection.origin, addresses);
                 let mtu = Some(underlay.mtu);
                 (underlay, LastAddress { mtu, ..address })
             }
@@ -196,16 +199,17 @@ impl Watcher {
         };
 
         // While the address is missing, pin its interface in case a route returns before it does.
-        let pinned_interface = match present {
-            Some(present) => self.selection.pinned_interface(present),
-            None => {
-                address.interface.parse().ok().filter(|_| address.origin != Some(Origin::Detected))
-            }
+        let pinned_interface = match assigned {
+            Some(assigned) => self.selection.pinned_interface(assigned),
+            None if address.origin == Some(Origin::Detected) => None,
+            None => address.interface.parse().ok(),
         };
 
-        // The list always has the underlay address if the host does, which `weft status` checks.
+        // Add the underlay address even beyond the limit, because `weft status` reports it as
+        // missing if it is not in this list.
         let mut listed: Vec<_> = underlay.addresses.into_iter().take(MAX_ADDRESSES).collect();
-        listed.extend(present.map(|present| present.ip).into_iter().chain(self.selection.public));
+        listed
+            .extend(assigned.map(|assigned| assigned.ip).into_iter().chain(self.selection.public));
         listed.sort();
         listed.dedup();
 
@@ -271,7 +275,8 @@ impl Watcher {
                 _ = interval.tick() => None,
                 Some(reply) = refreshes.recv() => Some(reply),
             };
-            if changes.as_ref().map_or(true, UnderlayChanges::have_come) {
+            let may_have_changed = changes.as_ref().map_or(true, UnderlayChanges::have_come);
+            if may_have_changed {
                 polls.settled = None;
             }
             if let Some(reply) = refresh {
@@ -334,13 +339,15 @@ impl Watcher {
             }
         }
 
+        let is_stale = polls.settled.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL);
         narrowest(&sources.paths.borrow()) != polls.path_mtu
             || self.public_addresses() != updates.node.borrow().public_addresses
             || self.resolvers() != *updates.resolvers.borrow()
-            || polls.settled.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL)
+            || is_stale
     }
 
-    /// Reads the host, and any successor to its underlay address. Reports a failure to `findings`.
+    /// Reads the host. Returns the new underlay address, if it has changed, and the host's
+    /// configuration. If the read fails, reports that to `findings` and returns `None`.
     fn poll(&self, vteps: &[VtepAddr], findings: &Reporter) -> Option<(Option<Selection>, Host)> {
         let read = host_addresses(&self.host)
             .and_then(|addresses| Ok((self.successor(), self.read(vteps, &addresses)?)));
@@ -351,7 +358,8 @@ impl Watcher {
         read.ok()
     }
 
-    /// Returns the selection for the host's current addresses, if it differs from the one in use.
+    /// Selects the underlay address again from the host's current addresses. Returns `None` if the
+    /// selection is unchanged or fails.
     fn successor(&self) -> Option<Selection> {
         let Selection { selector, ip, .. } = self.selection;
         let candidates = candidates(selector, &self.host).ok()?;

@@ -77,7 +77,9 @@ impl Decisions {
             self.dismiss(node, &issuer.authority).await?;
         }
 
-        if matches!(self.key_holders().as_slice(), [(only, _)] if *only == node) {
+        let is_last_key_holder =
+            matches!(self.key_holders().as_slice(), [(only, _)] if *only == node);
+        if is_last_key_holder {
             let marker = ca_key::removal_marker(&self.local.state_dir);
             off_worker(move || write_atomic(&marker, b"")).await.map_err(|error| failed(&error))?;
         }
@@ -92,7 +94,8 @@ impl Decisions {
     pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let (node, name) = self.member(&request.node)?;
         let authority = self.authority(request)?;
-        // The operator evidently has the CA key, so delete any marker of its removal.
+        // The operator has just supplied or used the CA key, so delete the marker that records its
+        // loss.
         let marker = ca_key::removal_marker(&self.local.state_dir);
         let _ = off_worker(move || fs::remove_file(marker)).await;
 
@@ -137,11 +140,11 @@ impl Decisions {
     /// Replaces the cluster CA. Both CAs are trusted until every node has a certificate from the
     /// new one.
     pub async fn replace_authority(&self) -> Result<(), Refusal> {
-        let turn = Arc::clone(&self.local.replacing_ca).lock_owned().await;
-        let present =
+        let lock = Arc::clone(&self.local.replacing_ca).lock_owned().await;
+        let current =
             self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
         let identity = self.carrier.identity();
-        let is_announced = self.known().successor_of(present.root().authority()).is_some();
+        let is_announced = self.known().successor_of(current.root().authority()).is_some();
         if is_announced || identity.authorities().count() > 1 {
             return Err(conflict(
                 "the previous CA replacement is still in progress; run `weft authority ls` \
@@ -150,47 +153,47 @@ impl Decisions {
         }
         capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
 
-        let next = present.successor(OffsetDateTime::now_utc());
-        // The write holds the lock, so that it stays locked even if this request is cancelled.
-        let persist = move || identity.keep_successor(&next).map(|()| (next, turn));
-        let (next, _turn) = off_worker(persist).await.map_err(|error| failed(&error))?;
+        let next = current.successor(OffsetDateTime::now_utc());
+        // Move the lock into the write, so that it stays held even if this request is cancelled.
+        let persist = move || identity.keep_successor(&next).map(|()| (next, lock));
+        let (next, _lock) = off_worker(persist).await.map_err(|error| failed(&error))?;
 
         let authority = next.root().public_key().node_id();
         let certificate = BASE64.encode(next.root().der());
-        self.decide(&present, &Decision::Replace { authority, certificate }).await?;
-        self.sign_again(present.root().authority(), &next).await
+        self.decide(&current, &Decision::Replace { authority, certificate }).await?;
+        self.sign_again(current.root().authority(), &next).await
     }
 
-    /// Signs the statements of the `former` CA again with the `present` CA, skipping those already
+    /// Signs the statements of the `former` CA again with the `current` CA, skipping those already
     /// signed. Statements that are not signed again expire with the former CA.
-    async fn sign_again(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
+    async fn sign_again(&self, former: Option<NodeId>, current: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         let decisions_by = |authority| {
             let signed = known.iter().filter(move |statement| statement.by == authority);
             signed.filter_map(Statement::decision)
         };
-        let repeated: Vec<_> = decisions_by(present.root().authority()).collect();
+        let already_signed: Vec<_> = decisions_by(current.root().authority()).collect();
         let is_appointed = |issuer: NodeId| {
-            repeated.iter().any(
+            already_signed.iter().any(
                 |decision| matches!(decision, Decision::Appoint { node, .. } if *node == issuer),
             )
         };
 
-        for decision in decisions_by(former).filter(|decision| !repeated.contains(decision)) {
-            let again = match decision {
+        for decision in decisions_by(former).filter(|decision| !already_signed.contains(decision)) {
+            let renewed = match decision {
                 Decision::Replace { .. } => continue,
                 Decision::Appoint { node, .. } if is_appointed(node) => continue,
                 Decision::Appoint { node, name, certificate } => {
                     let Ok(certificate) = Certificate::from_base64(&certificate) else { continue };
                     let appointed =
-                        present.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+                        current.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
                     Decision::Appoint { node, name, certificate: BASE64.encode(appointed.der()) }
                 }
                 other => other,
             };
-            self.decide(present, &again).await?;
+            self.decide(current, &renewed).await?;
         }
-        self.sign_entries(present, |by| by == former).await
+        self.sign_entries(current, |by| by == former).await
     }
 
     /// Returns the trusted CAs, starting with the current one.
@@ -214,26 +217,32 @@ impl Decisions {
             let identity = self.carrier.identity();
             let former: Vec<_> =
                 identity.authorities().skip(1).map(Certificate::authority).collect();
-            let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
-            let Some(issuer) = issuer.filter(|_| !former.is_empty()) else { continue };
-            if !matches!(self.nodes_of_former_authorities().await.as_deref(), Ok([])) {
+            if former.is_empty() {
+                continue;
+            }
+            let Some(issuer) = identity.issuer().filter(|issuer| issuer.authority.is_root()) else {
+                continue;
+            };
+            let Ok(users) = self.nodes_of_former_authorities().await else { continue };
+            if !users.is_empty() {
                 continue;
             }
 
             for authority in former {
                 let decision = Decision::Retire { authority };
-                let ended = match self.sign_again(authority, &issuer.authority).await {
+                let retired = match self.sign_again(authority, &issuer.authority).await {
                     Ok(()) => self.decide(&issuer.authority, &decision).await,
                     refused => refused,
                 };
-                if let Err(refusal) = ended {
+                if let Err(refusal) = retired {
                     tracing::warn!(error = %refusal, "failed to retire the former cluster CA; will retry");
                 }
             }
         }
     }
 
-    /// Returns the awaited members that have not published a certificate from the current CA.
+    /// Returns the members that hold up a CA rotation, because they have not yet published a
+    /// certificate from the current CA.
     async fn nodes_of_former_authorities(&self) -> Result<Vec<Label>, Refusal> {
         let identity = self.carrier.identity();
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
@@ -291,11 +300,11 @@ impl Decisions {
         }
 
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
-        let is_by = |der: &[u8]| {
+        let issuer_of = |der: &[u8]| {
             let certificate = Certificate::from_chain(der).ok()?;
-            Some(certificate.issuer()?.public_key().node_id() == node)
+            Some(certificate.issuer()?.public_key().node_id())
         };
-        let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
+        let certified = certificates.iter().filter(|(_, der)| issuer_of(der) == Some(node));
         let certified = certified.map(|(holder, _)| *holder).collect_tree();
 
         self.sign_entries(authority, |by| by == Some(node)).await?;
@@ -305,8 +314,9 @@ impl Decisions {
     /// Signs a decision, publishes it to all members, and waits until it is on this host's disk.
     async fn decide(&self, authority: &Authority, decision: &Decision) -> Result<(), Refusal> {
         let statement = authority.decide(decision);
-        let taken = self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
-        if !taken {
+        let is_accepted =
+            self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
+        if !is_accepted {
             return Err(conflict(
                 "this node is no longer authorised to make this change; run `weft issuer ls` to \
              list issuers",

@@ -17,8 +17,9 @@ use weft_storage::{Persisted, StateFile};
 
 use crate::host::clock;
 
-/// The downtime in seconds after which a node counts as returning. It exceeds the interval of the
-/// marks that measure it, so that a restart never counts.
+/// The downtime in seconds after which a node counts as returning from an absence. Downtime is
+/// measured from the last timestamp mark, so this exceeds the interval between marks. A plain
+/// restart therefore never counts.
 const LONG_DOWNTIME_SECONDS: u64 = 20 * 60;
 /// The time for which a returning node only fetches statements. It must be well below the timeout
 /// of the check for a stale state directory, which needs a connection.

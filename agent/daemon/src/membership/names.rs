@@ -39,8 +39,8 @@ impl Names {
         Self(names)
     }
 
-    /// Checks that `node` may use `name`. A node that shares its name must still be able to renew
-    /// its certificate.
+    /// Checks that no other node holds `name`. Succeeds if `node` is among the holders, so that a
+    /// node with a duplicate name can still renew its certificate.
     pub(super) fn check(&self, name: &Label, node: NodeId) -> Result<(), String> {
         let holders = self.0.get(name).filter(|holders| !holders.contains(&node));
         let Some(holder) = holders.and_then(BTreeSet::first) else { return Ok(()) };

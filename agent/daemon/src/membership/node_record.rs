@@ -10,8 +10,9 @@ use weft_gossip::{
 };
 use weft_model::Node;
 
-/// Sends each `observed` node record to `complete`, with the current name and role, and publishes
-/// each certificate that succeeds `published`. Runs until `stop` is cancelled.
+/// Adds the current name and role to each `observed` node record, and sends it to `complete`. Also
+/// publishes the node's certificate whenever it differs from the last `published` one. Runs until
+/// `stop` is cancelled.
 pub async fn follow(
     mut observed: watch::Receiver<Node>,
     mut identities: watch::Receiver<Identity>,
@@ -27,7 +28,8 @@ pub async fn follow(
             issuer: Some(can_issue(&identity, OffsetDateTime::now_utc())),
             ..observed.borrow_and_update().clone()
         };
-        // An equal record is sent too, because the control task may have fetched another meanwhile.
+        // Send even an unchanged record, because the control task may have fetched a different one
+        // from the underlay watcher in the meantime.
         complete.send_replace(node);
 
         if published != *identity.certificate() {

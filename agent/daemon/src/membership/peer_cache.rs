@@ -110,8 +110,10 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
         StateFile::new(directory.join(format!("{node}.json"))).unsynced().write(&records)?;
     }
 
-    // Only the first save, and one that drops a peer, can find files to delete.
-    if before.nodes().len() > 0 && before.nodes().all(|node| after.contains(node)) {
+    // There are files to delete only on the first save, or if a peer was dropped.
+    let is_first_save = before.nodes().len() == 0;
+    let has_dropped_peer = before.nodes().any(|node| !after.contains(node));
+    if !is_first_save && !has_dropped_peer {
         return Ok(());
     }
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));

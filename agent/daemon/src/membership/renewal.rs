@@ -38,14 +38,14 @@ pub(crate) enum RenewalError {
 /// Renews the certificate whenever it is due, until `stop` is cancelled.
 pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: CancellationToken) {
     let mut interval = clock::every(INTERVAL);
-    let mut warned = Instant::now();
+    let mut last_warning = Instant::now();
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
         let identity = carrier.identity();
-        let is_current = is_by_present_authority(&identity, identity.certificate());
+        let is_from_current_ca = is_by_present_authority(&identity, identity.certificate());
         let Validity { from, until } = identity.certificate().validity();
         let now = OffsetDateTime::now_utc().unix_timestamp();
         let is_due = is_renewal_due(from.unix_timestamp(), until.unix_timestamp(), now);
-        if is_current && !is_due {
+        if is_from_current_ca && !is_due {
             continue;
         }
 
@@ -70,10 +70,10 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             Err(error) if !is_due => {
                 tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }
-            Err(RenewalError::NoIssuer) if warned.elapsed() < RETRY => {}
+            Err(RenewalError::NoIssuer) if last_warning.elapsed() < RETRY => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to renew the node certificate; will retry");
-                warned = Instant::now();
+                last_warning = Instant::now();
                 if matches!(error, RenewalError::Failed(_)) {
                     interval.reset_after(RETRY);
                 }
@@ -91,7 +91,9 @@ pub(crate) async fn obtain(
 ) -> Result<Certificate, RenewalError> {
     let identity = carrier.identity();
     let now = OffsetDateTime::now_utc();
-    if let Some(issuer) = identity.issuer().filter(|_| can_issue(&identity, now)) {
+    if let Some(issuer) = identity.issuer()
+        && can_issue(&identity, now)
+    {
         let validity = Validity::starting(now, NODE_VALIDITY);
         return Ok(issuer.authority.issue(&identity.key().public_key(), name, validity));
     }
@@ -106,8 +108,10 @@ pub(crate) async fn obtain(
             Ok(certificate) if is_by_present_authority(&identity, &certificate) => {
                 return Ok(certificate);
             }
+            // Keep a certificate from a former CA, in case no issuer offers a better one.
             Ok(certificate) => fallback = Ok(certificate),
-            Err(failure) => fallback = fallback.map_err(|_| RenewalError::Failed(failure.text)),
+            Err(_) if fallback.is_ok() => {}
+            Err(failure) => fallback = Err(RenewalError::Failed(failure.text)),
         }
     }
     fallback

@@ -21,23 +21,24 @@ use weft_model::{CollectTree as _, Node, NodeId};
 pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
     let file = last_known_peers_file(&state_dir);
     let mut views = gossip.view();
-    let mut known = file.load_or_relearn().unwrap_or_default();
-    let mut before: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
+    let mut stored = file.load_or_relearn().unwrap_or_default();
+    let mut previous_peers: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
 
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let peers = view.members.values().filter(|member| member.id != me);
-        let present: BTreeMap<_, Vec<_>> = peers
+        let current_peers: BTreeMap<_, Vec<_>> = peers
             .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
             .collect_tree();
-        if before.is_empty() && !present.is_empty() {
+        if previous_peers.is_empty() && !current_peers.is_empty() {
             // A restored node has now reached a peer, so delete its marker if there is one.
             let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
         }
 
-        for (node, addresses) in &before {
+        // Keep contacting the peers that have dropped out of the view.
+        for (node, addresses) in &previous_peers {
             let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
-            if !present.contains_key(node) && !is_excluded {
+            if !current_peers.contains_key(node) && !is_excluded {
                 for address in addresses {
                     // Adding a seed fails only when the agent is shutting down.
                     let _ = gossip.add_seed(*address).await;
@@ -45,10 +46,10 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
             }
         }
 
-        known.extend(present.clone());
-        known.retain(|node, _| !view.removed.contains(node));
-        file.write_later(known.clone());
-        before = present;
+        stored.extend(current_peers.clone());
+        stored.retain(|node, _| !view.removed.contains(node));
+        file.write_later(stored.clone());
+        previous_peers = current_peers;
 
         if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
             return file.flush().await;
@@ -79,10 +80,10 @@ pub async fn follow(
     loop {
         let current = Arc::clone(&view.borrow_and_update());
         let running = live(&current, me);
-        addresses.send_if_modified(|current| {
-            let changed = *current != running;
+        addresses.send_if_modified(|published| {
+            let changed = *published != running;
             if changed {
-                current.clone_from(&running);
+                published.clone_from(&running);
             }
             changed
         });

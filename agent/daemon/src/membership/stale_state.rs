@@ -50,10 +50,16 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
         for (address, last) in &failures {
             // A peer may reject one of two connections from the same agent, so ignore peers that
             // are connected.
-            let connected = carrier.peers().iter().any(|peer| peer.address == *address);
-            let Some(other) = last.failure.copied_from().filter(|_| !connected) else { continue };
+            let is_connected = carrier.peers().iter().any(|peer| peer.address == *address);
+            if is_connected {
+                continue;
+            }
+
+            // The peer reports that the host at `other` uses this node's identity. Verify that
+            // directly.
+            let Some(other) = last.failure.copied_from() else { continue };
             match failures.get(&other) {
-                Some(met) if met.failure.reason == FailureReason::OwnIdentity => {
+                Some(attempt) if attempt.failure.reason == FailureReason::OwnIdentity => {
                     return StaleState::Copied(other);
                 }
                 // Sending any datagram starts a TLS handshake, which reveals the other host's
@@ -72,7 +78,7 @@ pub(crate) async fn keep_marks_reporting(
     findings: Reporter,
     stop: CancellationToken,
 ) {
-    let mut kept = gossip.counters().generation;
+    let mut stored_generation = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
     let mut ticks = interval(PERSIST_INTERVAL);
 
@@ -86,10 +92,10 @@ pub(crate) async fn keep_marks_reporting(
             && gossip.view().borrow().running().any(is_peer);
 
         let identity = identity.clone();
-        let written = if generation > kept {
+        let written = if generation > stored_generation {
             let written = off_worker(move || identity.keep_generation(generation)).await;
             if written.is_ok() {
-                kept = generation;
+                stored_generation = generation;
             }
             written
         } else if is_mark_due {

@@ -18,7 +18,7 @@ use weft_gossip::{
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
 use weft_host::config::AgentConfig;
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use super::{local_rules::LocalRules, names::Names};
 pub use crate::compat::transport::{bind, quic_config};
@@ -66,6 +66,7 @@ pub(crate) async fn follow_public_addresses(
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let public = view.members.values().filter_map(|member| {
+            // The first address is the underlay address, and the rest are public.
             let public: Vec<_> = member.node.as_ref()?.agent_addresses().skip(1).collect();
             (!public.is_empty()).then_some((member.id, public))
         });
@@ -84,21 +85,15 @@ pub(crate) fn configured(
     view: &ViewCell,
 ) -> QuicConfig {
     let CarrierOptions { advertise, revoked, dismissed, relay } = options;
-    let for_names = Arc::clone(view);
-    let for_seeds = Arc::clone(view);
     let own_name = BTreeMap::from([(identity.node(), identity.name().clone())]);
+    let view_for_names = Arc::clone(view);
+    let view_for_seeds = Arc::clone(view);
 
     let admission = Admission {
         admit: Arc::new(move |name, node| {
-            let view = for_names.get().map(|view| Arc::clone(&view.borrow()));
-            // Until gossip has started, only this node's name is known to be taken.
-            let held = if view.is_none() { own_name.clone() } else { BTreeMap::new() };
-            Names::new(&view.unwrap_or_default(), &Statements::default(), held).check(name, node)
+            taken_names(&view_for_names, &own_name).check(name, node)
         }),
-        seeds: Arc::new(move || {
-            let view = for_seeds.get().map(|view| Arc::clone(&view.borrow()));
-            view.map_or_else(|| vec![advertise], |view| live_addresses(&view))
-        }),
+        seeds: Arc::new(move || seeds_for_joining(&view_for_seeds, advertise)),
         validity: NODE_VALIDITY,
     };
 
@@ -114,6 +109,29 @@ pub(crate) fn configured(
         read: Some(peer_reads::reader(config.socket.clone())),
         timing: quic::Timing::default(),
     }
+}
+
+/// Returns the names that a joining node cannot use. Until gossip has started, only this node's own
+/// name is known.
+fn taken_names(cell: &ViewCell, own_name: &BTreeMap<NodeId, Label>) -> Names {
+    let no_statements = Statements::default();
+    match latest_view(cell) {
+        Some(view) => Names::new(&view, &no_statements, BTreeMap::new()),
+        None => Names::new(&ClusterView::default(), &no_statements, own_name.clone()),
+    }
+}
+
+/// Returns the agents that a joining node should contact. Until gossip has started, that is only
+/// this agent.
+fn seeds_for_joining(cell: &ViewCell, own_address: SocketAddr) -> Vec<SocketAddr> {
+    match latest_view(cell) {
+        Some(view) => live_addresses(&view),
+        None => vec![own_address],
+    }
+}
+
+fn latest_view(cell: &ViewCell) -> Option<Arc<ClusterView>> {
+    cell.get().map(|views| Arc::clone(&views.borrow()))
 }
 
 /// Makes `quic` check names against every member, including those that are not in the view.

@@ -31,15 +31,15 @@ impl Totals {
         self.counts.retain(|_, count| readings - count.seen < RETENTION_SCRAPES);
     }
 
-    /// Returns the monotonic total of the counter `name`, whose raw value is `now`.
-    pub(super) fn total(&mut self, name: String, now: u64) -> u64 {
+    /// Returns the monotonic total of the counter `name`, given its current `raw` value.
+    pub(super) fn total(&mut self, name: String, raw: u64) -> u64 {
         let count = self.counts.entry(name).or_default();
-        if now < count.last {
+        if raw < count.last {
             count.before += count.last;
         }
-        count.last = now;
+        count.last = raw;
         count.seen = self.readings;
-        count.before + now
+        count.before + raw
     }
 }
 

@@ -1,5 +1,5 @@
-//! The texts for the causes of problems with services, which findings, the status and diagnostics
-//! share. [`Cause`] has those for lost packets.
+//! Messages that explain problems with services, shared by findings, the status and diagnostics.
+//! [`Cause`] has the messages that explain lost packets.
 
 use std::fmt;
 
@@ -25,7 +25,7 @@ impl PortHolder<'_> {
         Self::Service(service_name(cluster, service))
     }
 
-    /// States that this holder gets the connections to `port`.
+    /// Returns a sentence that says that this holder uses `port`.
     pub(super) fn has(&self, port: impl fmt::Display) -> String {
         match self {
             Self::Service(service) => format!("{port} is in use by {service}"),
@@ -34,7 +34,8 @@ impl PortHolder<'_> {
         }
     }
 
-    /// Returns the two ways out of the conflict. `change` moves the publication that has lost.
+    /// Returns advice with two ways to resolve the conflict. `change` is the instruction for moving
+    /// the losing publication to another port.
     pub(super) fn remedy(&self, change: &str) -> String {
         match self {
             Self::Service(_) => format!("{change}, or unpublish the port of the other service"),

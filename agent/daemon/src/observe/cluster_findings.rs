@@ -75,6 +75,7 @@ impl Diagnosis {
         ClusterFindings::merge(findings, unknown)
     }
 
+    /// Fetches the findings of `peer`, or returns the reason why they are unavailable.
     async fn findings_of(
         &self,
         snapshot: &Snapshot,
@@ -101,6 +102,8 @@ impl Diagnosis {
         Err(reason.to_owned())
     }
 
+    /// Requests a peer's findings. Falls back to its status if its release lacks the findings
+    /// route.
     async fn read_findings(
         &self,
         snapshot: &Snapshot,

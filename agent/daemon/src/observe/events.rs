@@ -72,7 +72,7 @@ pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<O
 /// Passes the changes to nodes, containers, backends and findings to `append`.
 async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
     let mut interval = clock::every(INTERVAL);
-    let mut cluster: Option<Arc<Cluster>> = None;
+    let mut last_cluster: Option<Arc<Cluster>> = None;
     let mut findings = Facts::new();
     let mut last_check: Option<Instant> = None;
 
@@ -85,9 +85,10 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
         }
 
         let is_unchanged =
-            cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
+            last_cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
         let mut new_changes = Vec::new();
-        if !is_unchanged || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
+        let are_findings_stale = last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL);
+        if !is_unchanged || are_findings_stale {
             last_check = Some(Instant::now());
             let current = facts_of_findings(&report.findings(&report.encryption()));
             new_changes = changes(&findings, &current);
@@ -95,7 +96,7 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
         }
         if !is_unchanged {
             // The first snapshot after startup has no predecessor and produces no events.
-            let last = cluster.replace(Arc::clone(&snapshot.cluster));
+            let last = last_cluster.replace(Arc::clone(&snapshot.cluster));
             new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
         }
         append(new_changes);

@@ -31,7 +31,7 @@ use crate::{
 
 /// The interval at which the exits are compared with the cluster, while there are any.
 const TICK: Duration = Duration::from_secs(1);
-/// The factor by which the pause between two questions about an exit can grow.
+/// The largest factor by which the interval between engine queries about one exit can grow.
 const MAX_BACKOFF: u32 = 10;
 /// The maximum number of containers that the engines are asked about in one tick.
 const MAX_QUESTIONS: usize = 8;
@@ -56,7 +56,8 @@ pub(crate) struct PreviousRun {
 }
 
 impl PreviousRun {
-    /// `present` lists the networks that have a namespace, of which a reboot leaves none.
+    /// Captures the stored endpoints. `present` lists the networks that still have a namespace. If
+    /// there are none, the host is assumed to have rebooted.
     pub(crate) fn new(state: &LocalState, present: &BTreeSet<NetworkId>) -> Self {
         let state = LocalState { endpoints: state.endpoints.clone(), ..LocalState::default() };
         Self { state: Arc::new(state), has_rebooted: present.is_empty() }
@@ -116,7 +117,7 @@ impl Exits {
             || Refusal::missing(format!("endpoint {} not found on this host", id.short()));
         let local = state.endpoints.get(id).ok_or_else(missing)?;
         let is_stopped = state.endpoints.stopping.contains_key(&id);
-        if let Some(failure) = Failure::of_status(status).filter(|_| !is_stopped) {
+        if !is_stopped && let Some(failure) = Failure::of_status(status) {
             self.change(|ledger| ledger.add(&local.endpoint, None, Some(failure), now()));
         }
         Ok(())
@@ -142,6 +143,7 @@ impl Exits {
             let mut open = self.change(|ledger| ledger.open_exits(now()));
             due.retain(|id, _| open.iter().any(|exit| exit.endpoint.id == *id));
             open.retain(|exit| due.get(&exit.endpoint.id).is_none_or(|at| *at <= Instant::now()));
+            // Exits that were never queried sort first, followed by the most overdue.
             open.sort_by_key(|exit| due.get(&exit.endpoint.id).copied());
 
             for exit in open.iter().take(MAX_QUESTIONS) {
@@ -151,12 +153,14 @@ impl Exits {
         }
     }
 
-    /// Records an engine's account of `exit`. Returns the delay before the next question.
+    /// Asks the container's engine about `exit` and records the result. Returns the delay before
+    /// the next query.
     async fn ask(&self, exit: &Exit, docker: Option<&docker::Handle>) -> Duration {
         let endpoint = &exit.endpoint;
         let (account, pause) = match (exit.engine, docker, engine_of(&endpoint.labels)) {
             (Some(Engine::Docker), Some(docker), _) => match docker.account(endpoint).await {
-                // Docker closes its API before it stops its containers, so this exit is no crash.
+                // Docker closes its API before it stops its containers at shutdown, so this exit is
+                // not a crash.
                 Err(docker::NoAccount::Stopped) if exit.failure.is_none() => (Ok(None), TICK),
                 account => (account.map_err(|why| why.to_string()), TICK),
             },
@@ -184,10 +188,12 @@ impl Exits {
     fn change<T>(&self, edit: impl FnOnce(&mut Ledger) -> T) -> T {
         let mut ledger = self.ledger();
         let snapshot = Arc::clone(&self.0.snapshots.borrow());
-        let was_empty = ledger.exits().is_empty();
+        let had_exits = !ledger.exits().is_empty();
         ledger.follow(&snapshot, now());
         let result = edit(&mut ledger);
-        if !(was_empty && ledger.exits().is_empty()) {
+
+        let has_exits = !ledger.exits().is_empty();
+        if had_exits || has_exits {
             self.0.file.write_later(ledger.failed_exits());
             self.0.has_exits.notify_one();
         }

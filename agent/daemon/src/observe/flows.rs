@@ -68,7 +68,7 @@ pub(crate) struct FlowQuery {
 }
 
 impl FlowQuery {
-    /// Selects all that the hosts have kept of one network.
+    /// Selects the whole flow history of one network.
     pub(crate) fn all_of(network: String) -> Self {
         Self { network: Some(network), denied: false, since: Some(FLOW_HISTORY.as_secs()) }
     }
@@ -89,7 +89,8 @@ impl From<&FlowFilter> for FlowQuery {
 ///
 /// # Errors
 ///
-/// Fails if one of those networks has a policy that the file would repeat with another meaning.
+/// Fails if one of those networks has a policy that this release cannot fully read, because the
+/// suggested file would change its meaning.
 pub(super) fn suggestion(
     cluster: &Cluster,
     requested: &[&Network],
@@ -112,6 +113,7 @@ pub(super) fn suggestion(
     Ok(used_names::added_to(suggestion, cluster, report, hints))
 }
 
+/// Adds the verdicts of the current policies to `report`, and sorts it.
 pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {
     off_worker(move || {
         judge(&snapshot.cluster, &mut report);

@@ -75,6 +75,7 @@ impl Sample {
         Self { resource, network, usage, is_near_limit: is_high(usage) }
     }
 
+    /// Returns a warning with a remedy if the resource is near its limit.
     pub(crate) fn finding(&self) -> Option<Found> {
         if !self.is_near_limit {
             return None;
@@ -130,6 +131,7 @@ impl Sample {
     }
 }
 
+/// Reports that connections from `ip` were dropped because of the per-source connection limit.
 fn connection_limit_reached(
     cluster: &Cluster,
     network: NetworkId,
@@ -139,7 +141,7 @@ fn connection_limit_reached(
     let owner = cluster
         .endpoints(network)
         .find(|placed| placed.endpoint.ips().any(|address| address == ip));
-    // A container that forwards traffic also sends from other addresses.
+    // Name the address if no container owns it, as when a container forwards traffic.
     let subject = owner.map_or_else(
         || format!("address {ip}"),
         |placed| format!("container {}", placed.endpoint.name),
@@ -309,9 +311,12 @@ impl NeighbourHistory {
             self.overflowed = Some(now);
         }
 
-        self.is_crowded = is_high(Usage { used: table.entries, limit: table.limit })
-            && (self.is_crowded || table.forced_collections != last.forced_collections);
-        self.is_crowded || self.overflowed.is_some_and(|at| now - at < OVERFLOW_WINDOW)
+        let is_nearly_full = is_high(Usage { used: table.entries, limit: table.limit });
+        let has_evicted = table.forced_collections != last.forced_collections;
+        self.is_crowded = is_nearly_full && (self.is_crowded || has_evicted);
+
+        let has_overflowed_recently = self.overflowed.is_some_and(|at| now - at < OVERFLOW_WINDOW);
+        self.is_crowded || has_overflowed_recently
     }
 }
 

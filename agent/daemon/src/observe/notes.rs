@@ -38,8 +38,8 @@ impl Report {
 }
 
 impl Diagnosis {
-    /// Returns the notes about the cluster, followed by those of each host that responds. The
-    /// findings name the hosts that do not.
+    /// Returns the notes about the cluster, followed by those of each host. Skips a host that does
+    /// not respond, because the findings already report it.
     pub(crate) async fn cluster_notes(&self) -> Vec<Note> {
         let snapshot = self.report.snapshot();
         let cluster = &snapshot.cluster;

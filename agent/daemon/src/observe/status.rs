@@ -74,6 +74,7 @@ impl Report {
         &self.plane
     }
 
+    /// Returns the members sorted by name, each with this host's measurements of the path to it.
     pub fn nodes(&self) -> Vec<NodeStatus> {
         let snapshot = self.snapshot();
         let connected = self.carrier.peers().into_iter();
@@ -88,22 +89,18 @@ impl Report {
             }
         }
 
-        let mut nodes: Vec<NodeStatus> = snapshot
-            .cluster
-            .members()
-            .filter_map(|member| {
-                let peer = connected.get(&member.id);
-                Some(NodeStatus {
-                    endpoints: counts.get(&member.id).copied().unwrap_or(0),
-                    rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
-                    relayed: peer.is_some_and(|peer| peer.relayed),
-                    vxlan: paths
-                        .get(&member.id)
-                        .map(|path| path_status(path, faults.get(&member.id))),
-                    ..node_status(member, snapshot.me)?
-                })
-            })
-            .collect();
+        let mut nodes = Vec::new();
+        for member in snapshot.cluster.members() {
+            let Some(from_record) = node_status(member, snapshot.me) else { continue };
+            let peer = connected.get(&member.id);
+            nodes.push(NodeStatus {
+                endpoints: counts.get(&member.id).copied().unwrap_or(0),
+                rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
+                relayed: peer.is_some_and(|peer| peer.relayed),
+                vxlan: paths.get(&member.id).map(|path| path_status(path, faults.get(&member.id))),
+                ..from_record
+            });
+        }
         nodes.sort_by(|a, b| a.name.cmp(&b.name));
         nodes
     }
@@ -149,7 +146,8 @@ impl Report {
         let known = snapshot.state.endpoints.by_id.values().filter(|local| wanted(local));
         let known = known.filter_map(|local| {
             let id = local.endpoint.network;
-            // A network that was just removed from the cluster is still in the local state.
+            // Fall back to the local state, which still has a network that was just removed from
+            // the cluster.
             let network = snapshot.cluster.network(id).map(AsRef::as_ref);
             let network = network.or_else(|| snapshot.state.networks.by_id.get(&id))?;
             let attached = local.state == EndpointState::Attached;
@@ -275,22 +273,28 @@ impl Report {
     fn tables(&self) -> Vec<TableStatus> {
         let plane = self.plane.status().borrow().clone();
         let cluster = &self.snapshot().cluster;
-        let host = plane.host.iter().map(|(table, status)| (None, table, status));
-        let networks = plane.networks.iter().flat_map(|(id, network)| {
-            let is_probed = *id == PROBE_NETWORK;
-            let name = cluster.network(*id).map(|network| network.name.clone());
-            let name = name.or_else(|| {
-                is_probed.then(|| "probes".parse().expect("`probes` is a valid label"))
-            });
-            // The internal probe network is not a user's network, so list only its failed tables.
-            let tables = network
-                .tables
-                .iter()
-                .filter(move |(_, status)| !is_probed || status.error.is_some());
-            tables.map(move |(table, status)| (name.clone(), table, status))
-        });
 
-        let tables = host.chain(networks).map(|(network, table, status)| TableStatus {
+        let mut rows =
+            Vec::from_iter(plane.host.iter().map(|(table, status)| (None, table, status)));
+        for (id, network) in &plane.networks {
+            let is_probe_network = *id == PROBE_NETWORK;
+            let name = match cluster.network(*id) {
+                Some(definition) => Some(definition.name.clone()),
+                None if is_probe_network => {
+                    Some("probes".parse().expect("`probes` is a valid label"))
+                }
+                None => None,
+            };
+            for (table, status) in &network.tables {
+                // The internal probe network is not a user's network, so list only its failed
+                // tables.
+                if !is_probe_network || status.error.is_some() {
+                    rows.push((name.clone(), table, status));
+                }
+            }
+        }
+
+        let tables = rows.into_iter().map(|(network, table, status)| TableStatus {
             table: table.as_str().into(),
             network,
             operations: status.applied,
@@ -307,14 +311,14 @@ impl Report {
         let snapshot = self.snapshot();
         let observed = self.plane.observed();
         let peers: Vec<_> = observed.checksummed.iter().map(ToString::to_string).collect();
-        let tunnel = observed.tunnel_shortcut_off.or_else(|| {
+        let shortcut_off = observed.tunnel_shortcut_off.or_else(|| {
             let reason = "drops VXLAN packets without a UDP checksum";
             (!peers.is_empty()).then(|| format!("the path to {} {reason}", peers.join(", ")))
         });
 
         let networks = plane.networks.iter().filter_map(|(id, network)| {
             let uses_vxlan = network.carriage == Some(weft_vxlan::Carriage::Vxlan);
-            let reason = match (&network.flow_cache_off, &tunnel) {
+            let reason = match (&network.flow_cache_off, &shortcut_off) {
                 (Some(reason), _) => reason.clone(),
                 (None, Some(reason)) if uses_vxlan => {
                     format!("only the tunnel shortcut, because {reason}")
@@ -393,7 +397,8 @@ fn endpoint_status(
         let length = network.pool_of(ip).map_or(32, |pool| pool.subnet.prefix_len());
         IpNet::new(ip, length).expect("the prefix length comes from the address's subnet")
     };
-    let local = snapshot.state.endpoints.by_id.get(&endpoint.id);
+    let local =
+        if node == snapshot.me { snapshot.state.endpoints.by_id.get(&endpoint.id) } else { None };
 
     EndpointStatus {
         id: endpoint.id,
@@ -407,11 +412,9 @@ fn endpoint_status(
         addresses: endpoint.ips().map(prefix).collect(),
         ifname: local
             // Docker does not report the interface's name inside the container.
-            .filter(|local| node == snapshot.me && !matches!(local.sandbox, Sandbox::Engine(_)))
+            .filter(|local| !matches!(local.sandbox, Sandbox::Engine(_)))
             .and_then(|local| local.ifname.clone()),
-        ports: local
-            .filter(|_| node == snapshot.me)
-            .map_or_else(Vec::new, |local| local.ports.clone()),
+        ports: local.map_or_else(Vec::new, |local| local.ports.clone()),
         reachable: alive,
         draining: snapshot
             .cluster

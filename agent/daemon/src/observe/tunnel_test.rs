@@ -49,7 +49,8 @@ impl Diagnosis {
         status.into()
     }
 
-    /// Tests the paths between all of `tested`, and from one of them to the other `members`.
+    /// Tests the tunnel between every pair of `tested` hosts, and from one host to all other
+    /// `members`.
     pub(crate) async fn test_tunnels(
         &self,
         tested: &BTreeSet<NodeId>,
@@ -68,8 +69,11 @@ impl Diagnosis {
             Some(_) | None => snapshot.me,
         };
 
+        let mut probing_hosts = participants.clone();
+        probing_hosts.insert(witness);
+
         let mut tests = JoinSet::new();
-        for host in (&participants | &BTreeSet::from([witness])).into_iter().filter(has_tunnel) {
+        for host in probing_hosts.into_iter().filter(has_tunnel) {
             let this = self.clone();
             let mut peers = participants.clone();
             if host == witness {
@@ -100,6 +104,8 @@ impl Diagnosis {
         pending
     }
 
+    /// Polls `host` until it encrypts `network` or no longer carries it. Fails with the reason
+    /// otherwise.
     async fn await_switch_of(&self, host: NodeId, network: &Network) -> Result<(), String> {
         let deadline = Instant::now() + SWITCH_TIMEOUT;
         while hosts(&self.report.snapshot().cluster, network).contains(&host) {
@@ -111,6 +117,7 @@ impl Diagnosis {
         Ok(())
     }
 
+    /// Polls `host` until all `peers` have replied to its probes, or the wait times out.
     async fn await_replies(&self, host: NodeId, peers: BTreeSet<NodeId>) -> Result<Paths, String> {
         let first = self.read_tunnel(host).await?;
         let deadline = Instant::now() + first.reply_timeout();
@@ -122,6 +129,8 @@ impl Diagnosis {
         Ok(replies.finish())
     }
 
+    /// Makes `host` probe its peers, and returns its tunnel's state. Retries for up to
+    /// `READ_TIMEOUT`.
     async fn read_tunnel(&self, host: NodeId) -> Result<TunnelReading, String> {
         #[derive(Deserialize)]
         struct FormerStatus {

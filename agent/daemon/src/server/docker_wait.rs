@@ -22,9 +22,9 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for which a strict wait lets the records of the peers arrive.
+/// How long a strict wait allows for the first records from a peer.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-/// The further time for the records of every member, of which some may be down.
+/// How much longer to wait for the records of all members. It is short because some may be down.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 routes! { Api;
@@ -88,9 +88,9 @@ async fn wait_for_records(api: &Api) -> Result<(), String> {
     let mut snapshots = api.control.follow(Input::Everything);
     let has_synced = |snapshot: &Arc<Snapshot>| {
         let Snapshot { cluster, me, warming_up, .. } = &**snapshot;
-        !warming_up
-            && (cluster.has_all_members()
-                || cluster.members().any(|member| member.id != *me && member.node.is_some()))
+        let has_peer_record =
+            cluster.members().any(|member| member.id != *me && member.node.is_some());
+        !warming_up && (has_peer_record || cluster.has_all_members())
     };
     if time::timeout(SYNC_TIMEOUT, snapshots.wait_for(has_synced)).await.is_err() {
         return Err(format!(
@@ -103,8 +103,11 @@ async fn wait_for_records(api: &Api) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns the status of a network. If it is synced, first waits for Docker on all hosts with a
-/// running agent. A host that fails reports a finding, and one of release 0.3.0 refuses the request.
+/// Returns the status of a network. If it is synced to Docker, first waits until Docker has it on
+/// every host with a running agent.
+///
+/// Failed waits are ignored. A host that cannot add the network reports its own finding, and
+/// release 0.3.0 does not support the request.
 pub(super) async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkStatus, Refusal> {
     let status = api.report.network(&id.to_string()).await?;
     let snapshot = api.report.snapshot();

@@ -35,8 +35,9 @@ impl NodeParam {
     /// Returns the named node, unless it is this one.
     fn peer(&self, api: &Api) -> Result<Option<NodeId>, Refusal> {
         let snapshot = api.report.snapshot();
-        let node = self.node.as_ref().map(|text| lookup::node(&snapshot.cluster, text));
-        Ok(node.transpose()?.map(|member| member.id).filter(|id| *id != snapshot.me))
+        let Some(text) = &self.node else { return Ok(None) };
+        let id = lookup::node(&snapshot.cluster, text)?.id;
+        Ok((id != snapshot.me).then_some(id))
     }
 }
 

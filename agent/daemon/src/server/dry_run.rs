@@ -68,7 +68,8 @@ fn closed_ports(before: &Cluster, after: &Cluster) -> Vec<ClosedPort> {
     closed.collect()
 }
 
-/// Returns the containers of `network` that their hosts reach directly `before`, but not `after`.
+/// Returns the containers of `network` that their hosts can reach directly `before` a change, but
+/// not `after` it. Returns `None` if there is nothing to warn about.
 fn closed_to_hosts(before: &Cluster, after: &Cluster, network: &Network) -> Option<ClosedToHosts> {
     if !host_access::is_marked(network) || network.internal {
         return None;
@@ -94,6 +95,7 @@ fn closed_to_hosts(before: &Cluster, after: &Cluster, network: &Network) -> Opti
         }
     }
 
+    // Also warn if a new deny selects no container yet, because it will affect future ones.
     let awaits_containers = denies.iter().any(|deny| deny.destinations == Some(0));
     (awaits_containers || !closed.containers.is_empty()).then_some(closed)
 }

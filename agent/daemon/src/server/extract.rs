@@ -56,7 +56,10 @@ fn parse_body<T: DeserializeOwned + JsonSchema>(text: &str) -> Result<T, Problem
             _ => Problem { error: format!("invalid field {field}: {why}"), field: Some(field) },
         }
     })?;
-    unknown_fields::find::<T>(&value).map_or(Ok(body), |field| Err(unknown("field", field)))
+    match unknown_fields::find::<T>(&value) {
+        Some(field) => Err(unknown("field", field)),
+        None => Ok(body),
+    }
 }
 
 #[derive(serde::Deserialize, JsonSchema)]

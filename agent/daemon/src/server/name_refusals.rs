@@ -1,4 +1,5 @@
-//! Keeps the names that containers use resolving when a policy starts the refusal of other names.
+//! Adds lookup policies for the names that containers already use, before a new policy makes DNS
+//! refuse all unlisted names.
 
 use std::sync::Arc;
 
@@ -14,13 +15,18 @@ use weft_storage::off_worker;
 use super::Api;
 use crate::observe::flows::{FlowQuery, name_refusals};
 
-/// Adds the lookup policies that must precede `policy`.
+/// If adding `policy` would make DNS refuse names that are in use, adds lookup policies for them.
 pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Result<(), Refusal> {
     let before = Arc::clone(&api.report.snapshot().cluster);
-    // The request itself reports an unknown network or an invalid policy.
+    // Ignore an unknown network or an invalid policy here. Adding the policy then reports the
+    // error.
     let Ok(network) = lookup::network(&before, network) else { return Ok(()) };
     let rule = policy.rule();
-    if !rule.may_start_refusal() || !(rule.has_domains() || has_domains(&before)) {
+    if !rule.may_start_refusal() {
+        return Ok(());
+    }
+    // DNS refuses names only where there is a domain policy.
+    if !rule.has_domains() && !has_domains(&before) {
         return Ok(());
     }
 
@@ -30,10 +36,13 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
     let Ok(cluster) = api.control.dry_run(changes.clone()).await? else { return Ok(()) };
     let refusals = after(api, &changes, &cluster).await?;
 
-    let kept = Vec::from_iter(refusals.iter().flat_map(NameRefusal::changes));
-    if !kept.is_empty() {
+    let lookup_changes = Vec::from_iter(refusals.iter().flat_map(NameRefusal::changes));
+    if !lookup_changes.is_empty() {
         // Try all policies together first, so that none is added if they exceed a limit.
-        api.control.dry_run([kept, changes].concat()).await?.map_err(|(_, refusal)| refusal)?;
+        api.control
+            .dry_run([lookup_changes, changes].concat())
+            .await?
+            .map_err(|(_, refusal)| refusal)?;
     }
 
     for NameRefusal { network, policies, .. } in refusals {
@@ -44,7 +53,8 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
     Ok(())
 }
 
-/// Returns the refusals that `changes` would start. `cluster` is their result.
+/// Returns the services to which DNS would start refusing unlisted names after `changes`. `cluster`
+/// is the state that results from those changes.
 pub(super) async fn after(
     api: &Api,
     changes: &[Change],
@@ -73,7 +83,7 @@ pub(super) async fn after(
     .await)
 }
 
-/// Returns whether `change` can start the refusal on the `changed` network.
+/// Returns whether `change` can make DNS start refusing unlisted names on the `changed` network.
 fn may_refuse(change: &Change, before: &Cluster, changed: &Network) -> bool {
     match change {
         Change::AddPolicy { network, policy, .. } => {

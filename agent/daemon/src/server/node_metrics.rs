@@ -36,14 +36,17 @@ async fn scrape(
     let _turn = scrapes.acquire().await;
     let snapshot = diagnosis.report.snapshot();
     let id = lookup::node(&snapshot.cluster, &node)?.id;
-    let running = snapshot.cluster.node(id).filter(|_| snapshot.cluster.agent(id).is_running());
-    let read = match running {
-        _ if id == snapshot.me => reader(diagnosis.config.socket.clone())(METRICS.into()).await,
-        Some(peer) => {
-            diagnosis.carrier.read(id, peer.address, METRICS).await.map_err(|why| why.to_string())
-        }
-        None => Err("its agent is stopped or unreachable".to_owned()),
+
+    let read = if id == snapshot.me {
+        reader(diagnosis.config.socket.clone())(METRICS.into()).await
+    } else if let Some(peer) = snapshot.cluster.node(id)
+        && snapshot.cluster.agent(id).is_running()
+    {
+        diagnosis.carrier.read(id, peer.address, METRICS).await.map_err(|why| why.to_string())
+    } else {
+        Err("its agent is stopped or unreachable".to_owned())
     };
+
     let text = read.map_err(|why| {
         let name = snapshot.cluster.node_name(id);
         let message = format!("cannot read the metrics of node {name}: {why}");

@@ -60,6 +60,7 @@ impl Description {
         Self { schemas: settings.into_generator(), paths: BTreeMap::new(), answers }
     }
 
+    /// Adds the operation of one route. Panics if the reference page has no row for it.
     pub(crate) fn add<Arguments, H: Handler<Arguments>>(
         &mut self,
         path: &str,
@@ -68,11 +69,11 @@ impl Description {
         _: H,
     ) {
         let path = path.replace("{*", "{");
-        let named: Vec<&str> =
+        let path_parameters: Vec<&str> =
             path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0)).collect();
         let mut row = format!("{} {path}", method.to_uppercase());
-        for name in &named {
-            row = row.replace(&format!("{{{name}}}"), &name.to_uppercase());
+        for parameter in &path_parameters {
+            row = row.replace(&format!("{{{parameter}}}"), &parameter.to_uppercase());
         }
         let answer = self
             .answers
@@ -82,7 +83,7 @@ impl Description {
         let in_path = |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
         let mut operation = json!({
             "operationId": name,
-            "parameters": named.into_iter().map(in_path).collect::<Vec<_>>(),
+            "parameters": path_parameters.into_iter().map(in_path).collect::<Vec<_>>(),
             "responses": {
                 H::Answer::STATUS: {
                     "description": answer,

@@ -16,7 +16,8 @@ routes! { Api;
     "/v1/docker/project": get project_on_host;
 }
 
-/// The trees with the processes, containers and keys of the host, in which no project keeps data.
+/// The directory trees that hold the host's processes, containers and keys. No project keeps data
+/// there.
 const PRIVATE_TREES: [&str; 9] = [
     "/dev",
     "/proc",
@@ -48,7 +49,8 @@ async fn project_on_host(
         Some(docker) => docker.project(&name, paths).await?,
         None => ProjectOnHost::default(),
     };
-    // A name with a slash would test a path outside the directory of the records.
+    // Hide the result for a name with a slash, which would reveal whether a path outside the
+    // deployment records exists.
     part.deployed &= !name.contains('/');
 
     // Add the ports that weft publishes, because Docker lists none where weft is the gateway.
@@ -71,8 +73,9 @@ async fn project_on_host(
 
 /// Returns whether a caller, which can be any member, may learn whether `path` has content.
 ///
-/// A service's new host does not have the project yet, so it cannot check that the project mounts the
-/// path. It excludes its private trees instead, and the names that start with a dot, including `..`.
+/// The host cannot verify that the project mounts the path, because a service's new host does not
+/// have the project yet. Instead it refuses its private trees, and any path component that starts
+/// with a dot, including `..`.
 fn may_reveal(path: &str) -> bool {
     !path.contains("/.") && !PRIVATE_TREES.iter().any(|tree| Path::new(path).starts_with(tree))
 }

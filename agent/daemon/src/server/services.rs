@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -7,7 +9,7 @@ use weft_control::{
     request::{ServiceName, ServiceOrder},
     services::options::{Extended, Options},
 };
-use weft_model::{CollectTree as _, Label, Protocol, Publication, QualifiedName};
+use weft_model::{Label, Protocol, Publication, QualifiedName};
 
 use super::{Answer, Api, Body, Created, Json, NetworkParam, Params, Refused, routes::routes};
 
@@ -26,25 +28,35 @@ fn label(service: &str) -> Result<Label, Refusal> {
     QualifiedName::parse_record_name(service).map_err(|error| Refusal::field("service", error))
 }
 
+/// Extends a service's status with its project-qualified name, the projects of its backends, and
+/// the options that are stored as extensions of its definition.
 fn details(api: &Api, status: ServiceStatus) -> ServiceDetails {
     let snapshot = api.report.snapshot();
     let cluster = &snapshot.cluster;
-    let scope = QualifiedName::of_record(&status.name);
+    let qualified_name = QualifiedName::of_record(&status.name).map(|name| name.to_string());
+
     let service = cluster.service(status.network_id, &status.name);
     let extensions = service.map(|service| service.extensions()).unwrap_or_default();
-    let projects = status.backends.iter().filter_map(|backend| {
-        let endpoints = cluster.member(backend.node_id)?.endpoints.get(&status.network_id)?;
-        Some(QualifiedName::within(&status.name, endpoints.get(&backend.id)?)?.project())
-    });
+
+    // A backend's status does not name its project, so look up its endpoint record.
+    let mut projects = BTreeSet::new();
+    for backend in &status.backends {
+        let Some(host) = cluster.member(backend.node_id) else { continue };
+        let Some(endpoints) = host.endpoints.get(&status.network_id) else { continue };
+        let Some(endpoint) = endpoints.get(&backend.id) else { continue };
+        if let Some(name_in_project) = QualifiedName::within(&status.name, endpoint) {
+            projects.insert(name_in_project.project());
+        }
+    }
 
     ServiceDetails {
-        qualified_name: scope.map(|name| name.to_string()),
-        projects: projects.collect_tree(),
+        qualified_name,
+        projects,
         status: Extended { base: status, more: Options::of_extensions(&extensions) },
     }
 }
 
-/// Makes a change, and returns the service.
+/// Applies `order`, and returns the details of the resulting service.
 async fn change(api: &Api, order: ServiceOrder) -> Result<ServiceDetails, Refusal> {
     let key = api.control.service(order).await?;
     Ok(details(api, api.report.service_of(&key)?))

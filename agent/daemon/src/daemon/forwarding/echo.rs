@@ -19,6 +19,7 @@ pub(super) struct Pings {
 }
 
 impl Pings {
+    /// Starts to ping `node`, unless it is already being pinged or too many pings are in progress.
     pub(super) fn start(&mut self, node: NodeId, address: SocketAddr) {
         if self.pending.len() < MAX_PENDING && self.pending.insert(node) {
             self.results.push(Box::pin(async move { (node, ping(address).await) }));

@@ -1,5 +1,5 @@
-//! Combines the rules of all of a container's networks into the treatment of its queries for external
-//! names. Performs no I/O.
+//! Decides how to handle a container's queries for external names, by combining the rules of all
+//! its networks. Performs no I/O.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -46,16 +46,19 @@ pub(super) struct Attachment {
     pub(super) refusing: Option<Label>,
 }
 
-/// The source and the servers of a container's queries for external names.
+/// The namespace from which a container's external queries are forwarded, and the servers they go
+/// to.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) enum Upstream {
     /// No deny or audit policy for egress selects the container, so its listener decides.
     #[default]
     Unrestricted,
-    /// From the host's namespace to these servers, or else to the host's. The container's policies
-    /// cannot drop such a query, and the container cannot forge its answer.
+    /// Forward from the host's namespace to these servers, or to the host's servers if the list is
+    /// empty. The container's policies cannot drop such a query, and the container cannot forge its
+    /// answer.
     Host(Vec<SocketAddr>),
-    /// From the sandbox, because the host cannot or must not query this server. The answers admit nothing.
+    /// Forward from the sandbox, because the host cannot or must not query this server. The
+    /// addresses in the answers are not admitted.
     Sandbox(SocketAddr),
 }
 
@@ -76,7 +79,7 @@ impl Client {
 
     /// Combines the rules for all endpoints of the container that has `local`.
     pub(super) fn of(snapshot: &Snapshot, local: &LocalEndpoint) -> Self {
-        // The host's own connections use no uplink.
+        // Egress policies do not apply to the host, because its connections use no uplink.
         if local.sandbox == Sandbox::Host {
             return Self::default();
         }
@@ -91,29 +94,27 @@ impl Client {
 
         let mut has_domains = false;
         let mut is_restricted = false;
-        let mut is_open = false;
+        let mut has_open_network = false;
         for &(endpoint, network) in endpoints.iter().filter(|(_, network)| !network.internal) {
             let Some(address) = endpoint.ips().next() else { continue };
             let rules = NameRules::of(&snapshot.cluster, network, Some(endpoint));
             has_domains |= rules.has_domains;
             is_restricted |= rules.is_restricted;
-            is_open |= rules.closed_by.is_none();
+            has_open_network |= rules.closed_by.is_none();
 
             let source = Source { endpoint: endpoint.id, network: network.id, address };
             client.attachments.push(Attachment::new(source, &rules));
             client.resolving.extend(rules.resolving.iter().map(|(_, rule)| (*rule).clone()));
         }
-        client.is_closed = has_domains && !is_open;
+        client.is_closed = has_domains && !has_open_network;
 
         if has_domains || is_restricted {
             let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
-            let servers = configured_servers(
-                &endpoints,
-                if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL },
-            );
-            let inside =
+            let dns_label = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
+            let servers = configured_servers(&endpoints, dns_label);
+            let sandbox_only_server =
                 servers.iter().copied().find(|server| needs_sandbox(snapshot, &endpoints, *server));
-            client.upstream = match inside {
+            client.upstream = match sandbox_only_server {
                 Some(server) => Upstream::Sandbox(server),
                 None if is_restricted => Upstream::Host(servers),
                 // An allow policy alone must not change the servers, which could break a lookup.
@@ -130,6 +131,8 @@ impl Client {
         policies.any(|(_, policy)| policy.covers_name(name))
     }
 
+    /// Returns whether the container is limited to the names in its policies, and none matches
+    /// `name`.
     pub(super) fn refuses(&self, name: &str) -> bool {
         self.is_closed
             && !self.covers(name)
@@ -153,7 +156,7 @@ impl Client {
 
     /// Returns whether a query for `name` should wait for the container's description.
     pub(super) fn is_undecided(&self, name: &str) -> bool {
-        self.lacks_servers || self.is_pending && self.refuses(name)
+        self.lacks_servers || (self.is_pending && self.refuses(name))
     }
 }
 
@@ -164,7 +167,7 @@ impl Attachment {
             source,
             admitting: admitting.collect(),
             is_enforced: rules.is_enforced,
-            refusing: rules.closed_by.filter(|_| rules.has_domains).cloned(),
+            refusing: if rules.has_domains { rules.closed_by.cloned() } else { None },
         }
     }
 
@@ -216,7 +219,8 @@ fn needs_sandbox(
     let ip = server.ip().to_canonical();
     let is_in_container = ip.is_loopback() || ip.is_unspecified();
     let is_on_its_network = endpoints.iter().any(|(_, network)| network.pool_of(ip).is_some());
-    // A label must not direct the agent to another service of a host or its link.
+    // Otherwise a container's label could make the agent send packets to a non-DNS port on a host
+    // or on its link.
     let is_host_service = server.port() != DNS_PORT
         && (!is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip));
 
@@ -235,7 +239,8 @@ fn matches_srv_of(pattern: &str, domain: &str) -> bool {
         && protocols.any(|protocol| rest.strip_prefix(protocol) == Some(domain))
 }
 
-/// Returns the only local endpoint that the anti-spoofing rules let send from `address`.
+/// Finds the local endpoint that the anti-spoofing rules allow to send from `address`, preferring
+/// one that is not being detached. Returns `None` if there is no match or the match is ambiguous.
 fn sender<'a>(
     snapshot: &'a Snapshot,
     network: &Network,
@@ -244,8 +249,8 @@ fn sender<'a>(
     let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
     let is_routed = network.pool_of(address).is_none() && !is_link_local;
     let candidates = snapshot.state.endpoints.of(network.id).filter(|local| {
-        local.endpoint.usable_ips(network).any(|ip| ip == address)
-            || is_routed && local.endpoint.forwards()
+        let owns_address = local.endpoint.usable_ips(network).any(|ip| ip == address);
+        owns_address || (is_routed && local.endpoint.forwards())
     });
 
     let (leaving, staying): (Vec<_>, Vec<_>) =

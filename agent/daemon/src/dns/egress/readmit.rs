@@ -47,6 +47,8 @@ impl EgressGate {
         stop.run_until_cancelled(self.follow_policies(reporter)).await;
     }
 
+    /// Runs an admission pass whenever the snapshot changes, an admission fails or the data plane
+    /// resets its admissions. Retries incomplete passes.
     async fn follow_policies(&self, reporter: Reporter) {
         let mut snapshots = self.snapshots.clone();
         let mut status = self.plane.status();

@@ -61,8 +61,8 @@ impl Plugin {
         netns: PathBuf,
         args: Args,
     ) -> Result<Value, Failure> {
-        let before = self.conf.prev_result.as_ref().map(CniResult::parse).transpose()?;
-        let before = before.unwrap_or_default();
+        let prev_result = self.conf.prev_result.as_ref().map(CniResult::parse).transpose()?;
+        let prev_result = prev_result.unwrap_or_default();
         let netns_state = NetnsState::read(&netns)?;
         let request = self.request(&container, &netns, &args).await?;
 
@@ -102,7 +102,8 @@ impl Plugin {
         if args.nomad.alloc.is_some() && dns.search.is_empty() {
             dns.search = host_search_domains();
         }
-        let result = before.add(&attached, &netns, ifname, &families).resolve_with(&attached, &dns);
+        let result =
+            prev_result.add(&attached, &netns, ifname, &families).resolve_with(&attached, &dns);
         Ok(result.render(self.conf.version))
     }
 
@@ -217,6 +218,7 @@ impl Plugin {
         self.conf.ifname.as_deref().unwrap_or(&container.ifname)
     }
 
+    /// Builds the agent's attach request from the network configuration and `CNI_ARGS`.
     async fn request(
         &self,
         container: &Container,
@@ -263,7 +265,7 @@ impl Plugin {
     }
 
     /// Returns the requested port mappings that the container's other endpoints do not already
-    /// publish. The agent decides between concurrent calls.
+    /// publish. If concurrent calls request the same port, the agent decides which one gets it.
     async fn ports(&self, container: &Container) -> Result<Vec<PortRequest>, Failure> {
         if self.conf.ports.is_empty() {
             return Ok(Vec::new());
@@ -302,11 +304,15 @@ impl Plugin {
         }
         let name = request.network.clone();
         let attached = attach(&self.agent, request, container).await;
-        attached.map_err(|error| match (error.is_missing(), error.refusal()) {
-            (true, Some((_, problem))) if problem.field.as_deref() == Some("network") => {
+        attached.map_err(|error| {
+            let is_about_network = error
+                .refusal()
+                .is_some_and(|(_, problem)| problem.field.as_deref() == Some("network"));
+            if error.is_missing() && is_about_network {
                 DesiredNetworkError::Missing { name, remedy: REMEDY }.into()
+            } else {
+                error.into()
             }
-            (_, _) => error.into(),
         })
     }
 
@@ -330,15 +336,18 @@ fn host_search_domains() -> Vec<String> {
 /// Returns whether an existing endpoint satisfies `request`.
 fn satisfies(attached: &Attached, request: &Attach, netns_state: &NetnsState) -> bool {
     let endpoint = &attached.endpoint;
-    let has = |ip: &IpAddr| endpoint.addresses.iter().any(|net| net.addr() == *ip);
-    endpoint.ifname == request.ifname
-        && request.ifname.as_ref().is_some_and(|name| netns_state.interfaces.contains_key(name))
-        && (Label::standing_for(&request.network) == endpoint.network
-            || endpoint.network_id.to_string().starts_with(&request.network))
-        && request.addresses.iter().all(has)
-        && request.mac.is_none_or(|mac| mac == endpoint.mac)
-        && request.ports.len() == endpoint.ports.len()
-        && not_yet_published(request.ports.clone(), slice::from_ref(endpoint)).is_empty()
+    let has_address = |ip: &IpAddr| endpoint.addresses.iter().any(|net| net.addr() == *ip);
+
+    let has_interface = endpoint.ifname == request.ifname
+        && request.ifname.as_ref().is_some_and(|name| netns_state.interfaces.contains_key(name));
+    let is_on_network = Label::standing_for(&request.network) == endpoint.network
+        || endpoint.network_id.to_string().starts_with(&request.network);
+    let has_addresses = request.addresses.iter().all(has_address)
+        && request.mac.is_none_or(|mac| mac == endpoint.mac);
+    let has_same_ports = request.ports.len() == endpoint.ports.len()
+        && not_yet_published(request.ports.clone(), slice::from_ref(endpoint)).is_empty();
+
+    has_interface && is_on_network && has_addresses && has_same_ports
 }
 
 /// Returns the address families whose default route uses this endpoint.

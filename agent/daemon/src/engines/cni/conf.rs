@@ -320,7 +320,7 @@ fn requested_mac(of_runtime: &str, of_args: &str) -> Result<Option<MacAddr>, Fai
     }
 }
 
-/// Gives an error from one of the environment's parsers the code for an invalid configuration.
+/// Changes the code of an error from the `environment` module's parsers to "invalid configuration".
 fn in_configuration(failure: Failure) -> Failure {
     invalid(failure.message)
 }
@@ -340,6 +340,7 @@ fn with_runtime(mut dns: Dns, runtime: RuntimeDns) -> Result<Dns, Failure> {
     }
 }
 
+/// Parses the `bandwidth` capability, in which 0 means unset. Returns `None` if no rate is set.
 fn bandwidth<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Bandwidth>, D::Error> {
     let given = Value::deserialize(deserializer)?;
     if is_empty(&given) {

@@ -162,8 +162,8 @@ impl Args {
             }
         }
 
-        args.is_from_podman =
-            pod.is_some() && pod_uid.is_none() && (pod_namespace.is_none() || pod_namespace == pod);
+        let has_kubernetes_namespace = pod_namespace.is_some() && pod_namespace != pod;
+        args.is_from_podman = pod.is_some() && pod_uid.is_none() && !has_kubernetes_namespace;
         args.name = args.name.or(pod);
 
         if unknown.is_empty() || ignores_unknown {
@@ -221,10 +221,10 @@ pub(super) fn is_name(text: &str) -> bool {
 /// Validates an interface name as the kernel does (`dev_valid_name` in net/core/dev.c), and also
 /// rejects `lo`.
 pub(super) fn interface_name(of: &str, name: String) -> Result<String, Failure> {
-    let odd = |c: char| c == '/' || c == ':' || c.is_whitespace();
+    let is_forbidden = |c: char| c == '/' || c == ':' || c.is_whitespace();
     if name.is_empty()
         || name.len() > 15
-        || name.contains(odd)
+        || name.contains(is_forbidden)
         || matches!(name.as_str(), "." | ".." | "lo")
     {
         invalid(format!(

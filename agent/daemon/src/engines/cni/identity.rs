@@ -11,9 +11,10 @@ use super::{
 /// Names a container from `CNI_ARGS`, falling back to its Nomad allocation and then to its `id`.
 pub(super) fn names(conf: &Conf, id: &str, args: &Args) -> Result<Names, InvalidName> {
     let nomad = &args.nomad;
-    let short = nomad.alloc.as_deref().and_then(|alloc| alloc.get(..8));
+    let short_id = nomad.alloc.as_deref().and_then(|alloc| alloc.get(..8));
     let service = nomad.group.as_deref().and_then(|group| group.parse().ok());
-    let allocation = service.as_ref().zip(short).map(|(group, short)| format!("{group}-{short}"));
+    let allocation =
+        service.as_ref().zip(short_id).map(|(group, short_id)| format!("{group}-{short_id}"));
 
     let names = Names::of(args.name.as_deref().or(allocation.as_deref()), id)?;
     let qualified = qualified_names(nomad);
@@ -27,7 +28,7 @@ pub(super) fn labels(conf: &Conf, args: &Args) -> Labels {
     let mut labels = conf.labels.clone();
     labels.extend(args.labels.clone());
 
-    // These come last, so that a job cannot claim another namespace.
+    // Insert Nomad's own values last, so that a job's labels cannot claim another namespace.
     let Nomad { namespace, job, .. } = &args.nomad;
     for (key, value) in
         [("com.hashicorp.nomad.namespace", namespace), ("com.hashicorp.nomad.job_id", job)]

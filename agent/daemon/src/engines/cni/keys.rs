@@ -89,7 +89,8 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     }
 }
 
-/// Removes null fields, which Go treats as absent. A null list of valid attachments is empty.
+/// Removes null fields, which Go treats as absent. Keeps a null list of valid attachments, because
+/// it means an empty list.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(remove_nulls),
@@ -142,7 +143,8 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
     }
 
     let is_set = |key: &str| json.get(key).is_some_and(|value| *value == true);
-    if json.contains_key("ipMasq") && is_set("ipMasq") == is_set("internal") {
+    let masquerades = !is_set("internal");
+    if json.contains_key("ipMasq") && is_set("ipMasq") != masquerades {
         return Err(unsupported(format!(
             "ipMasq: {} is not supported; remove it, because weft masquerades on exactly those \
              networks that are not internal",

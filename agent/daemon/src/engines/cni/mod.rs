@@ -60,6 +60,7 @@ pub fn run() -> ExitCode {
     }
 }
 
+/// Parses and executes one operation. Returns its JSON result, or `None` if it has no output.
 fn respond(
     lookup: impl Fn(&str) -> Option<String>,
     input: &[u8],

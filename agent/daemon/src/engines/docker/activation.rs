@@ -23,7 +23,7 @@ const LISTENING: &str = "00010000";
 pub(super) struct Activation {
     /// The process ID of the service manager.
     manager: u32,
-    /// The last result, because a search reads much of `/proc`.
+    /// The result of the last search, cached because a search reads much of `/proc`.
     known: Mutex<Option<Listener>>,
 }
 
@@ -37,7 +37,7 @@ enum Listener {
     Idle,
 }
 
-/// A file's device, inode and change time. Inode numbers are reused.
+/// A file's device, inode and change time. The time is needed because inode numbers are reused.
 type FileId = (u64, u64, i64, i64);
 
 impl Activation {
@@ -51,14 +51,14 @@ impl Activation {
         let Ok(file) = fs::metadata(socket).map(|metadata| file_id(&metadata)) else {
             return false;
         };
-        let is_current = match &*self.known() {
+        let is_still_safe = match &*self.known() {
             Some(Listener::Direct(known)) => *known == file,
             Some(Listener::Inherited { descriptor, target }) => {
-                fs::read_link(descriptor).is_ok_and(|now| now == *target)
+                fs::read_link(descriptor).is_ok_and(|current| current == *target)
             }
             Some(Listener::Idle) | None => false,
         };
-        if is_current {
+        if is_still_safe {
             return false;
         }
 
@@ -75,6 +75,8 @@ impl Activation {
     }
 }
 
+/// Finds out which process listens on `socket`. Returns `None` if `/proc` does not show the
+/// listener.
 fn search(socket: &Path, file: FileId, manager: u32) -> Option<Listener> {
     let listeners = listeners(socket, file).filter(|listeners| !listeners.is_empty())?;
     if held_by(Path::new(&format!("/proc/{manager}")), &listeners).is_none() {

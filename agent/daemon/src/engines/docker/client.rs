@@ -62,7 +62,7 @@ impl Client {
             .map_err(|error| request.invalid_response(error))
     }
 
-    /// Lists containers for a reader of the `needed` fields.
+    /// Lists containers. `needed` names the fields that the caller will read.
     pub(super) async fn list(
         &self,
         request: &ApiRequest,

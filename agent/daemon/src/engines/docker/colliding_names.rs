@@ -9,7 +9,7 @@ use weft_control::{request::Sandbox, state::LocalState};
 use weft_dns::Directory;
 use weft_model::{DnsName, NetworkId};
 
-/// The projects of the local Docker containers that have each name in each network.
+/// For each network and DNS name, the projects of the local Docker containers that use the name.
 pub(super) struct DockerNames<'a>(BTreeMap<(NetworkId, &'a str), BTreeSet<Option<String>>>);
 
 impl<'a> DockerNames<'a> {
@@ -27,7 +27,9 @@ impl<'a> DockerNames<'a> {
         Self(projects)
     }
 
-    /// Returns the names of the client's project that another project has on one of its networks.
+    /// Returns the names that belong to the client's project, but that a container outside that
+    /// project also uses on one of the client's networks. Includes each name's network-qualified
+    /// form.
     pub(super) fn colliding(
         &self,
         directory: &Directory,

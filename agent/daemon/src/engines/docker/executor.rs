@@ -93,13 +93,15 @@ impl Executor {
     }
 }
 
+/// Returns the MAC address of the interface that has the sandbox's default route in each family, or
+/// `None` if the sandbox cannot be read.
 fn default_routes(sandbox: &Path) -> Option<DefaultRoutes> {
     let inside = NetnsState::read(sandbox).ok()?;
-    let routed = |family| {
-        let mut routes = inside.default_routes.iter().filter(|(routed, _)| *routed == family);
+    let mac_for = |family| {
+        let mut routes = inside.default_routes.iter().filter(|(other, _)| *other == family);
         routes.find_map(|(_, name)| inside.interfaces.get(name)?.mac)
     };
-    Some(DefaultRoutes { v4: routed(Family::V4), v6: routed(Family::V6) })
+    Some(DefaultRoutes { v4: mac_for(Family::V4), v6: mac_for(Family::V6) })
 }
 
 fn done(result: Result<(), Refusal>) -> Outcome {

@@ -14,7 +14,7 @@ const CONTROL_SIGNALS: [Signal; 4] =
 /// The time after an exit within which a removal counts as automatic.
 const REMOVAL_SECONDS: u64 = 5;
 
-/// Returns the account of the container that had `endpoint`, or `None` if it was removed on request.
+/// Returns how the container that had `endpoint` exited, or `None` if it was removed on request.
 pub(super) async fn account(
     client: &Client,
     endpoint: &Endpoint,
@@ -23,7 +23,8 @@ pub(super) async fn account(
         return removed(client, endpoint).await;
     };
 
-    // The inspection waits until Docker has handled the exit, so the history comes second.
+    // Inspect before reading the history. The inspection waits until Docker has handled the exit,
+    // so the history then includes it.
     let container = match client.inspect(&id, Inspection::NEEDS).await {
         Err(error) if error.is_missing() => return removed(client, endpoint).await,
         container => container?,
@@ -34,10 +35,11 @@ pub(super) async fn account(
     Ok(Some(inspection.account(&history)))
 }
 
-/// Returns the account of a container that was removed as it crashed, as `--rm` does.
+/// Reconstructs the exit of a container that no longer exists from Docker's event history. Returns
+/// `None` unless it was removed automatically as it crashed, as with `--rm`.
 async fn removed(client: &Client, endpoint: &Endpoint) -> Result<Option<Account>, ClientError> {
-    // Compose removes its containers only on request. Test its version label, because a container
-    // that merely runs one of its images has the service label too until it is inspected.
+    // Skip Compose containers, which are removed only on request. Recognise them by the version
+    // label, because any container can inherit the service label from an image that Compose built.
     if endpoint.labels.contains_key("com.docker.compose.version") {
         return Ok(None);
     }
@@ -63,7 +65,8 @@ fn is_about(event: &api::Event, names: &[DnsName]) -> bool {
     DnsName::askable(name).is_ok_and(|name| names.contains(&name))
 }
 
-/// Finds a container by name, because one that crashes at once has never been inspected.
+/// Looks up the container's ID by name. The agent may not know the ID, because a container that
+/// crashes at once is never inspected.
 async fn container_id(client: &Client, endpoint: &Endpoint) -> Result<Option<String>, ClientError> {
     for name in names(endpoint) {
         if let Some(id) = client.id_of(&name).await? {
@@ -87,6 +90,7 @@ fn names(endpoint: &Endpoint) -> Vec<DnsName> {
     names
 }
 
+/// Converts a Docker event. Returns `None` if it does not help to explain an exit.
 fn event(event: &api::Event) -> Option<Event> {
     let number = |key| event.actor.attributes.get(key)?.parse::<i32>().ok();
     let is_control =

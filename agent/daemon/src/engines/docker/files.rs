@@ -14,28 +14,32 @@ use weft_host::container::docker_config::{DockerConfig, start_time};
 /// The maximum number of times that the network database is read for one sandbox.
 const MAX_READS: usize = 5;
 
-/// Returns `None` unless `pid` is a Docker daemon whose files the agent can read.
+/// Describes the Docker daemon with process ID `pid`. Returns `None` if the process is not a Docker
+/// daemon, or the agent cannot read its files.
 ///
 /// The open files show the data directory, wherever options or user namespaces have moved it. The
 /// daemon opens its volume database before it restarts any container, and BuildKit's afterwards.
 pub(super) fn daemon(pid: u32) -> Option<DaemonProcess> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
-    let open = Vec::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
-    let data =
-        open.iter().find(|path| path.ends_with("volumes/metadata.db"))?.parent()?.parent()?;
-    let builder = data.join("buildkit");
+    let open_files =
+        Vec::from_iter(descriptors.filter_map(|entry| fs::read_link(entry.path()).ok()));
+    let volume_database = open_files.iter().find(|path| path.ends_with("volumes/metadata.db"))?;
+    let data_dir = volume_database.parent()?.parent()?;
+    let buildkit_dir = data_dir.join("buildkit");
 
     let root = PathBuf::from(format!("/proc/{pid}/root"));
-    let inside = data.strip_prefix(fs::read_link(&root).ok()?).ok()?;
+    let inside = data_dir.strip_prefix(fs::read_link(&root).ok()?).ok()?;
     Some(DaemonProcess {
         root: root.join(inside),
-        is_starting: !open.iter().any(|path| path.starts_with(&builder)),
+        is_starting: !open_files.iter().any(|path| path.starts_with(&buildkit_dir)),
         default_binding: DockerConfig::as_started(pid).and_then(|config| config.default_binding()),
     })
 }
 
-/// Returns the selected containers, or none if Docker may have loaded one that the agent cannot read.
-/// `root` is that of a [`DaemonProcess`], so it starts with `/proc/PID`.
+/// Reads the selected containers from Docker's data directory. The result is empty if the agent
+/// cannot read a container that Docker may have loaded.
+///
+/// `root` comes from a [`DaemonProcess`], so it starts with `/proc/PID`.
 pub(super) fn containers(root: &Path, selection: Selection) -> Vec<StoredContainer> {
     let parent = root.join("containers");
     let directories = match selection {
@@ -53,10 +57,11 @@ pub(super) fn containers(root: &Path, selection: Selection) -> Vec<StoredContain
     })
 }
 
-/// Reads the containers that a daemon has loaded when it `started`. It skips those with damaged files,
-/// and those of other storage drivers.
+/// Reads the containers that the daemon loaded when it `started`. Like the daemon, this skips
+/// containers with damaged files and those of other storage drivers.
 ///
-/// The daemon rewrites the configuration of each container that it loads, which reveals its driver.
+/// The daemon rewrites the configuration of each container that it loads. The files written since
+/// it started therefore show which storage driver it uses.
 fn loaded(
     directories: &[PathBuf],
     started: Option<SystemTime>,
@@ -94,8 +99,8 @@ fn is_written_since(path: &Path, since: SystemTime) -> bool {
     modified.is_ok_and(|modified| (since..=SystemTime::now()).contains(&modified))
 }
 
-/// Returns `None` for invalid JSON. Like Docker, it tolerates invalid UTF-8 and trailing data, and
-/// takes a missing file for an empty object.
+/// Reads a JSON file as leniently as Docker does: invalid UTF-8 and trailing data are tolerated,
+/// and a missing file is an empty object. Returns `None` for invalid JSON.
 fn read_json(path: &Path) -> io::Result<Option<Value>> {
     let bytes = fs::read(path).or_else(|error| match error.kind() {
         io::ErrorKind::NotFound | io::ErrorKind::NotADirectory => Ok(b"{}".to_vec()),
@@ -105,14 +110,17 @@ fn read_json(path: &Path) -> io::Result<Option<Value>> {
     Ok(Deserializer::from_slice(text.as_bytes()).into_iter().next().and_then(Result::ok))
 }
 
-/// Returns the ID of a sandbox's container. The daemon rewrites the database's pages in place, so
-/// two readings must agree.
+/// Looks up the ID of a sandbox's container in Docker's network database. Returns `None` unless two
+/// reads agree, because the daemon rewrites the database's pages in place.
 fn owner(root: &Path, sandbox: &Path) -> Option<String> {
     let path = root.join("network/files/local-kv.db");
-    let mut readings =
-        (0..MAX_READS).filter_map(|_| Some(owner_of(&fs::read(&path).ok()?, sandbox)?.to_owned()));
+    let mut readings = (0..MAX_READS).filter_map(|_| {
+        let database = fs::read(&path).ok()?;
+        Some(owner_of(&database, sandbox)?.to_owned())
+    });
     let first = readings.next()?;
-    (readings.next()? == first).then_some(first)
+    let second = readings.next()?;
+    (first == second).then_some(first)
 }
 
 #[cfg(test)]

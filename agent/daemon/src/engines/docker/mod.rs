@@ -204,8 +204,11 @@ impl Handle {
         })
     }
 
-    /// Waits up to 10 s until the local Docker daemon, if it is running, has `network`, or else every
-    /// synced network. Returns those that it lacks. `network` may not have reached this node yet.
+    /// Waits up to 10 s until `network` has been added to the local Docker daemon, if that is
+    /// running. With `None`, waits for all synced networks. Returns the networks that Docker still
+    /// lacks.
+    ///
+    /// The record of `network` need not have reached this node yet.
     pub(crate) async fn wait_until_added(&self, network: Option<NetworkId>) -> Vec<NetworkId> {
         self.driver.networks(Command::WaitUntilAdded(network)).await.unwrap_or_default()
     }
@@ -228,7 +231,7 @@ impl Handle {
     }
 }
 
-/// The reason why Docker gave no account of a container.
+/// The reason why Docker could not report how a container exited.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoAccount {
     #[error("Docker is not running")]
@@ -309,8 +312,8 @@ impl Docker {
     }
 }
 
-/// Returns the stored source addresses of Docker's networks. The first desired state must have them,
-/// or it would remove their rules.
+/// Loads the egress source addresses of Docker's networks from the registry. The data plane needs
+/// them before its first pass, or that pass would remove their rules.
 pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
     // `Docker::start` reports an unreadable registry.
     registry::open(state_dir).map(|(_, registry)| registry.egress_sources()).unwrap_or_default()

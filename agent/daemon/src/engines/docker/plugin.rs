@@ -42,7 +42,7 @@ async fn call(
     tracing::debug!(%method, body = %String::from_utf8_lossy(&body).trim(), "Docker plugin call");
 
     // Ignore the caller for Swarm, where it is the managed plugin and not the daemon.
-    let caller = caller.filter(|_| scope == Scope::Local);
+    let caller = if scope == Scope::Local { caller } else { None };
     let refusal = match driver.call(Call { scope, caller, method: method.clone(), body }).await {
         Ok(Some(value)) => return Json(value).into_response(),
         Ok(None) => return unimplemented(&method),

@@ -15,7 +15,8 @@ use weft_model::CollectTree as _;
 /// The paths of the lists in Docker's API.
 pub(super) const LISTS: [&str; 3] = ["/containers/json?all=1", "/networks", "/volumes"];
 
-/// The host's first process, because the agent may run in a container.
+/// The host's init process. Paths are resolved through it, because the agent may run in a
+/// container.
 const INIT: &str = "/proc/1";
 /// The directory in which `weft compose deploy` keeps the records of each project.
 const DEPLOYMENTS: &str = "/var/lib/weft-deploy";
@@ -107,6 +108,8 @@ fn add_container(part: &mut ProjectOnHost, listed: &ContainerSummary) {
     part.containers.push(container);
 }
 
+/// Records whether `path` has local data and whether it is a file. Shared storage counts as no
+/// data.
 fn add_path(part: &mut ProjectOnHost, path: &str) {
     if is_shared(path) {
         part.filled_paths.insert(path.into(), false);
@@ -127,6 +130,7 @@ fn is_local_file(path: &str) -> bool {
     !is_shared(path) && on_host(path).is_file()
 }
 
+/// Returns whether a volume is known to hold no data.
 fn is_empty(volume: &Value) -> bool {
     if volume["Options"]["device"] == PLACEHOLDER {
         return true;
@@ -143,7 +147,7 @@ fn on_host(path: &str) -> PathBuf {
     PathBuf::from(format!("{INIT}/root{path}"))
 }
 
-/// Docker writes `null` for an empty list.
+/// Iterates over a JSON list, for which Docker writes `null` if it is empty.
 fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }

@@ -245,9 +245,10 @@ impl Resolvers<'_> {
         self.finish_starts(&mut starting, 0).await;
     }
 
-    /// Records the results in `starting` until at most `left` remain.
-    async fn finish_starts(&mut self, starting: &mut JoinSet<Started>, left: usize) {
-        while starting.len() > left {
+    /// Waits for the tasks in `starting` and records their results, until at most `max_running`
+    /// remain.
+    async fn finish_starts(&mut self, starting: &mut JoinSet<Started>, max_running: usize) {
+        while starting.len() > max_running {
             match starting.join_next().await {
                 Some(Ok((path, _, Ok(served)))) => {
                     self.pending.remove(&path);
@@ -309,6 +310,8 @@ impl Resolvers<'_> {
         self.listeners.unlisten_in_sandbox(network, ip).await;
     }
 
+    /// Marks a sandbox as pending, and reports the failure once it has lasted for
+    /// `FAST_POLL_WINDOW`.
     fn note_failure(&mut self, path: PathBuf, (network, address): DnsClient, error: &ServeError) {
         let sandbox = path.display().to_string();
         let new = || PendingSandbox { since: Instant::now(), reported: None };
@@ -363,7 +366,10 @@ fn port_of(table: impl BufRead, state: &str, weft_port: u16) -> Option<u16> {
         let local = fields.next()?;
         let _remote = fields.next()?;
         let socket_state = fields.next()?;
-        let port = local.strip_prefix(&resolver).filter(|_| socket_state == state)?;
+        if socket_state != state {
+            return None;
+        }
+        let port = local.strip_prefix(&resolver)?;
         u16::from_str_radix(port, 16).ok().filter(|port| *port != weft_port)
     })
 }

@@ -168,6 +168,7 @@ impl Task {
         }
     }
 
+    /// Waits until something happens. Returns `None` if it does not concern the driver.
     async fn next_input(&mut self) -> Option<Input> {
         let deadline = self.driver.deadline().map(|uptime| self.started + uptime);
         let timer = time::sleep_until(deadline.unwrap_or(self.started));
@@ -177,13 +178,18 @@ impl Task {
         tokio::select! {
             biased;
             Some(finished) = self.running.next() => {
-                let (id, (outcome, events)) = finished.ok()?;
+                // An aborted operation has no outcome.
+                let Ok((id, (outcome, new_stream))) = finished else { return None };
                 self.aborts.remove(&id);
-                self.events = events.or_else(|| self.events.take());
+                if new_stream.is_some() {
+                    self.events = new_stream;
+                }
                 Some(Input::Done(id, outcome))
             }
             Some(event) = async { Some(events.as_mut()?.next().await) } => {
-                self.events.take_if(|_| event.is_err());
+                if event.is_err() {
+                    self.events = None;
+                }
                 Some(Input::Event(event))
             }
             Some(message) = self.messages.recv() => self.accept(message),
@@ -197,6 +203,8 @@ impl Task {
         Input::Snapshot(Arc::clone(&self.snapshots.borrow_and_update()))
     }
 
+    /// Turns a command into an input for the driver. Serves a subscription itself, and returns
+    /// `None`.
     fn accept(&mut self, message: Message) -> Option<Input> {
         match message {
             Message::Command(command, reply) => {
@@ -258,7 +266,10 @@ impl Task {
             Output::Containers(latest) => drop(self.outputs.containers.send_replace(latest)),
             Output::Inventory(latest) => drop(self.outputs.inventory.send_replace(latest)),
             Output::Projects(latest) => {
-                self.outputs.projects.send_if_modified(|known| known.replace(latest) != *known);
+                self.outputs.projects.send_if_modified(|current| {
+                    let previous = current.replace(latest);
+                    previous != *current
+                });
             }
             Output::LookupOrder(latest) => {
                 self.lookup_orders.retain(|_, sender| !sender.is_closed());

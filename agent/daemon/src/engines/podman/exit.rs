@@ -14,8 +14,10 @@ use crate::engines::exit::{Account, Event, Inspection, KILLED};
 const FAULTS: [Signal; 5] =
     [Signal::SIGILL, Signal::SIGABRT, Signal::SIGBUS, Signal::SIGFPE, Signal::SIGSEGV];
 
-/// Returns the account of container `id`, or `None` if it was removed on request or is not Podman's.
-/// Reads the events from the Unix time `since`, because Podman does not record the signal of a `kill`.
+/// Returns how container `id` exited, or `None` if it was removed on request or is not Podman's.
+///
+/// Only events after the Unix time `since` count. Podman does not record which signal a `kill`
+/// sent, so an older, harmless signal would look like a stop.
 pub(crate) async fn account(
     id: &str,
     labels: &Labels,
@@ -35,8 +37,8 @@ pub(crate) async fn account(
 
     // Ignore a history with SIGKILL. It proves no crash, because Podman 4 can omit the event of a
     // stop.
-    let certain = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
-    if let Some(account) = inspection.map(|inspection| inspection.account(certain))
+    let reliable_history = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
+    if let Some(account) = inspection.map(|inspection| inspection.account(reliable_history))
         && !account.is_removed
     {
         return Ok(Some(account));
@@ -47,8 +49,8 @@ pub(crate) async fn account(
 
     // Count only a fault as a crash. Any other status could be the response to an unrecorded stop.
     let has_faulted =
-        FAULTS.iter().any(|signal| certain.contains(&Event::Exit(128 + *signal as i32)));
-    Ok(if has_faulted { Account::of_removed(certain) } else { None })
+        FAULTS.iter().any(|signal| reliable_history.contains(&Event::Exit(128 + *signal as i32)));
+    Ok(if has_faulted { Account::of_removed(reliable_history) } else { None })
 }
 
 fn event(line: &str) -> Option<Event> {

@@ -92,7 +92,8 @@ fn status_field(pid: &str, name: &str) -> Option<String> {
     Some(status.lines().find_map(|line| line.strip_prefix(name))?.trim().to_owned())
 }
 
-/// Tests the names of a process and of its executable, which differ if a link started it.
+/// Returns whether process `pid` is Podman. Checks both the process name and the executable's name,
+/// which differ if it was started through a link.
 fn is_podman(pid: &str) -> bool {
     let executable = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
     let executable = executable.file_name().map(|name| name.to_string_lossy().into_owned());
@@ -100,7 +101,8 @@ fn is_podman(pid: &str) -> bool {
     names.any(|name| name.trim_start_matches('.').starts_with("podman"))
 }
 
-/// Returns the labels of a new endpoint: those of the plugin and those of the container.
+/// Returns the labels of a new endpoint: those of the plugin and those of the container. If the
+/// container's labels cannot be read, marks its identity as pending.
 pub(crate) async fn at_attach(
     caller: Option<Caller>,
     container: &str,
@@ -176,6 +178,7 @@ fn is_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
+/// Returns the options, with their values, that precede the subcommand in Podman's command line.
 fn global_options<'a>(mut words: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut options = Vec::new();
     while let Some(option) = words.next().filter(|word| word.starts_with('-')) {

@@ -36,10 +36,12 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The delay before an inspection that failed is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
-/// Podman's running containers that have an owner. `None` until all have been inspected once.
+/// Podman's running containers that share another container's network namespace. `None` until all
+/// containers have been inspected once.
 pub(crate) type Members = watch::Receiver<Option<Arc<Inventory>>>;
 
-/// Updates `members` while a plugin has an endpoint on this host.
+/// Keeps `members` up to date. Polls only while the CNI or netavark plugin has an endpoint on this
+/// host.
 pub(crate) async fn follow(
     mut snapshots: Snapshots,
     members: watch::Sender<Option<Arc<Inventory>>>,
@@ -62,16 +64,16 @@ pub(crate) async fn follow(
         }
 
         scan.update(&owners).await;
-        members.send_if_modified(|known| {
-            let is_due = match known.as_deref() {
-                Some(known) => *known != scan.members,
+        members.send_if_modified(|published| {
+            let should_publish = match published.as_deref() {
+                Some(published) => *published != scan.members,
                 // Hold back an incomplete first result, or it would remove the stored members.
                 None => scan.failed.is_empty(),
             };
-            if is_due {
-                *known = Some(Arc::new(scan.members.clone()));
+            if should_publish {
+                *published = Some(Arc::new(scan.members.clone()));
             }
-            is_due
+            should_publish
         });
         findings.set(scan.findings(&snapshot));
 
@@ -103,16 +105,17 @@ impl Scan {
         let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
 
         self.failed.retain(|id, _| running.contains(id));
-        for id in Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned())
-        {
+        let exited =
+            Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned());
+        for id in exited {
             self.inspected.remove(&id);
             self.members.remove(&id);
         }
 
         for id in running.into_iter().filter(|id| !owners.contains(id.as_str())) {
-            let has_failed =
+            let has_failed_recently =
                 self.failed.get(id).is_some_and(|failed| failed.at.elapsed() < RETRY_DELAY);
-            if has_failed || self.inspected.contains(id) {
+            if has_failed_recently || self.inspected.contains(id) {
                 continue;
             }
 
@@ -130,6 +133,7 @@ impl Scan {
         }
     }
 
+    /// Reports the failed inspections, and the members whose labels have no effect.
     fn findings(&self, snapshot: &Snapshot) -> Vec<Found> {
         let mut findings = Vec::new();
         for (id, FailedInspection { why, .. }) in &self.failed {
@@ -158,7 +162,8 @@ impl Scan {
     }
 }
 
-/// Lists the processes, and reads those that are not `known`.
+/// Maps each running process to the container that it monitors, if any. Reuses the results in
+/// `known`.
 fn processes(mut known: BTreeMap<u32, Option<String>>) -> BTreeMap<u32, Option<String>> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -177,7 +182,7 @@ fn monitored_container(pid: u32) -> Option<String> {
     line.split('\0').skip_while(|word| *word != "-c").nth(1).map(str::to_owned)
 }
 
-/// Returns `None` for a container that has its own network namespace.
+/// Inspects a container that shares another's network namespace. Returns `None` if it has its own.
 async fn inspect(id: &str) -> Result<Option<Inspected>, String> {
     const NEEDS: Needs = Needs {
         present: &["Name", "Config", "HostConfig", "NetworkSettings"],

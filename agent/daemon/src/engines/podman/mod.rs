@@ -60,6 +60,8 @@ pub fn run() -> ExitCode {
     }
 }
 
+/// Executes the plugin command in `arguments`. Returns its JSON result, or `None` if it has no
+/// output.
 fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
     match arguments {
         ["info"] => {
@@ -129,6 +131,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     Ok(serde_json::to_value(setup.answer(&attached)).expect("the status block is serialisable"))
 }
 
+/// Makes one attempt to attach the container, omitting the ports that its other endpoints publish.
 async fn connect(
     agent: &Client,
     setup: &NetworkSetup,
@@ -150,6 +153,7 @@ fn is_network_missing(error: &ClientError) -> bool {
     error.is_missing() && error.refusal().is_some_and(of_network)
 }
 
+/// Adds one of the network's static routes to the container's namespace.
 fn add(route: &Route, netns: &Path, ifname: &str) -> Result<(), Failure> {
     let Route { destination, gateway, metric, .. } = *route;
     let sandbox = Namespace::open(netns).map_err(|error| Failure(Chain(&error).to_string()))?;

@@ -1,4 +1,5 @@
-//! Asks systemd how a container of Quadlet has exited. Podman removes such a container at once.
+//! Asks systemd how a Quadlet container exited. Podman cannot report that, because it removes such
+//! a container at once.
 
 use std::time::Duration;
 
@@ -38,6 +39,7 @@ impl Unit {
         Account { phase, ending, is_server: self.text("Type") != "oneshot", is_removed: false }
     }
 
+    /// Decides whether the unit's last run was stopped on request or has failed.
     fn ending(&self, history: &[Event]) -> Ending {
         if self.was_stopped()
             || self.text("ActiveState") == "inactive"
@@ -49,14 +51,15 @@ impl Unit {
         match self.text("ExecMainStatus").parse().ok().and_then(Failure::of_status) {
             Some(_) if self.text("Result") == "oom-kill" => Ending::Failed(Failure::OutOfMemory),
             Some(failure) => Ending::Failed(failure),
-            // Any restart was requested, because that resets the counter and a crash raises it.
+            // A restart after a crash increments `NRestarts`, and a requested one resets it. So 0
+            // means that any restart was requested.
             None if self.number("NRestarts") == 0 => Ending::Clean,
             None => last_ending(history).unwrap_or(Ending::Unknown),
         }
     }
 
-    /// Returns whether the unit was deactivated before its process exited. A crash has the other
-    /// order.
+    /// Returns whether the unit was deactivated before its process exited. In a crash, the process
+    /// exits first.
     fn was_stopped(&self) -> bool {
         let started = self.number("ExecMainStartTimestampMonotonic");
         let exited = self.number("ExecMainExitTimestampMonotonic");

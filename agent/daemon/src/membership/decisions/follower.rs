@@ -96,6 +96,8 @@ impl Follower {
         }
     }
 
+    /// Updates this node's certificates and writes the statements after each change. Retries a
+    /// failure.
     async fn persist(self: Arc<Self>, findings: Reporter, stop: &CancellationToken) {
         let mut statements = self.statements.clone();
         let mut saved = None;
@@ -103,10 +105,10 @@ impl Follower {
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
             let known = Arc::clone(&statements.borrow_and_update());
             let this = Arc::clone(&self);
-            let before = saved.take();
-            let after = Arc::clone(&known);
+            let on_disk = saved.take();
+            let latest = Arc::clone(&known);
             let written =
-                off_worker(move || (this.update_identity(&after), this.write(before, &after)));
+                off_worker(move || (this.update_identity(&latest), this.write(on_disk, &latest)));
             let (certificates, files) = written.await;
             if files.is_ok() {
                 self.kept.send_replace(Arc::clone(&known));
@@ -134,12 +136,16 @@ impl Follower {
 
     /// Writes the files whose statements differ from `saved`. Blocks.
     fn write(&self, saved: Option<Arc<Statements>>, known: &Statements) -> Result<(), FileError> {
-        // The member list comes first. A decision that drops a signer is then never on disk without
-        // the entries that were signed again for it.
-        if saved.as_ref().is_none_or(|saved| stored_entries(saved).ne(stored_entries(known))) {
+        // Write the member list first. Otherwise a crash could leave a decision that drops a signer
+        // on disk without the entries that replace those it signed.
+        let has_same_entries =
+            saved.as_ref().is_some_and(|saved| stored_entries(saved).eq(stored_entries(known)));
+        if !has_same_entries {
             entries(&self.state_dir).write(&stored_entries(known).cloned().collect())?;
         }
-        if saved.is_none_or(|saved| saved.iter().ne(known.iter())) {
+
+        let has_same_decisions = saved.is_some_and(|saved| saved.iter().eq(known.iter()));
+        if !has_same_decisions {
             state_files::decisions(&self.state_dir).write(&known.iter().cloned().collect())?;
         }
         Ok(())
@@ -174,24 +180,26 @@ impl Follower {
         Ok(())
     }
 
+    /// Installs or removes this node's issuer certificate to match its appointment. A node that has
+    /// the CA key is left unchanged.
     fn update_issuer_role(&self, known: &Statements) -> Result<(), IdentityError> {
         let identity = self.carrier.identity();
-        let appointment = known.issuers().get(&self.me);
-        match (appointment, identity.issuer()) {
-            (Some(_), Some(issuer)) if issuer.authority.is_root() => Ok(()),
-            (Some(appointment), issuer) => {
-                let current = issuer.map(|issuer| issuer.authority.certificate());
-                match Certificate::from_base64(&appointment.certificate) {
-                    Ok(certificate) if current == Some(&certificate) => Ok(()),
-                    Ok(certificate) => self.carrier.appoint(Some(&certificate)),
-                    Err(error) => {
-                        tracing::error!(%error, "the issuer certificate for this node is invalid");
-                        Ok(())
-                    }
-                }
+        let issuer = identity.issuer();
+        if issuer.is_some_and(|issuer| issuer.authority.is_root()) {
+            return Ok(());
+        }
+        let Some(appointment) = known.issuers().get(&self.me) else {
+            return if issuer.is_some() { self.carrier.appoint(None) } else { Ok(()) };
+        };
+
+        let current = issuer.map(|issuer| issuer.authority.certificate());
+        match Certificate::from_base64(&appointment.certificate) {
+            Ok(certificate) if current == Some(&certificate) => Ok(()),
+            Ok(certificate) => self.carrier.appoint(Some(&certificate)),
+            Err(error) => {
+                tracing::error!(%error, "the issuer certificate for this node is invalid");
+                Ok(())
             }
-            (None, Some(issuer)) if !issuer.authority.is_root() => self.carrier.appoint(None),
-            (None, _) => Ok(()),
         }
     }
 }

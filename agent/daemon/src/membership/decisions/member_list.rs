@@ -41,7 +41,8 @@ impl Decisions {
         }
     }
 
-    /// Lists new and renamed members, and signs the entries of the `outgoing` signers again.
+    /// Adds new and renamed members to the member list. Also signs again each entry whose signer
+    /// `is_outgoing` accepts.
     pub(super) async fn sign_entries(
         &self,
         authority: &Authority,
@@ -75,13 +76,22 @@ impl Decisions {
         let view = Arc::clone(&self.gossip.view().borrow());
         let listed = known.members();
 
-        let changed = view.members.values().filter_map(|member| {
-            let name = &member.node.as_ref()?.name;
-            // Trust only a running member's name, because other records may predate the last rename.
-            let is_renamed = |old| old != name && view.agent(member.id).is_running();
-            listed.get(&member.id).is_none_or(is_renamed).then(|| (member.id, name.clone()))
-        });
-        changed.collect()
+        let mut changed = Vec::new();
+        for member in view.members.values() {
+            let Some(node) = &member.node else { continue };
+            let needs_entry = match listed.get(&member.id) {
+                None => true,
+                // Trust only a running member's name, because other records may predate the last
+                // rename.
+                Some(listed_name) => {
+                    *listed_name != node.name && view.agent(member.id).is_running()
+                }
+            };
+            if needs_entry {
+                changed.push((member.id, node.name.clone()));
+            }
+        }
+        changed
     }
 
     /// Adds a node to the member list, so that it can return with an expired certificate. Also
@@ -95,8 +105,8 @@ impl Decisions {
             )));
         }
 
-        let name = self.members().into_iter().find(|member| member.id == node);
-        let name = name.map_or_else(|| short_name(node), |member| member.name);
+        let member = self.members().into_iter().find(|member| member.id == node);
+        let name = member.map_or_else(|| short_name(node), |member| member.name);
         let Some(entry) = known.confirmation(node, name.clone()) else { return Ok(()) };
         let signed = vec![issuer.authority.list(&entry)];
         self.gossip.learn(signed).await.map_err(|error| failed(&error))?;

@@ -52,12 +52,14 @@ impl Decisions {
             sent.map_err(|failure| cannot(failure.text))?;
         }
 
-        // The node has persisted its name, so a late record only delays what `weft nodes` shows.
+        // Wait for the node's new record, but ignore a timeout. The name is already persisted, so a
+        // late record only delays the change in `weft nodes`.
         let mut snapshots = self.snapshots.clone();
         let shown = snapshots.wait_for(|now| now.cluster.node_name(node) == name.as_str());
         let _ = timeout(WRITE_TIMEOUT, shown).await;
 
-        // List the name now, because the list no longer follows a node that has stopped.
+        // Update the member list now. The periodic update would miss the new name if the node
+        // stopped first.
         match self.carrier.identity().issuer() {
             Some(issuer) => self.sign_entries(&issuer.authority, |_| false).await,
             None => Ok(()),
@@ -80,11 +82,11 @@ impl Decisions {
         let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
         let current = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
         let cluster = Arc::clone(&self.snapshots.borrow().cluster);
-        let record = cluster.node(node).filter(|_| cluster.agent(node).is_running());
+        let record = if cluster.agent(node).is_running() { cluster.node(node) } else { None };
         let Some((record, current)) = record.zip(current) else {
             return Err(conflict(format!("cannot rename {old} while it is unreachable")));
         };
-        // The releases that do not publish their role cannot be renamed either.
+        // A release that does not publish its issuer role is also too old to support renaming.
         if record.issuer.is_none() {
             return Err(conflict(format!("cannot rename {old}: upgrade weft on that host first")));
         }

@@ -89,7 +89,8 @@ impl Diagnosis {
     }
 }
 
-/// Names the networks that lack egress on a host without IPv4. That may be intended, so no step fails.
+/// Adds a note for each network that has no egress because this host lacks IPv4. That may be
+/// intended, so it is not a failure.
 fn check_families(steps: &mut Steps, snapshot: &Snapshot) {
     let cluster = &snapshot.cluster;
     if cluster.node(snapshot.me).is_some_and(|node| node.is_ipv6_only()) {

@@ -118,24 +118,27 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
         }
     }
 
+    if !attached.default_route {
+        return;
+    }
     let routes: Vec<&str> =
         inside.default_routes.iter().map(|(_, interface)| interface.as_str()).collect();
-    match (attached.default_route, routes.is_empty()) {
-        (true, true) => steps.failed(
+    if routes.is_empty() {
+        steps.failed(
             "route",
             format!("{name} has no default route, so it can reach only its own networks"),
             format!(
                 "run `ip route add default via {}` inside the container",
                 attached.gateways.first().map_or_else(String::new, ToString::to_string)
             ),
-        ),
-        (true, false) => {
-            steps.passed("route", format!("the default route uses {}", routes.join(", ")))
-        }
-        (false, _) => {}
+        );
+    } else {
+        steps.passed("route", format!("the default route uses {}", routes.join(", ")));
     }
 }
 
+/// Pings the gateway from the container with packets up to the MTU. Awaits `last_seen` only if
+/// there is no reply.
 async fn check_gateway(
     steps: &mut Steps,
     attached: &Attached,

@@ -96,6 +96,8 @@ impl Pinger {
         Ok(Self { socket: socket.into(), source, target, identifier: rand::random() })
     }
 
+    /// Sends rounds of echo requests until one of `largest` bytes gets a reply or all rounds are
+    /// used.
     fn ping(&self, largest: u16) -> io::Result<Echo> {
         let mut echo = Echo::default();
         let mut round_starts = Vec::new();
@@ -117,13 +119,13 @@ impl Pinger {
 
             while let Some(left) = TIMEOUT.checked_sub(started.elapsed()) {
                 match self.receive(left.max(Duration::from_millis(1)))? {
-                    Some((_, Reply::Echo { size, round })) => {
+                    Some((_, Reply::Echo { size, round: sent_in_round })) => {
                         echo.largest = echo.largest.max(Some(size));
                         // On a slow path, the reply belongs to an earlier round.
-                        let sent = round_starts.get(usize::from(round)).unwrap_or(&started);
+                        let sent = round_starts.get(usize::from(sent_in_round)).unwrap_or(&started);
                         echo.round_trip.get_or_insert_with(|| sent.elapsed());
                     }
-                    Some((by, Reply::TooLarge(mtu))) => echo.narrow = Some((by, mtu)),
+                    Some((router, Reply::TooLarge(mtu))) => echo.narrow = Some((router, mtu)),
                     None => {}
                 }
                 if echo.largest == Some(largest) {
@@ -176,23 +178,25 @@ impl Pinger {
     }
 }
 
-/// Parses a packet from the raw socket. IPv4 packets include the IP header, and IPv6 packets do
-/// not.
+/// Parses a packet from the raw socket. Returns `None` unless it responds to a request with our
+/// `identifier`. IPv4 packets include the IP header, and IPv6 packets do not.
 fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
-    let is_ipv4 = target.is_ipv4();
-    let message = if is_ipv4 { ipv4_payload(packet)? } else { packet };
+    let (message, echo_reply) = match target {
+        IpAddr::V4(_) => (ipv4_payload(packet)?, ICMP_ECHOREPLY),
+        IpAddr::V6(_) => (packet, ICMPV6_ECHO_REPLY),
+    };
+    let &[kind, code, ..] = message else { return None };
     let is_ours = |echo: &[u8]| u16_at(echo, 4) == Some(identifier);
 
-    // The message starts with its type and code. An error quotes the request after 8 bytes.
-    let request = match (is_ipv4, message.get(..2)?) {
-        // Echo reply.
-        (true, [0, _]) | (false, [129, _]) if is_ours(message) => {
-            return Some(Reply::Echo { size: u16_at(message, 6)?, round: *message.get(8)? });
-        }
-        // Fragmentation needed.
-        (true, [3, 4]) => ipv4_payload(message.get(8..)?)?,
-        // Packet too big.
-        (false, [2, _]) => message.get(8 + 40..)?,
+    if kind == echo_reply && is_ours(message) {
+        return Some(Reply::Echo { size: u16_at(message, 6)?, round: *message.get(8)? });
+    }
+
+    // An error message quotes our request, including its IP header, after 8 bytes.
+    let quoted = message.get(8..)?;
+    let request = match (target, kind, code) {
+        (IpAddr::V4(_), ICMP_DEST_UNREACH, ICMP_FRAG_NEEDED) => ipv4_payload(quoted)?,
+        (IpAddr::V6(_), ICMPV6_PKT_TOOBIG, _) => quoted.get(40..)?,
         _ => return None,
     };
     let mtu = u16_at(message, 6)?;
@@ -208,11 +212,17 @@ fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_be_bytes(bytes.get(offset..offset + 2)?.try_into().ok()?))
 }
 
+const ICMP_ECHOREPLY: u8 = 0;
+const ICMP_DEST_UNREACH: u8 = 3;
+const ICMP_FRAG_NEEDED: u8 = 4;
+const ICMPV6_PKT_TOOBIG: u8 = 2;
+const ICMPV6_ECHO_REPLY: u8 = 129;
+
 /// The packet sizes to try in addition to the largest. They match the MTUs of common tunnels and
 /// links.
 const SIZES: [u16; 14] =
     [100, 576, 1000, 1200, 1280, 1350, 1400, 1420, 1450, 1480, 1492, 1500, 4000, 8900];
-/// The rounds together outlast the longest supported round trip, which is 2 s.
+/// The number of ping rounds. Together they outlast the longest supported round trip of 2 s.
 const ROUNDS: u8 = 5;
 /// The number of largest packets in each retry, so that random loss does not look like a small MTU.
 const RETRY_COPIES: usize = 3;

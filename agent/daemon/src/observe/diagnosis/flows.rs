@@ -69,8 +69,8 @@ impl Diagnosis {
         Ok(judged(self.report.snapshot(), report).await)
     }
 
-    /// Returns the policies that admit the flows that the networks in `names` have had in the last
-    /// `since` seconds, and deny all else.
+    /// Suggests policies for the networks in `names`. They allow the flows observed in the last
+    /// `since` seconds, and deny everything else.
     pub(crate) async fn suggestion(
         &self,
         names: &[&str],
@@ -82,13 +82,15 @@ impl Diagnosis {
         let networks = recording_networks(&cluster, names)?;
         let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
 
+        // Collect the hints from which the members of clustered applications are recognised.
         let named = clusters.iter().map(|text| flows::named(&cluster, &requested, text));
         let mut hints = Hints { named: named.collect::<Result<_, _>>()?, ..Hints::default() };
-        let mut unread = BTreeSet::new();
+        let mut unread_nodes = BTreeSet::new();
         for network in &requested {
-            unread.extend(self.add_servers(network.id, docker, &mut hints.servers).await);
+            unread_nodes.extend(self.add_servers(network.id, docker, &mut hints.servers).await);
         }
 
+        // Collect the flows of the requested and related networks, and how long each was observed.
         let mut report = Observations::default();
         let mut periods = BTreeMap::new();
         for network in requested.iter().copied().chain(flows::related(&cluster, &requested)) {
@@ -103,23 +105,23 @@ impl Diagnosis {
 
         report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
         report.gaps.dedup();
-        let unseen = self.unseen_starts(&networks, since, &report.exited, docker).await;
+        let start_warnings = self.unseen_starts(&networks, since, &report.exited, docker).await;
 
         let suggest = move || {
             let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
             flows::suggestion(&cluster, &requested, &report, &hints)
         };
         let mut suggestion = off_worker(suggest).await?;
-        suggestion.warnings.extend(unseen);
-        suggestion.warnings.extend(unread.iter().map(|node| {
+        suggestion.warnings.extend(start_warnings);
+        suggestion.warnings.extend(unread_nodes.iter().map(|node| {
             format!(
                 "cannot recognise the members of clusters on {node}, whose agent is unreachable or \
                  older than 0.5.0; name them with --cluster"
             )
         }));
 
-        // A network that records nothing carries none of the observed egress. Give it the longest
-        // period, so that its observation does not look too short.
+        // A network that records no flows has no observation period of its own. Report the longest
+        // period for it, so that it does not appear to have been observed too briefly.
         let longest = periods.values().copied().max().unwrap_or_default();
         let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);
         suggestion.observed_seconds = period(&suggestion.network);
@@ -181,6 +183,8 @@ impl Diagnosis {
         tokio::time::timeout(PEER_TIMEOUT, self.read(&snapshot, node, &path)).await.ok()?.ok()
     }
 
+    /// Fetches the flows that `peer` has recorded, or returns a gap that explains why they are
+    /// missing.
     async fn observations_of(
         &self,
         snapshot: &Snapshot,

@@ -111,7 +111,7 @@ impl Diagnosis {
         }
     }
 
-    /// Looks up a route in the host's namespace. A lookup that fails is no evidence.
+    /// Looks up a route in the host's namespace. Returns `None` if the lookup fails.
     pub(super) async fn route(&self, query: RouteQuery) -> Option<HostRoute> {
         let host = self.host.clone();
         spawn_blocking(move || RouteQuery::routes(&host, &[query])).await.ok()?.ok()?.pop()

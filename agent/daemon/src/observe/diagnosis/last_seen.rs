@@ -42,8 +42,10 @@ impl Diagnosis {
         port: Option<u16>,
     ) -> String {
         // The packets of a macvlan network pass neither namespace.
-        let inside = self.report.data_plane().namespace(network.id).ok();
-        let Some(inside) = inside.filter(|_| network.driver.has_gateway()) else {
+        if !network.driver.has_gateway() {
+            return String::new();
+        }
+        let Ok(inside) = self.report.data_plane().namespace(network.id) else {
             return String::new();
         };
 
@@ -68,6 +70,17 @@ struct Sighting {
 }
 
 impl Sighting {
+    /// Returns how far along the round trip this capture is. A request passes the network's
+    /// namespace and then the host's, and the reply passes them in reverse.
+    fn progress(&self) -> u8 {
+        match self {
+            Self { is_reply: false, in_host: false, .. } => 0,
+            Self { is_reply: false, in_host: true, .. } => 1,
+            Self { is_reply: true, in_host: true, .. } => 2,
+            Self { is_reply: true, in_host: false, .. } => 3,
+        }
+    }
+
     fn describe(&self, network: &Network) -> String {
         let Self { is_reply, in_host, interface, is_outgoing } = self;
         let network = &network.name;
@@ -84,7 +97,8 @@ impl Sighting {
     }
 }
 
-/// Returns the last sighting of a probe in the network's and the host's namespace.
+/// Sends a probe from `sandbox` and returns its last sighting, or `None` if it was never captured.
+/// `places` are the network's namespace and the host's, in that order.
 fn follow(
     sandbox: &Namespace,
     places: [&Namespace; 2],
@@ -108,10 +122,8 @@ fn follow(
         seen.extend(place.run(|| Ok::<_, EchoError>(sightings(&capture, mark, in_host)))?);
     }
 
-    // A request passes the network's namespace before the host's, and a reply after it.
-    Ok(seen
-        .into_iter()
-        .max_by_key(|sighting| (sighting.is_reply, sighting.is_reply != sighting.in_host)))
+    // Among equal sightings, `max_by_key` returns the last one captured.
+    Ok(seen.into_iter().max_by_key(Sighting::progress))
 }
 
 /// Opens a TCP socket in `sandbox` for the family of `to`, and binds it to a free port.
@@ -153,7 +165,7 @@ fn capture(mark: u16) -> io::Result<Socket> {
         op(BPF_LDX | BPF_B | BPF_MSH, 0, 0, 0),
         op(BPF_JMP | BPF_JA, 0, 0, 1),
         op(BPF_LDX | BPF_IMM, 0, 0, 40),
-        // Compare the first three words after it.
+        // Compare the next three 16-bit words with `mark`: the two ports and the echo identifier.
         op(BPF_LD | BPF_H | BPF_IND, 0, 0, 0),
         op(BPF_JMP | BPF_JEQ, 5, 0, mark.into()),
         op(BPF_LD | BPF_H | BPF_IND, 0, 0, 2),
@@ -187,7 +199,8 @@ fn sightings(capture: &Socket, mark: u16, in_host: bool) -> Vec<Sighting> {
     seen
 }
 
-/// Returns whether an IP packet is the probe's reply or the probe itself, or `None` if it is neither.
+/// Classifies an IP packet: `Some(true)` for the probe's reply, `Some(false)` for the probe itself,
+/// and `None` for any other packet.
 fn is_reply(packet: &[u8], mark: u16) -> Option<bool> {
     let (protocol, payload) = match packet.first()? {
         first @ 0x40..=0x4f => (packet.get(9)?, packet.get(usize::from(first & 0x0f) * 4..)?),
@@ -197,8 +210,10 @@ fn is_reply(packet: &[u8], mark: u16) -> Option<bool> {
     let has_mark = |at: usize| payload.get(at..at + 2) == Some(&mark.to_be_bytes()[..]);
     match (i32::from(*protocol), payload.first()?) {
         (libc::IPPROTO_TCP, _) if payload.get(13)? & SYN_OR_RST == 0 => None,
+        // The mark is the probe's source port, and the reply's destination port.
         (libc::IPPROTO_TCP, _) if has_mark(0) => Some(false),
         (libc::IPPROTO_TCP, _) if has_mark(2) => Some(true),
+        // The mark is the identifier of both the echo request and the echo reply.
         (libc::IPPROTO_ICMP, 8) | (libc::IPPROTO_ICMPV6, 128) if has_mark(4) => Some(false),
         (libc::IPPROTO_ICMP, 0) | (libc::IPPROTO_ICMPV6, 129) if has_mark(4) => Some(true),
         _ => None,

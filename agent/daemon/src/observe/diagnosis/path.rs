@@ -105,13 +105,17 @@ impl Diagnosis {
         let (connected, echo) =
             tokio::join!(namespace.run_async(connect), echo(&namespace, to.ip(), SMALL));
 
-        let loss = if echo.ok()?.largest.is_some() { Loss::Tcp } else { Loss::All };
-        let error = connected.ok()?.err()?;
-        (error.kind() == ErrorKind::TimedOut).then_some(loss)
+        let answers_pings = echo.ok()?.largest.is_some();
+        let has_tcp_timed_out =
+            connected.ok()?.is_err_and(|error| error.kind() == ErrorKind::TimedOut);
+        if !has_tcp_timed_out {
+            return None;
+        }
+        Some(if answers_pings { Loss::Tcp } else { Loss::All })
     }
 
-    /// Adds the cause to `evidence` of lost UDP packets to the peer `name`. Without a cause, adds the
-    /// last place that the packets are known to reach.
+    /// Explains why UDP packets to the peer `name` are lost, by extending `evidence` with a cause
+    /// on this host. If none is found, adds the last place that the packets are known to reach.
     pub(super) async fn explain_loss(
         &self,
         snapshot: &Snapshot,

@@ -33,7 +33,8 @@ const MIN_ENCRYPTED_PATH_MTU: u16 = 1280;
 /// hour, because they are backdated by that much.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::minutes(5);
 
-/// The part of a peer's status that is checked. The rest may have values that this version lacks.
+/// The part of a peer's status that is checked. The rest is not parsed, because a newer peer may
+/// send values that this release does not know.
 #[derive(Deserialize)]
 struct Status {
     clock: String,
@@ -103,9 +104,9 @@ impl Diagnosis {
 
         self.ping_underlay(steps, snapshot, node).await;
         if status.is_ok() {
-            let back = format!("/v1/underlay?node={}", snapshot.me);
-            match self.read::<Vec<Step>>(snapshot, node, &back).await {
-                Ok(back) => steps.extend(back),
+            let path = format!("/v1/underlay?node={}", snapshot.me);
+            match self.read::<Vec<Step>>(snapshot, node, &path).await {
+                Ok(reverse_steps) => steps.extend(reverse_steps),
                 Err(refusal) => steps.unknown("underlay", refusal.message),
             }
         }
@@ -249,6 +250,8 @@ impl Diagnosis {
         }
     }
 
+    /// Tests the container's host, then the container itself, then the path from a local container
+    /// to it.
     async fn ping_container(
         &self,
         steps: &mut Steps,

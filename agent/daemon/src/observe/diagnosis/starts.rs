@@ -47,7 +47,8 @@ impl Diagnosis {
 
             let mut merged = Starts::default();
             for (node, read) in nodes.into_iter().zip(reads) {
-                if read.as_ref().is_none_or(|starts| starts.incomplete) {
+                let is_complete = read.as_ref().is_some_and(|starts| !starts.incomplete);
+                if !is_complete {
                     unread.insert(snapshot.cluster.node_name(node));
                 }
                 let Starts { seen, stopped, .. } = read.unwrap_or_default();

@@ -103,7 +103,7 @@ struct Trace<'a> {
     steps: Steps,
     /// The peers whose tunnel has been tested.
     tunnels: BTreeSet<NodeId>,
-    /// The traced name, as a domain policy would have it.
+    /// The traced name, parsed as the domain of a policy. `None` if it is not a valid domain.
     domain: Option<Domain>,
 }
 
@@ -129,7 +129,8 @@ impl<'a> Trace<'a> {
             .collect()
     }
 
-    /// Follows the first few `addresses`, and attempts a connection to each.
+    /// For each of the first `MAX_FOLLOWED` addresses, checks every hop on the path to it and then
+    /// attempts the connection.
     async fn try_addresses(&mut self, addresses: Vec<IpAddr>, port: Option<Port>) {
         for ip in addresses.into_iter().take(MAX_FOLLOWED) {
             self.follow(ip, port).await;
@@ -177,7 +178,8 @@ impl<'a> Trace<'a> {
         Vec::new()
     }
 
-    /// Reports that `server` answered `name` with `code` and no address, and why a record is hidden.
+    /// Records a failed step for a DNS answer with `code` and no address. If a hidden record has
+    /// `name`, the step also says why it is hidden.
     fn missing_name(&mut self, server: IpAddr, name: &str, code: &str) {
         let records = self.diagnosis.report.why(name).map(|why| why.records).unwrap_or_default();
         let hidden = records.into_iter().find_map(|record| {
@@ -232,7 +234,7 @@ impl<'a> Trace<'a> {
             return;
         }
 
-        // The latest claim owns a floating address.
+        // Several endpoints may use a floating address. Follow the one with the latest claim.
         let users = cluster.endpoints(network.id);
         let users =
             users.filter(|placed| placed.endpoint.usable_ips(network).any(|usable| usable == ip));

@@ -30,8 +30,10 @@ pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>
     }
 }
 
-/// Returns the changes to definitions between two snapshots. While old records are still arriving,
-/// only those written `since` a Unix time count.
+/// Returns the changes to definitions between two snapshots.
+///
+/// During warm-up, old records are still arriving and must not look like changes. `since` is then
+/// the Unix time at which the agent started, and earlier records are ignored.
 fn diff(before: &Cluster, after: &Cluster, me: NodeId, since: Option<u64>) -> Vec<Change> {
     let mut diff = Diff { before, after, since, changes: Vec::new() };
     // A network's record has no time, so a starting agent cannot tell whether it is new.
@@ -68,7 +70,8 @@ impl Diff<'_> {
         let state = if is_disabled { "disabled" } else { "there" };
 
         if self.before.network(network.id).is_none() {
-            // Any host can revive a network that was removed as unused, so name none in that case.
+            // Do not name the creator of a revived network, because any host can revive one that
+            // was removed as unused.
             let creator = (!self.before.is_removed(network.id)).then_some(network.creator);
             self.push(network_change(network, state), creator);
         } else if is_disabled != was_disabled {
@@ -148,6 +151,7 @@ struct Edit<'a, T> {
     writer: Option<NodeId>,
 }
 
+/// Returns the definitions that were added, changed or removed. Ignores records older than `since`.
 fn edits<'a, T: PartialEq>(
     before: impl Iterator<Item = &'a Revised<T>>,
     after: impl Iterator<Item = &'a Revised<T>>,
@@ -160,7 +164,8 @@ fn edits<'a, T: PartialEq>(
     for record in after {
         let old = before.remove(&record.name);
         let new = record.defined();
-        if old != new && since.is_none_or(|since| record.revision >= since) {
+        let is_too_old = since.is_some_and(|since| record.revision < since);
+        if old != new && !is_too_old {
             edits.push(Edit { name: &record.name, old, new, writer: Some(record.writer) });
         }
     }

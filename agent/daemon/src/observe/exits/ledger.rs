@@ -31,9 +31,9 @@ const GRACE: Millis = 5_000;
 /// The minimum time for which a backend must work to end a crash. Docker resets its restart delay
 /// after the same time.
 const STABLE: Millis = 10_000;
-/// The longest run that continues a series of crashes.
+/// A crash after a run shorter than this counts as consecutive with the previous crash.
 const SHORT_RUN: Millis = 60_000;
-/// The time for which the failure of a possible job is reported.
+/// How long a failure is reported if the container may be a one-time job instead of a server.
 const JOB_RETENTION: Millis = 3_600_000;
 const MAX_EXITS: usize = 256;
 
@@ -192,26 +192,33 @@ impl Ledger {
 
         let started = self.started.get(&endpoint.id).copied().unwrap_or(0);
         let ran = now.saturating_sub(started);
-        let previous = self
-            .exits
-            .iter()
-            .rfind(|exit| ran < SHORT_RUN && exit.at <= started && exit.precedes(endpoint));
-        let ongoing = previous.filter(|exit| exit.recovered.is_none());
+        let previous_crash = if ran < SHORT_RUN {
+            self.exits.iter().rfind(|exit| exit.at <= started && exit.precedes(endpoint))
+        } else {
+            None
+        };
+        let ongoing_outage = previous_crash.filter(|exit| exit.recovered.is_none());
+
+        // Inherit the container's earlier failure, so that its finding stays until the engine has
+        // responded.
+        let inherited_failure = match ongoing_outage {
+            Some(exit) if exit.is_of(endpoint) => exit.failure,
+            _ => None,
+        };
 
         let exit = Exit {
             endpoint: endpoint.clone(),
             engine,
             at: now,
-            // Inherit the earlier failure, so that its finding stays until the engine has responded.
-            failure: failure.or_else(|| ongoing.filter(|exit| exit.is_of(endpoint))?.failure),
+            failure: failure.or(inherited_failure),
             phase: None,
             is_server: false,
             is_declared: false,
             ran,
-            crashes: previous.map_or(1, |exit| exit.crashes.saturating_add(1)),
-            down_since: ongoing.map_or(now, |exit| exit.down_since),
+            crashes: previous_crash.map_or(1, |exit| exit.crashes.saturating_add(1)),
+            down_since: ongoing_outage.map_or(now, |exit| exit.down_since),
             recovered: None,
-            ready: ongoing.map(|exit| exit.ready.clone()).unwrap_or_default(),
+            ready: ongoing_outage.map(|exit| exit.ready.clone()).unwrap_or_default(),
         };
 
         self.exits.retain(|exit| !exit.is_of(endpoint));
@@ -231,7 +238,8 @@ impl Ledger {
             if exit.endpoint.id == endpoint.id {
                 return exit.explain(account, is_back);
             }
-            // The container has exited again meanwhile, so keep the newer exit for its own question.
+            // The container has exited again in the meantime. Keep the newer exit, about which the
+            // engine is asked separately.
             if let Some(Account { ending: Ending::Failed(failure), .. }) = account {
                 exit.failure.get_or_insert(failure);
             }
@@ -245,7 +253,8 @@ impl Ledger {
         self.exits.retain(|Exit { endpoint, failure, recovered, .. }| {
             let is_named = endpoint.name.as_str().eq_ignore_ascii_case(name)
                 && network.is_none_or(|id| id == endpoint.network);
-            !(is_named && failure.is_some() && recovered.is_none())
+            let is_open_crash = failure.is_some() && recovered.is_none();
+            !(is_named && is_open_crash)
         });
         self.exits.len() < count
     }
@@ -284,16 +293,19 @@ impl Exit {
         }
     }
 
-    /// Applies the engine's account. Returns whether the exit is still relevant.
+    /// Applies the engine's account. `is_back` is whether the container has an endpoint again.
+    /// Returns `false` if the exit should be deleted.
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
-        let is_lost = self.failure == Some(Failure::HostRestarted);
-        // If the container still existed at an earlier question, the operator has since removed it.
+        let was_lost_in_reboot = self.failure == Some(Failure::HostRestarted);
+        let is_first_response = self.phase.is_none();
+
+        // If the container still existed at an earlier query, the operator has since removed it.
         // Treat it as unknown to the engine.
-        let account = account.filter(|account| !account.is_removed || self.phase.is_none());
+        let account = account.filter(|account| is_first_response || !account.is_removed);
         let Some(Account { phase, ending, is_server, is_removed }) = account else {
-            // If the engine never had the container, the reboot removed it, not the operator.
+            // Keep the exit only if it was the reboot that removed the container, not the operator.
             self.engine = None;
-            return is_lost && self.phase.is_none();
+            return was_lost_in_reboot && is_first_response;
         };
 
         self.phase = Some(phase);
@@ -302,10 +314,15 @@ impl Exit {
             self.engine = None;
         }
 
+        let was_only_disconnected = phase == Phase::Running && !is_back;
+        if was_only_disconnected {
+            return false;
+        }
+        if was_lost_in_reboot {
+            return true;
+        }
+
         match ending {
-            // The container was disconnected from the network.
-            _ if phase == Phase::Running && !is_back => false,
-            _ if is_lost => true,
             Ending::Clean => false,
             Ending::Unknown => self.failure.is_some(),
             Ending::Failed(failure) => {
@@ -349,7 +366,10 @@ impl Exit {
 
     /// Returns this exit as a crash, if it has left its group without a backend for the grace time.
     fn crash(&self, cluster: &Cluster, state: &LocalState, now: Millis) -> Option<Crash> {
-        let failure = self.failure.filter(|_| self.recovered.is_none())?;
+        if self.recovered.is_some() {
+            return None;
+        }
+        let failure = self.failure?;
         let group = Group::of(cluster, &self.endpoint)?;
         let successor = self.successor(state);
         let is_served = group
@@ -386,9 +406,11 @@ impl Exit {
 
     /// Returns whether a backend that has just started is likely to crash again.
     fn is_loop(&self) -> bool {
-        self.crashes > 2 || self.crashes == 2 && self.ran < STABLE
+        self.crashes > 2 || (self.crashes == 2 && self.ran < STABLE)
     }
 
+    /// Returns how long a backend must be ready to end this outage. In a crash loop, it must
+    /// clearly outlast the last run.
     fn stable_after(&self) -> Millis {
         if self.is_loop() { STABLE.max(self.ran.saturating_mul(3) / 2) } else { STABLE }
     }
@@ -398,24 +420,29 @@ impl Exit {
     fn may_be_job(&self) -> bool {
         // Only an engine's account shows whether a lost container was a server.
         let is_lost = self.failure == Some(Failure::HostRestarted) && self.phase.is_some();
-        (is_lost || matches!(self.failure, Some(Failure::Status(..128))))
-            && !(self.is_server || self.is_declared || has_service_labels(&self.endpoint))
+        // A status of 128 or more means that a signal killed the process.
+        let has_exited_by_itself = matches!(self.failure, Some(Failure::Status(..128)));
+        let serves_clients =
+            || self.is_server || self.is_declared || has_service_labels(&self.endpoint);
+        (is_lost || has_exited_by_itself) && !serves_clients()
     }
 }
 
 impl Group {
-    /// Returns `None` if `endpoint` backs no service.
+    /// Returns the group to which `endpoint` belongs, or `None` if it backs no service.
     fn of(cluster: &Cluster, endpoint: &Endpoint) -> Option<Self> {
         let network = cluster.network(endpoint.network)?.id;
         let name = service_name(cluster, endpoint)?;
         let service =
             cluster.service_for(endpoint, &name).map_or(name, |service| service.name.clone());
-        let project = endpoint.project().filter(|_| !is_declared(cluster, network, &service));
+        let project =
+            if is_declared(cluster, network, &service) { None } else { endpoint.project() };
         Some(Self { network, service, project })
     }
 
-    /// Lists the backends. The container that has `returned` from its crash counts as ready if it is
-    /// drained or unhealthy, because the crash no longer explains that.
+    /// Lists the group's backends with their readiness. The container that has `returned` from its
+    /// crash counts as ready even if it is drained or unhealthy, because the crash is not the cause
+    /// of that.
     fn backends<'a>(
         &'a self,
         cluster: &'a Cluster,
@@ -425,12 +452,16 @@ impl Group {
             let members = service.backends().filter(move |backend| {
                 service.definition().is_some() || backend.endpoint.project() == self.project
             });
-            members.map(move |backend| match (backend.endpoint.id, service.readiness(&backend)) {
-                (id, pending @ (Readiness::CheckPending | Readiness::EnginePending)) => {
-                    (id, pending)
+            members.map(move |backend| {
+                let id = backend.endpoint.id;
+                let readiness = service.readiness(&backend);
+                let is_pending =
+                    matches!(readiness, Readiness::CheckPending | Readiness::EnginePending);
+                if Some(id) == returned && !is_pending {
+                    (id, Readiness::Ready)
+                } else {
+                    (id, readiness)
                 }
-                (id, _) if Some(id) == returned => (id, Readiness::Ready),
-                other => other,
             })
         })
     }

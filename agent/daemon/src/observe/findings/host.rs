@@ -12,7 +12,7 @@ use crate::{
 
 pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     let Readings { snapshot, tables, .. } = readings;
-    let mut findings = [kernel(tables), published_ports(readings)].concat();
+    let mut findings = [kernel(tables), taken_ports(readings), full_proxies(readings)].concat();
     findings.extend(disk(snapshot));
     findings.extend(drained(snapshot));
     findings
@@ -48,17 +48,26 @@ fn kernel(tables: &[TableStatus]) -> Vec<Found> {
     failed.collect()
 }
 
-/// Reports published ports that another process on this host is using, or whose proxy is full.
-fn published_ports(Readings { plane, observed, .. }: &Readings) -> Vec<Found> {
-    let runs = weft_desired::port_runs(&plane.services.host.taken).into_iter();
-    let taken = runs.map(|(first, ports, owner)| {
-        let port = first.to_string().replace(&format!(":{}/", first.port), &format!(":{ports}/"));
-        let subject = format!("port {port}");
-        let holder = PortHolder::Process(owner);
-        let problem = holder.has(format_args!("published {subject}")) + " on this host";
-        found(FindingId::PortTaken, subject, problem, holder.remedy("publish a different port"))
-    });
+/// Reports published ports that another process on this host is using. Consecutive ports of one
+/// process share a finding.
+fn taken_ports(readings: &Readings) -> Vec<Found> {
+    let mut findings = Vec::new();
+    for (first, range, process) in weft_desired::port_runs(&readings.plane.services.host.taken) {
+        // The first port is displayed as `ADDRESS:PORT/PROTOCOL`. Replace `PORT` with the whole
+        // range.
+        let ports = first.to_string().replace(&format!(":{}/", first.port), &format!(":{range}/"));
+        let subject = format!("port {ports}");
 
+        let holder = PortHolder::Process(process);
+        let problem = holder.has(format_args!("published {subject}")) + " on this host";
+        let remedy = holder.remedy("publish a different port");
+        findings.push(found(FindingId::PortTaken, subject, problem, remedy));
+    }
+    findings
+}
+
+/// Reports published ports whose PROXY-protocol relay has reached its connection limit.
+fn full_proxies(Readings { observed, .. }: &Readings) -> Vec<Found> {
     let full = observed.full_proxies.iter().map(|port| {
         found(
             FindingId::LimitReached,
@@ -70,7 +79,7 @@ fn published_ports(Readings { plane, observed, .. }: &Readings) -> Vec<Found> {
             "make the backends close idle connections, or spread the clients over more hosts",
         )
     });
-    taken.chain(full).collect()
+    full.collect()
 }
 
 fn drained(Snapshot { me, cluster, state, .. }: &Snapshot) -> Option<Found> {

@@ -19,8 +19,9 @@ pub(super) fn findings(snapshot: &Snapshot, status: &Status, observed: &PlaneSta
     findings
 }
 
+/// Reports the published ports whose traffic a rule of the host's firewall drops.
 fn blocked_ports(status: &Status, observed: &PlaneStatus) -> Vec<Found> {
-    // A port that another process has taken has its own finding.
+    // Skip a port that another process has taken, because it has its own finding.
     let is_open = |port: &HostPort| status.services.host.open.contains(port);
     let blocked = observed.firewall_blocks.ports.iter().filter(|(port, _)| is_open(port));
     let ports = port_runs(blocked).into_iter().map(|(port, ports, rule)| {

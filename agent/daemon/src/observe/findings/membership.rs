@@ -126,34 +126,38 @@ fn copied(recent: &Failures) -> Vec<Found> {
     copies.map(finding).collect()
 }
 
+/// Reports that no other node that may be an issuer is reachable.
 fn no_issuer(
     membership: &Membership,
     Snapshot { me, cluster, .. }: &Snapshot,
     recent: &Failures,
 ) -> Option<Found> {
     let is_reachable = |member: &Member| {
-        let fails = member.node.as_ref().is_some_and(|node| recent.contains_key(&node.address));
-        cluster.agent(member.id).is_running()
-            && (!fails || membership.sessions.contains(&member.id))
+        let has_failed_recently =
+            member.node.as_ref().is_some_and(|node| recent.contains_key(&node.address));
+        let is_connected = membership.sessions.contains(&member.id);
+        cluster.agent(member.id).is_running() && (is_connected || !has_failed_recently)
     };
     let mut issuers = cluster.members().filter(|member| member.id != *me && may_be_issuer(member));
-    (!issuers.any(is_reachable)).then(|| {
-        found(
-            FindingId::NoIssuer,
-            "this host",
-            "no issuer is reachable, so nodes cannot join or be removed, and certificates are \
+    if issuers.any(is_reachable) {
+        return None;
+    }
+
+    Some(found(
+        FindingId::NoIssuer,
+        "this host",
+        "no issuer is reachable, so nodes cannot join or be removed, and certificates are \
                  not renewed",
-            format!(
-                "start the agent on an issuer, or restore a backup on a new host with `{}` and \
+        format!(
+            "start the agent on an issuer, or restore a backup on a new host with `{}` and \
                  start its agent; until then, you can lock out a node by running `weft node \
                  block NODE` on every host",
-                command!("weft init --restore FILE --peer {}", membership.address)
-            ),
-        )
-    })
+            command!("weft init --restore FILE --peer {}", membership.address)
+        ),
+    ))
 }
 
-/// Reports that this host, which is an issuer, has removed the CA key's last host.
+/// Reports that this host, which is an issuer, has removed the last node that held the CA key.
 fn ca_key_removed(membership: &Membership) -> Option<Found> {
     let name = &membership.name;
     membership.removed_ca_key.then(|| {
@@ -175,23 +179,25 @@ fn ca_key_removed(membership: &Membership) -> Option<Found> {
 /// Reports a node that was restored from a backup and has never reached another member.
 fn isolated(membership: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Found> {
     let marker = membership.restored_marker.as_ref()?;
-    (cluster.members().count() == 1).then(|| {
-        let last = recent.iter().next();
-        let last = last.map(|(address, last)| format!(" ({address}: {})", last.failure));
-        found(
-            FindingId::NodeIsolated,
-            "this host",
-            format!(
-                "this node was restored from a backup and has not reached any other node{}",
-                last.unwrap_or_default()
-            ),
-            format!(
-                "run `weft node connect ADDRESS` with the address of a surviving host; if there \
+    if cluster.members().count() != 1 {
+        return None;
+    }
+
+    let failure = recent.first_key_value();
+    let detail = failure.map(|(address, last)| format!(" ({address}: {})", last.failure));
+    Some(found(
+        FindingId::NodeIsolated,
+        "this host",
+        format!(
+            "this node was restored from a backup and has not reached any other node{}",
+            detail.unwrap_or_default()
+        ),
+        format!(
+            "run `weft node connect ADDRESS` with the address of a surviving host; if there \
                  is none, run `{}`",
-                command!("rm {}", marker.display())
-            ),
-        )
-    })
+            command!("rm {}", marker.display())
+        ),
+    ))
 }
 
 fn blocked(membership: &Membership) -> Vec<Found> {
@@ -236,6 +242,7 @@ fn clocks(membership: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Opti
     ))
 }
 
+/// Reports a node removal that no longer counts, because its signer was revoked.
 fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
     let Decision::Remove { node, name, .. } = removal.decision()? else { return None };
     let signer =
@@ -274,8 +281,9 @@ type Rejections<'a> = Vec<(SocketAddr, &'a LastFailure)>;
 
 /// Returns the failures caused by an expired certificate, and those caused by a wrong clock.
 ///
-/// Earlier releases report both as a clock failure. It counts as an expiry if it concerns this
-/// node, and the local clock agrees that the certificate of `own_expired` has expired.
+/// Earlier releases report both as a clock failure. `own_expired` is this node's ID if its
+/// certificate has expired by the local clock. A clock failure that names this ID counts as an
+/// expiry.
 fn certificate_failures(
     recent: &Failures,
     own_expired: Option<NodeId>,
@@ -288,10 +296,12 @@ fn certificate_failures(
     })
 }
 
+/// Reports a connection that failed because a certificate has expired.
 fn expired((address, last): (SocketAddr, &LastFailure)) -> Found {
     let text = &last.failure.text;
     let holder = text.split(' ').find_map(|word| word.parse::<NodeId>().ok());
     let remedy = match holder {
+        // Only an earlier release reports an expiry as a clock failure.
         _ if last.failure.reason == FailureReason::Clock => {
             format!("upgrade weft on the host at {address}, and on an issuer")
         }

@@ -69,7 +69,7 @@ enum Fault<'a> {
 impl<'a> Paths<'a> {
     fn findings(&self) -> impl Iterator<Item = Found> {
         let mut faults: BTreeMap<Fault<'a>, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
-        // Unreachable nodes have their own finding.
+        // Skip unreachable nodes, which have their own finding.
         for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
             if let Some(fault) = self.fault(node, path) {
                 faults.entry(fault).or_default().push((node, *path));
@@ -78,8 +78,10 @@ impl<'a> Paths<'a> {
         faults.into_iter().map(|(fault, hosts)| self.finding(fault, &hosts))
     }
 
+    /// Classifies the fault of the path to `node`. Returns `None` if there is nothing to report
+    /// here.
     fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
-        // Different ports have their own finding.
+        // Skip a peer with a different VXLAN port, because that has its own finding.
         let settings = self.cluster.node(node).and_then(|node| node.settings.as_ref());
         if settings.is_some_and(|settings| settings.vxlan_port != path.port) {
             return None;
@@ -118,6 +120,7 @@ impl<'a> Paths<'a> {
         is_translated.then_some(Fault::BehindNat)
     }
 
+    /// Builds one finding for all `hosts` whose paths have `fault`.
     fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
         let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect_tree();
         let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
@@ -125,26 +128,29 @@ impl<'a> Paths<'a> {
         let port = hosts.first().map_or(0, |(_, path)| path.port);
         let local = self.cluster.node(self.me).map(|node| node.vtep.to_string());
         let local = local.unwrap_or_else(|| "this host".into());
-        let unreached = format!("{} cannot reach {names}", self.networks(&nodes));
-        let caused =
-            |id, Cause { evidence, remedy }| (id, format!("{unreached}: {evidence}"), remedy);
+        let cannot_reach = format!("{} cannot reach {names}", self.networks(&nodes));
+        let from_cause =
+            |id, Cause { evidence, remedy }| (id, format!("{cannot_reach}: {evidence}"), remedy);
 
         let (id, problem, remedy) = match fault {
             Fault::Diverted(route) => {
                 let is_ipv6 = hosts.iter().any(|(_, path)| path.vtep.ip().is_ipv6());
                 let cause =
                     Cause::detour("VXLAN packets", route, &format!("from {local}"), is_ipv6);
-                caused(FindingId::VxlanUnreachable, cause.expect("a diverted route has a detour"))
+                from_cause(
+                    FindingId::VxlanUnreachable,
+                    cause.expect("a diverted route has a detour"),
+                )
             }
             Fault::TcpLost { interface } => {
-                caused(FindingId::VxlanOffload, Cause::lost_tcp(&names, interface))
+                from_cause(FindingId::VxlanOffload, Cause::lost_tcp(&names, interface))
             }
             Fault::BehindNat => {
                 let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
                 (
                     FindingId::VxlanNat,
                     format!(
-                        "{unreached}: there is a NAT between {local} and {addresses} (packets \
+                        "{cannot_reach}: there is a NAT between {local} and {addresses} (packets \
                          arrive from {seen})"
                     ),
                     "VXLAN does not work through a NAT, but encrypted networks do; run \
@@ -152,10 +158,11 @@ impl<'a> Paths<'a> {
                         .into(),
                 )
             }
-            // An idle peer rarely probes, so its silence does not show the direction of the loss.
+            // Name both directions in the remedy. An idle peer rarely probes, so receiving nothing
+            // from it does not show which direction fails.
             Fault::NotReceived => (
                 FindingId::VxlanUnreachable,
-                format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
+                format!("{cannot_reach}: no VXLAN packets from {addresses} arrive at this host"),
                 self.unexplained(
                     &nodes,
                     port,
@@ -165,24 +172,14 @@ impl<'a> Paths<'a> {
             Fault::NotDelivered => (
                 FindingId::VxlanUnreachable,
                 format!(
-                    "{unreached}: VXLAN packets from this host do not arrive at {addresses}, \
+                    "{cannot_reach}: VXLAN packets from this host do not arrive at {addresses}, \
                      although the reverse direction works"
                 ),
                 self.unexplained(&nodes, port, &format!("from {local} on {names}")),
             ),
             Fault::Narrow { link_mtu, path_mtu } => (
                 FindingId::VxlanNarrow,
-                if path_mtu < link_mtu {
-                    format!(
-                        "the path MTU to {names} is {path_mtu} bytes, below the interface \
-                         MTU of {link_mtu}; networks use the lower value"
-                    )
-                } else {
-                    format!(
-                        "packets of {link_mtu} bytes to {names} are being lost; the path MTU \
-                         is being measured"
-                    )
-                },
+                describe_narrow_path(&names, link_mtu, path_mtu),
                 format!(
                     "raise the MTU of every link between the hosts to {link_mtu} bytes, or \
                      lower the MTU of the interfaces to the path MTU"
@@ -203,7 +200,7 @@ impl<'a> Paths<'a> {
         )
     }
 
-    /// Returns further checks for lost packets to `nodes`, as clauses.
+    /// Returns extra troubleshooting advice for lost packets to `nodes`, to append to a remedy.
     fn hints(&self, nodes: &BTreeSet<NodeId>) -> String {
         let mut hints = String::new();
         let mut peers = nodes.iter().filter_map(|node| self.cluster.node(*node));
@@ -237,6 +234,21 @@ impl<'a> Paths<'a> {
             1 => format!("network {}", names[0]),
             _ => format!("networks {}", list(names)),
         }
+    }
+}
+
+/// Describes a path to the hosts `names` that loses packets of the interface's full MTU.
+fn describe_narrow_path(names: &str, link_mtu: u16, path_mtu: u16) -> String {
+    let is_measured = path_mtu < link_mtu;
+    if is_measured {
+        format!(
+            "the path MTU to {names} is {path_mtu} bytes, below the interface MTU of {link_mtu}; \
+             networks use the lower value"
+        )
+    } else {
+        format!(
+            "packets of {link_mtu} bytes to {names} are being lost; the path MTU is being measured"
+        )
     }
 }
 

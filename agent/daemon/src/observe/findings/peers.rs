@@ -21,6 +21,8 @@ pub(super) fn findings(readings: &Readings) -> Vec<Found> {
     findings
 }
 
+/// Reports peers that are unreachable, have too small an MTU, or publish records that this release
+/// cannot decode.
 fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
     let mut findings = Vec::new();
     for member in cluster.members().filter(|member| member.id != me) {
@@ -109,7 +111,7 @@ fn connection_failure(readings: &Readings, id: NodeId, node: &Node) -> Option<St
     let is_repeated =
         |last: &&LastFailure| last.count > 1 && (*now - last.at).abs() < FAILURE_WINDOW;
     if let Some(last) = membership.failures.get(&node.address).filter(is_repeated) {
-        // Other failures have their own findings.
+        // Report only a lack of response. Other kinds of failure have their own findings.
         let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
         if !silent.contains(&last.failure.reason) {
             return None;

@@ -1,4 +1,4 @@
-//! Findings about policies that apply differently than the others.
+//! Findings about learning policies, and about policies that this release cannot fully read.
 
 use time::OffsetDateTime;
 use weft_api::{text::rfc3339, types::FindingId};
@@ -17,7 +17,7 @@ pub(super) fn unreadable(cluster: &Cluster) -> Vec<Found> {
     of_policies(cluster, widened_policy)
 }
 
-/// Calls `check` with the network's name, the name and the rule of every policy.
+/// Calls `check` for every policy, with its network's name, its own name and its rule.
 fn of_policies(
     cluster: &Cluster,
     check: fn(&Label, &Label, &PolicyRule) -> Option<Found>,

@@ -12,7 +12,8 @@ use weft_model::{
 
 use crate::findings::{Found, found};
 
-/// Reports the `collisions` of local clients that still exist, and the hosts that cannot prevent any.
+/// Reports the name `collisions` that affect running local containers. Also reports the hosts whose
+/// agents are too old to keep projects' names apart.
 pub(super) fn findings(
     snapshot: &Snapshot,
     collisions: &[(ClientKey, Collision, Label)],
@@ -73,31 +74,31 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
         cluster.service_for(client, name).filter(|service| service.definition().is_some());
 
     let (problem, remedy) = if let Some(service) = declared {
+        // A declared service mixes the backends of all projects, unless it is scoped to one.
         let has_other_project = holders.keys().any(|holder| holder.is_some() && *holder != project);
         if service.scope().is_some() || !has_other_project {
             return None;
         }
+
         let qualified = QualifiedName::within(name, client)?;
-        (
-            format!(
-                "service {name} is declared for all projects, so {} can reach {}",
-                client.name,
-                choices(&holders)
-            ),
-            format!(
-                "run `{}`",
-                command!("weft service create {} --network {}", qualified, network)
-            ),
-        )
+        let create = command!("weft service create {} --network {}", qualified, network);
+        let problem = format!(
+            "service {name} is declared for all projects, so {} can reach {}",
+            client.name,
+            choices(&holders)
+        );
+        (problem, format!("run `{create}`"))
     } else {
+        // Any other name resolves within the client's own project, if that project has it.
         let is_in_own_project = project.is_some() && holders.contains_key(&project);
-        if is_in_own_project || holders.keys().flatten().count() < 2 {
+        let project_count = holders.keys().flatten().count();
+        if is_in_own_project || project_count < 2 {
             return None;
         }
-        (
-            format!("{} uses the name {name}, which leads to several projects", client.name),
-            format!("use {} instead", choices(&holders)),
-        )
+
+        let problem =
+            format!("{} uses the name {name}, which leads to several projects", client.name);
+        (problem, format!("use {} instead", choices(&holders)))
     };
 
     let within = project.map(|project| format!(" in project {project}")).unwrap_or_default();
@@ -140,12 +141,13 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
     ))
 }
 
-/// Reports each older agent that serves a project whose service shares its name with another's.
+/// Reports each agent that is too old to know about projects, if it hosts a project that shares a
+/// service name with another project.
 fn outdated_hosts(cluster: &Cluster) -> Vec<Found> {
     let members = cluster.members().filter(|member| member.liveness != Liveness::Left);
-    let outdated = members.filter_map(|member| Some((member.id, member.node.as_ref()?)));
+    let nodes = members.filter_map(|member| Some((member.id, member.node.as_ref()?)));
     let mut outdated: BTreeMap<_, _> =
-        outdated.filter(|(_, node)| !node.supports(Capability::Projects)).collect_tree();
+        nodes.filter(|(_, node)| !node.supports(Capability::Projects)).collect_tree();
 
     let mut findings = Vec::new();
     for network in cluster.networks() {
@@ -156,6 +158,7 @@ fn outdated_hosts(cluster: &Cluster) -> Vec<Found> {
         for placed in cluster.endpoints(network.id) {
             let Some(project) = placed.endpoint.project() else { continue };
             let Some(name) = shared.get(&project) else { continue };
+            // Take the node out of the map, so that it is reported only once.
             let Some(node) = outdated.remove(&placed.node) else { continue };
             findings.push(found(
                 FindingId::NameAmbiguous,

@@ -28,6 +28,9 @@ pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)
         let family = pool.subnet.family();
         let net = pool.subnet.net();
         let blocks = layout.blocks(family)?;
+
+        // The blocks can include addresses that are never assigned. Subtract those from the
+        // capacity.
         let mut reserved = BTreeSet::from([net.network(), net.broadcast(), pool.gateway]);
         reserved.extend(pool.aux.values());
         reserved.retain(|ip| is_dynamic(ip) && !layout.is_usable(*ip));
@@ -47,6 +50,7 @@ pub(crate) fn findings(cluster: &Cluster, me: NodeId) -> impl Iterator<Item = Fo
     })
 }
 
+/// Reports a subnet that is nearly full, or in which the node `me` can get no address.
 fn shortage(
     cluster: &Cluster,
     me: NodeId,

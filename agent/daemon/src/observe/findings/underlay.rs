@@ -49,24 +49,27 @@ pub(super) fn findings(cluster: &Cluster, me: NodeId) -> Vec<Found> {
 }
 
 fn missing_address(local: &Node) -> Option<Found> {
+    if has_underlay_address(local) {
+        return None;
+    }
+
     let interface = local.pinned_interface.map(|name| format!("interface {name}"));
     let interface = interface.unwrap_or_else(|| "its interface".into());
-    (!has_underlay_address(local)).then(|| {
-        found(
-            FindingId::UnderlayMissing,
-            "this host",
-            format!(
-                "this host has lost its underlay address {}, so it cannot reach other hosts",
-                local.vtep
-            ),
-            format!(
-                "bring up {interface}; to use another one, set `advertise` in the configuration \
+    Some(found(
+        FindingId::UnderlayMissing,
+        "this host",
+        format!(
+            "this host has lost its underlay address {}, so it cannot reach other hosts",
+            local.vtep
+        ),
+        format!(
+            "bring up {interface}; to use another one, set `advertise` in the configuration \
                  file and run `systemctl restart weft`"
-            ),
-        )
-    })
+        ),
+    ))
 }
 
+/// Reports the hosts on which `setting` has another value than on this host.
 fn difference(setting: &Setting, cluster: &Cluster, local: &Node) -> Option<Found> {
     let Setting { key, value, consequence, remedy } = setting;
     let ours = value(local)?;
@@ -76,19 +79,19 @@ fn difference(setting: &Setting, cluster: &Cluster, local: &Node) -> Option<Foun
             others.entry(theirs).or_default().push(node.name.to_string());
         }
     }
+    if others.is_empty() {
+        return None;
+    }
 
-    (!others.is_empty()).then(|| {
-        let others =
-            list(others.iter().map(|(value, names)| format!("{value} on {}", list(names))));
-        found(
-            FindingId::SettingDiffers,
-            format!("setting {key}"),
-            format!("`{key}` is {ours} on this host but {others}, so {consequence}"),
-            format!(
-                "{remedy} in the configuration file of every host, and run `systemctl restart weft`"
-            ),
-        )
-    })
+    let others = list(others.iter().map(|(value, names)| format!("{value} on {}", list(names))));
+    Some(found(
+        FindingId::SettingDiffers,
+        format!("setting {key}"),
+        format!("`{key}` is {ours} on this host but {others}, so {consequence}"),
+        format!(
+            "{remedy} in the configuration file of every host, and run `systemctl restart weft`"
+        ),
+    ))
 }
 
 #[cfg(test)]

@@ -38,9 +38,11 @@ fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> 
     let Snapshot { me, cluster, .. } = snapshot;
     let network = with_uplink(snapshot)
         .find(|network| network.pools.iter().any(|pool| pool.subnet.overlaps(range)));
-    let other = alias_conflict(cluster, cluster.node(*me)?, range, is_shared);
-    let other = other.map(|conflict| conflict.to_string());
-    let other = other.or_else(|| Some(format!("network {}", network?.name)))?;
+    let other = match (alias_conflict(cluster, cluster.node(*me)?, range, is_shared), network) {
+        (Some(conflict), _) => conflict.to_string(),
+        (None, Some(network)) => format!("network {}", network.name),
+        (None, None) => return None,
+    };
 
     Some(found(
         FindingId::UplinkOverlap,
@@ -53,6 +55,7 @@ fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> 
     ))
 }
 
+/// Returns the remedy of moving this host to a free `uplink_pool`.
 fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
     let pool = AddressPlan::of(cluster, Carriers::Only(*me)).alias_range();
     let pool = pool.map_or_else(|| "AN UNUSED PRIVATE /16".to_owned(), |pool| pool.to_string());
@@ -63,7 +66,8 @@ fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
     )
 }
 
-/// Reports a subnet that hides a part of the site from this host's containers.
+/// Reports a subnet that overlaps addresses in use at the site, which this host's containers on
+/// that network then cannot reach.
 fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Option<Found> {
     let Snapshot { me, cluster, state, .. } = snapshot;
     let has_containers = state.endpoints.of(network.id).next().is_some();
@@ -84,7 +88,8 @@ fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Opti
     Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
 }
 
-/// Reports one of two networks that were created at once and got the same subnet.
+/// Reports two networks that were created concurrently and got the same subnet. Only the one whose
+/// name sorts last gets the finding.
 fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
     let other = twin(&snapshot.cluster, network).filter(|other| other.name < network.name)?;
     let name = &network.name;
@@ -96,6 +101,7 @@ fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
     Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
 }
 
+/// Returns the remedy of replacing `network` with one that has a free subnet.
 fn new_network(network: &Network) -> String {
     let name = &network.name;
     let create = command!("weft network create {}-new", name)
@@ -118,25 +124,27 @@ fn too_narrow(snapshot: &Snapshot, network: &Network) -> Option<Found> {
 
     let name = &network.name;
     let mtu = local_mtu(snapshot.me, network, &snapshot.cluster);
-    (mtu < QUIC_PACKET_BYTES).then(|| {
-        found(
-            FindingId::QuicMtu,
-            format!("network {name}"),
-            format!(
-                "the underlay limits network {name} to an MTU of {mtu} bytes, which also applies \
+    if mtu >= QUIC_PACKET_BYTES {
+        return None;
+    }
+
+    Some(found(
+        FindingId::QuicMtu,
+        format!("network {name}"),
+        format!(
+            "the underlay limits network {name} to an MTU of {mtu} bytes, which also applies \
                  to egress and published ports; QUIC and HTTP/3 need up to {QUIC_PACKET_BYTES}"
-            ),
-            "raise the MTU of the underlay, or run `weft network create -d bridge -o mtu=1500 \
+        ),
+        "raise the MTU of the underlay, or run `weft network create -d bridge -o mtu=1500 \
              NAME` and use that network for the containers' default route and published ports; \
              Docker containers can use a Docker bridge instead",
-        )
-    })
+    ))
 }
 
 fn with_uplink(Snapshot { cluster, state, .. }: &Snapshot) -> impl Iterator<Item = &Network> {
     state.networks.uplinks.keys().filter_map(|id| cluster.network(*id)).map(AsRef::as_ref)
 }
 
-/// An initial datagram of 1,280 bytes, with its UDP and IPv4 headers. QUIC forbids fragmentation
-/// (RFC 9000 §14).
+/// The size of a 1,280-byte initial QUIC datagram with its UDP and IPv4 headers. It must fit the
+/// MTU, because QUIC forbids fragmentation (RFC 9000 §14).
 const QUIC_PACKET_BYTES: u16 = 1308;

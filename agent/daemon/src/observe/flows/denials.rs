@@ -1,8 +1,8 @@
 //! Finds the denied flows that need an operator's attention. Performs no I/O.
 //!
-//! Denials are the purpose of a policy, so most need none. There are two findings: a service that
-//! keeps trying to reach another, and an allowed domain with an address that no name admits. Repeated
-//! egress is a note.
+//! Denying is the purpose of a policy, so most denials need no attention. Two cases are findings: a
+//! service that keeps trying to reach another, and an allowed domain that resolves to an address
+//! which domain policies cannot admit. Repeatedly denied egress is only a note.
 
 #[cfg(test)]
 mod tests;
@@ -33,18 +33,20 @@ use super::{
 };
 use crate::findings::{Found, found};
 
-/// The time for which attempts must go on. A probe with a timeout of 10 s ends earlier. A client that
-/// hangs in `connect` retransmits its SYN after 15 or 19 s, depending on the kernel.
+/// How long attempts must continue before they are reported. This excludes a one-time probe with a
+/// timeout of 10 s. It includes a client that hangs in `connect`, which retransmits its SYN after
+/// 15 or 19 s, depending on the kernel.
 const MIN_DURATION: Millis = 12_000;
 /// The pause that ends a series of attempts. It is longer than the 64 s between the last SYNs of a
 /// connection, and than the interval of a job that runs every minute.
 const MAX_PAUSE: Millis = 70_000;
 /// The shortest time for which a series is reported after its last attempt.
 const MIN_HOLD: Millis = 20_000;
-/// The number of attempt times that a series keeps, and their minimum distance.
+/// The number of attempt times that a series keeps.
 const MAX_TIMES: usize = 16;
+/// The minimum interval between two recorded attempt times.
 const RESOLUTION: Millis = 1000;
-/// The number of ports of one destination above which sustained attempts count as a repeated scan.
+/// Sustained attempts on more ports of one destination count as a port scan, and are not reported.
 const MAX_PORTS: usize = 8;
 
 /// The recently denied flows of one network.
@@ -66,7 +68,7 @@ struct Pair {
 enum Destination {
     /// The text of a selector.
     Service(String),
-    /// A name, and one of its addresses that no name admits.
+    /// A domain, and an address of it that domain policies cannot admit.
     Domain(String, IpAddr),
 }
 
@@ -109,7 +111,8 @@ impl Denials {
         }
     }
 
-    /// Returns the findings under the current policies, so a change to those takes effect at once.
+    /// Returns the findings. They are evaluated against the current policies, so a policy change
+    /// clears a finding immediately.
     pub(super) fn findings(
         &self,
         cluster: &Cluster,
@@ -174,15 +177,18 @@ impl Series {
         }
     }
 
-    /// Returns whether the last attempt is within `limit` of `now`. The clock may have stepped back.
+    /// Returns whether the last attempt is within `limit` of `now`, in either direction because the
+    /// clock may have stepped back.
     fn is_recent(&self, now: Millis, limit: Millis) -> bool {
         self.times.back().is_some_and(|last| last.abs_diff(now) <= limit)
     }
 
-    /// Returns whether the attempts have gone on for long, and have not stopped.
+    /// Returns whether the client has been retrying for a long time and is still doing so.
     ///
-    /// Both depend on the longest pause. Two probes with a pause between them are not sustained. A
-    /// client that backs off exponentially doubles its pause, so it has stopped only after more.
+    /// Walks back from the latest attempt, and scales two thresholds by the longest pause so far:
+    ///
+    /// - The attempts must span 1.5 times that pause, so that two isolated probes do not count.
+    /// - The client counts as active for 2.5 times that pause, because its backoff may double it.
     fn is_sustained(&self, now: Millis) -> bool {
         let newest_first = self.times.iter().rev();
         let mut duration = 0;
@@ -256,7 +262,8 @@ impl Judge<'_> {
         (!self.is_intended(from, to, port)).then_some(policy)
     }
 
-    /// Returns the finding for an allowed domain that resolves to an address which no name admits.
+    /// Returns the finding for an allowed domain that resolves to an address which domain policies
+    /// cannot admit.
     fn unadmitted(
         &self,
         source: &str,
@@ -340,7 +347,7 @@ impl Judge<'_> {
         port: PolicyPort,
     ) -> Option<Label> {
         let (verdict, policy) = ruling(self.cluster, self.network, from, to, domain, Some(port));
-        policy.filter(|_| verdict == FlowVerdict::Denied)
+        if verdict == FlowVerdict::Denied { policy } else { None }
     }
 
     /// Returns whether a deny policy names the single address `ip`.
@@ -359,8 +366,8 @@ impl Judge<'_> {
             .filter(move |policy| policy.ports.covers(port))
     }
 
-    /// Returns whether a deny policy names both ends. A wider one also covers dependencies that its
-    /// author did not know of.
+    /// Returns whether a deny policy names both ends specifically. A broader policy does not show
+    /// intent, because it may block dependencies that its author did not know of.
     fn is_intended(&self, from: &Endpoint, to: &Endpoint, port: PolicyPort) -> bool {
         self.enforced_denies(Some(port)).any(|policy| {
             self.names(&policy.from, from)

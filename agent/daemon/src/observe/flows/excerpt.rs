@@ -74,7 +74,8 @@ impl Recorder {
 
         if !query.denied {
             for ((source, name), count) in &journal.lookups {
-                // The whole history includes the older lookups of running containers.
+                // When the whole history is requested, also include the older lookups that the
+                // journal keeps for running containers.
                 if is_recent(count) || query.period() == FLOW_HISTORY {
                     report.lookups.push(describer.queries(*source, name.clone(), count.clone()));
                 }
@@ -160,7 +161,8 @@ impl Describer<'_> {
         end(self.cluster, self.network, side.address, record)
     }
 
-    /// Returns the mentioned containers that no longer run. Other hosts lack their records.
+    /// Returns the mentioned containers that have exited. The report must include their records,
+    /// because other hosts no longer have them.
     fn into_exited(mut self) -> Vec<Endpoint> {
         for running in self.cluster.endpoints(self.network.id) {
             self.mentioned.remove(&running.endpoint.id);

@@ -53,6 +53,7 @@ impl Holders {
         // Start a tenure for each new holder, backdated so that it covers the first packets.
         for (ip, holder) in current {
             let tenures = self.tenures.entry(ip).or_default();
+            // This is `None` if the holder is unchanged, because its tenure is then still open.
             let vacant_from = tenures.last().map_or(Some(0), |last| last.until);
             if let Some(vacant_from) = vacant_from {
                 let seen = now.saturating_sub(RECORD_DELAY);
@@ -122,7 +123,11 @@ pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr
     for local in locals {
         let is_leaving = local.state == EndpointState::Detaching;
         for ip in local.endpoint.ips() {
-            if holders.get(&ip).is_none_or(|holder| holder.id != local.endpoint.id && !is_leaving) {
+            let should_insert = match holders.get(&ip) {
+                None => true,
+                Some(holder) => holder.id != local.endpoint.id && !is_leaving,
+            };
+            if should_insert {
                 holders.insert(ip, Arc::new(local.endpoint.clone()));
             }
         }
@@ -130,7 +135,8 @@ pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr
     holders
 }
 
-/// Returns a time by which `endpoint` was attached, if its host reports one.
+/// Returns the latest time at which `endpoint` can have been attached. `seq` starts from the attach
+/// time in whole seconds, and is 0 if the host does not report it.
 pub(super) fn attached_by(endpoint: &Endpoint) -> Option<Millis> {
     (endpoint.seq > 0).then(|| endpoint.seq.saturating_add(1).saturating_mul(1000))
 }

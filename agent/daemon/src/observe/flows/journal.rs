@@ -1,7 +1,8 @@
 //! The flows that this host has observed on one network, by container. Performs no I/O.
 //!
 //! The kernel counts attempts by address, for an hour, and only while the network exists on this
-//! host. The journal takes the increase at each reading and books it on the containers.
+//! host. At each reading, the journal attributes the increase in those counts to the containers
+//! that held the addresses.
 
 #[cfg(test)]
 mod tests;
@@ -29,8 +30,8 @@ use super::{
 };
 use crate::dns::lookups::QueryCount;
 
-/// The maximum number of denied entries, and that of all others. A port scan that is denied thus
-/// cannot displace an application's flows.
+/// The maximum number of entries. It applies separately to denied entries and to all others, so
+/// that a denied port scan cannot displace an application's flows.
 pub(super) const MAX_ENTRIES: usize = 8192;
 
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -169,7 +170,7 @@ impl Journal {
         length.min(end.saturating_sub(start)) + now.saturating_sub(self.since.max(start))
     }
 
-    /// Adds the queries of known containers for names that they have resolved.
+    /// Adds successful DNS lookups, skipping those whose container is unknown.
     pub(super) fn add_lookups(&mut self, lookups: impl Iterator<Item = (End, String, QueryCount)>) {
         for (source, name, queries) in lookups {
             if source.record(&self.holders).is_some() {
@@ -181,10 +182,12 @@ impl Journal {
 
     /// Adds the attempts that the kernel has counted since the last reading.
     pub(super) fn add_attempts(&mut self, reading: &FlowReading, context: &Context<'_>) {
-        // Ignore a reading that a namespace's last one has overtaken. One that seems much older
-        // is valid, because then the clock has stepped back.
+        // Ignore a slightly outdated reading, which arrived after the final reading of a deleted
+        // namespace. Accept one that seems much older, because that means the clock has stepped
+        // back.
         let at = millis(reading.at);
-        if (1..RECORD_DELAY).contains(&self.read_at.saturating_sub(at)) && !reading.is_last {
+        let is_outdated = (1..RECORD_DELAY).contains(&self.read_at.saturating_sub(at));
+        if is_outdated && !reading.is_last {
             return;
         }
 
@@ -202,8 +205,9 @@ impl Journal {
 
             // If a container's record may still arrive, leave the increase to the next reading.
             let is_unknown = |end: End| end.endpoint.is_none() && context.is_inside(end.address);
+            let lacks_record = is_unknown(route.from) || is_unknown(route.to);
             let may_arrive = context.snapshot.warming_up || at - tally.last < RECORD_DELAY;
-            if (is_unknown(route.from) || is_unknown(route.to)) && may_arrive && !reading.is_last {
+            if lacks_record && may_arrive && !reading.is_last {
                 if let Some(previous) = previous {
                     self.counted.insert(counter, previous);
                 }
@@ -282,7 +286,8 @@ impl Journal {
             return Some(Key { route, domain, verdict, policy });
         }
 
-        // Use the policy of the earlier attempts. It may be a domain policy whose DNS answer is lost.
+        // The flow is established, so it was allowed. Name the policy that allowed its earlier
+        // attempts, which may be a domain policy whose DNS answer is no longer recorded.
         let policy = self
             .keys_of(&route)
             .filter(|key| key.verdict == FlowVerdict::Allowed)
@@ -300,7 +305,9 @@ impl Journal {
         let client = self.holders.at(flow.from, now)?;
         let to = flow.to.ip();
         let server = self.holders.at(to, now).map(|tenure| tenure.endpoint);
-        if server == Some(client.endpoint) || (server.is_none() && context.is_inside(to)) {
+        let is_to_itself = server == Some(client.endpoint);
+        let has_unknown_server = server.is_none() && context.is_inside(to);
+        if is_to_itself || has_unknown_server {
             return None;
         }
 
@@ -311,9 +318,11 @@ impl Journal {
             port: Some(flow.to.port()),
         };
 
-        // A server's socket can outlive its client. The kernel has recorded every connection of a
-        // container that started later than the journal, so any other is its predecessor's.
-        (client.from <= self.since || self.keys_of(&route).next().is_some()).then_some(route)
+        // A server's socket can outlive its client, and so belong to an earlier holder of the
+        // client's address. If the client started during the recording, all of its own connections
+        // have entries, so ignore a connection without one.
+        let predates_recording = client.from <= self.since;
+        (predates_recording || self.keys_of(&route).next().is_some()).then_some(route)
     }
 
     /// Returns `route` once for each domain that led to its address. If the address is a published
@@ -339,8 +348,9 @@ impl Journal {
         routes
     }
 
-    /// Returns the latest of the `resolved` domains that lead to the destination of `route`. If that
-    /// leaves one without any entry, notes the address, so that reports name the gap.
+    /// Chooses the domains under which to record `route`: the latest `MAX_NAMES` of those that
+    /// `resolved` to its destination. If an omitted domain has no entry yet, marks the address as
+    /// crowded, so that reports mention the gap.
     fn domains(&mut self, route: &Route<End>, resolved: &[String]) -> BTreeSet<String> {
         let recorded: BTreeSet<_> =
             self.keys_of(route).filter_map(|key| key.domain.as_ref()).collect_tree();
@@ -356,6 +366,8 @@ impl Journal {
         resolved.iter().take(MAX_NAMES).cloned().collect_tree()
     }
 
+    /// Returns the keys of all entries for `route`. They are adjacent, because keys sort by route
+    /// first.
     fn keys_of<'a>(&'a self, route: &'a Route<End>) -> impl Iterator<Item = &'a Key> {
         let first =
             Key { route: route.clone(), domain: None, verdict: FlowVerdict::Allowed, policy: None };
@@ -373,13 +385,15 @@ impl Tally {
     /// Returns the number of attempts since the kernel's count was `previous`.
     fn increase(self, previous: Option<Self>) -> u64 {
         let Some(previous) = previous else { return self.count };
-        let advance = self.last.saturating_sub(previous.last);
+        let gap = self.last.saturating_sub(previous.last);
         match self.count.checked_sub(previous.count) {
-            // The element has expired and started again. A shorter advance is a step of the clock.
-            Some(_) if advance > duration(Flows::RETENTION) => self.count,
+            // After such a long gap, the kernel's counter has expired and restarted from zero.
+            Some(_) if gap > duration(Flows::RETENTION) => self.count,
             Some(increase) => increase,
-            // A lower count has started again, as after a reboot, or has partly expired.
-            None if advance > RECORD_DELAY => self.count,
+            // The count has dropped although there is a new attempt, so it has restarted, as after
+            // a reboot.
+            None if gap > RECORD_DELAY => self.count,
+            // The count has dropped without a new attempt, so part of it has expired.
             None => 0,
         }
     }
@@ -439,7 +453,8 @@ pub(super) fn duration(duration: Duration) -> Millis {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The number of names that get a copy of a flow. Thousands can share the address of a CDN.
+/// The maximum number of domains under which one flow is recorded. Thousands of domains can share
+/// the address of a CDN.
 pub(super) const MAX_NAMES: usize = 64;
 
 /// Stores a map as a list of pairs, because the keys of a JSON object are strings.

@@ -5,8 +5,9 @@ use weft_model::{Label, Policy, PolicyPort, command};
 use super::verdicts::port_list;
 use crate::dns::DNS_PORT;
 
-/// Returns a clause for the end of a remedy, with the command that opens `ports` at every address.
-/// It is empty if that command would open all ports, too many for one policy, or outside DNS servers.
+/// Returns a clause to append to a remedy, which offers a command that allows `ports` at every
+/// address. The clause is empty if the command would open all ports, would list more ports than a
+/// policy can hold, or would allow external DNS servers.
 pub(super) fn offer(network: &Label, from: &str, ports: &[PolicyPort]) -> String {
     let opens_dns = ports.iter().any(|open| open.port.get() == DNS_PORT);
     if ports.is_empty() || ports.len() > Policy::MAX_PORTS || opens_dns {

@@ -14,7 +14,8 @@ use super::{
 };
 use crate::observe::label;
 
-/// Returns the peers that may have flows of `networks`. A journal outlives the containers.
+/// Returns the peers that may have flows of `networks`. This includes peers without containers
+/// there, because a journal outlives the containers.
 pub(in crate::observe) fn peers(
     snapshot: &Snapshot,
     networks: &[&Arc<Network>],
@@ -24,7 +25,8 @@ pub(in crate::observe) fn peers(
     let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
     let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect_tree();
     if networks.iter().any(|network| !network.driver.is_local()) {
-        // For a history, include the agents without a journal, so that they are reported as gaps.
+        // If history is requested, also ask the agents without a journal, so that they are reported
+        // as gaps.
         let is_asked = |id: &NodeId| has_journal(cluster, *id) || query.since.is_some();
         peers.extend(cluster.members().map(|member| member.id).filter(is_asked));
     }
@@ -62,7 +64,8 @@ pub(in crate::observe) fn without_journal(
 ) -> Observations {
     report.flows.retain(|observed| observed.flow.idle_seconds <= query.period().as_secs());
 
-    // A container that attached after the flow's last attempt was not part of it.
+    // Remove the name of a container that attached after the flow's last attempt, because the flow
+    // belongs to an earlier holder of the address.
     let containers = Containers::of(cluster, &[]);
     for ObservedFlow { flow, .. } in &mut report.flows {
         let Some(network) = cluster.network(flow.network_id) else { continue };

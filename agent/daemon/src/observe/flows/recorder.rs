@@ -44,7 +44,7 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between two listings of a network's open connections. Each enters all of
 /// the network's local containers.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The number of notes about single denials. It is below the number that a peer accepts.
+/// The maximum number of notes about individual denials. It is below the limit that peers accept.
 const MAX_NOTES: usize = 40;
 
 /// A handle to the journals of this host. Clones share them.
@@ -57,7 +57,8 @@ struct Shared {
     listeners: Listeners,
     file: StateFile<Stored>,
     state: Mutex<State>,
-    /// The time of each network's last listing. Locked during a reading, to keep them in order.
+    /// When each network's open connections were last listed. The lock is held during a reading, so
+    /// that readings are applied in order.
     listed: tokio::sync::Mutex<BTreeMap<NetworkId, Instant>>,
     wake: Notify,
 }
@@ -185,7 +186,8 @@ impl Recorder {
                 .map(|(name, _)| name.clone())
                 .collect();
 
-            // Each query runs a pass, which a failing network must not repeat before its backoff.
+            // Skip a failing network. Each query runs a reconcile pass, which would defeat its
+            // backoff.
             if !policies.is_empty()
                 && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await
@@ -210,19 +212,23 @@ impl Recorder {
     /// are much cheaper to read than the flows.
     async fn watch_counters(&self) {
         let mut ticks = clock::every(COUNT_INTERVAL);
-        let mut before = BTreeMap::new();
+        let mut previous_counts = BTreeMap::new();
 
         loop {
             ticks.tick().await;
             let counts = self.denied_packets().await;
-            for (network, _) in counts.iter().filter(|(id, now)| before.get(*id) != Some(*now)) {
+            for (network, _) in
+                counts.iter().filter(|(id, count)| previous_counts.get(*id) != Some(*count))
+            {
                 self.followed().due.insert(*network);
                 self.0.wake.notify_one();
             }
-            before = counts;
+            previous_counts = counts;
         }
     }
 
+    /// Reads the networks that are due. On each save interval, reads all networks instead, then
+    /// prunes and saves the journals.
     async fn read_when_due(&self) {
         let mut saves = clock::every(SAVE_INTERVAL);
         let mut last_flows = self.0.plane.last_flows();
@@ -230,7 +236,7 @@ impl Recorder {
         saves.tick().await;
 
         loop {
-            let saves_now = tokio::select! {
+            let is_save_due = tokio::select! {
                 _ = saves.tick() => true,
                 () = self.0.wake.notified() => false,
                 _ = last_flows.changed() => false,
@@ -240,9 +246,9 @@ impl Recorder {
             let due = {
                 let mut state = self.followed();
                 let due = mem::take(&mut state.due);
-                if saves_now { state.journals.keys().copied().collect_tree() } else { due }
+                if is_save_due { state.journals.keys().copied().collect_tree() } else { due }
             };
-            let list_open = if saves_now { ListOpen::IfStale } else { ListOpen::Once };
+            let list_open = if is_save_due { ListOpen::IfStale } else { ListOpen::Once };
             for network in due {
                 // Only log a failure. If it lasts, the next request for the flows reports it.
                 if let Err(error) = self.read(network, list_open).await {
@@ -250,7 +256,7 @@ impl Recorder {
                 }
             }
 
-            if saves_now {
+            if is_save_due {
                 self.prune();
                 self.save();
             }
@@ -282,7 +288,8 @@ impl Recorder {
             None => true,
         };
 
-        // The sockets come first, so that the reading includes the attempts that opened them.
+        // List the sockets before reading the flows, so that the reading includes the attempts that
+        // opened them.
         let mut open = if lists_open { self.inbound(network).await } else { Vec::new() };
         let reading = match self.0.plane.read_flows(network, lists_open).await {
             Ok(reading) => Some(reading),
@@ -409,7 +416,7 @@ impl State {
         let before = self.followed.replace(Arc::clone(&snapshot));
         let cluster = &snapshot.cluster;
 
-        // Delete no journal during warm-up, when a network's records may not have arrived yet.
+        // Keep all journals during warm-up, when a network's records may not have arrived yet.
         if !snapshot.warming_up {
             self.journals.retain(|id, journal| {
                 let paused_for = journal.paused.map_or(0, |paused| now.saturating_sub(paused));
@@ -432,7 +439,8 @@ impl State {
     ) {
         let is_recorded = is_recorded(&snapshot.cluster, network);
         let is_new = !self.journals.contains_key(&network.id);
-        // Pause no journal during warm-up, when the network's policies may not have arrived yet.
+        // An unrecorded network needs no new journal. Leave an existing one running during warm-up,
+        // when the network's policies may not have arrived yet.
         if !is_recorded && (is_new || snapshot.warming_up) {
             return;
         }
@@ -452,6 +460,7 @@ impl State {
             return;
         }
 
+        // A local endpoint that the journal does not know yet has started during the recording.
         if was_recorded {
             for local in snapshot.state.endpoints.of(network.id) {
                 if journal.holders.record(local.endpoint.id).is_none() {

@@ -74,7 +74,8 @@ pub(super) fn findings(
 #[derive(Default)]
 struct Refused {
     names: BTreeSet<String>,
-    /// The ports that the service may use at its listed domains. A refused lookup shows no port.
+    /// The ports that the service's domain policies already allow. The remedy suggests these,
+    /// because a refused lookup does not reveal a port.
     ports: BTreeSet<PolicyPort>,
 }
 

@@ -24,7 +24,7 @@ const CONCURRENCY: usize = 8;
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of ports and of destinations in the report of one container.
 const MAX_ITEMS: usize = 256;
-/// The kernel picks ports from here on, so they differ between equal servers.
+/// The start of the ephemeral port range. Such ports differ even between identical servers.
 const FIRST_EPHEMERAL: u16 = 32_768;
 
 /// A running container.
@@ -42,7 +42,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Returns the ports that the kernel has not picked, or all if there are no others.
+    /// Returns the non-ephemeral listening ports, or all ports if every one is ephemeral.
     pub(super) fn fixed_ports(&self) -> BTreeSet<PolicyPort> {
         let fixed = self.ports.iter().copied().filter(|open| open.port.get() < FIRST_EPHEMERAL);
         let fixed: BTreeSet<_> = fixed.collect_tree();
@@ -77,8 +77,8 @@ pub(crate) async fn read(
 
         reads.push(async move {
             let mut server = sockets(snapshot, local).await?;
-            if query.endpoint.is_none()
-                && !server.ports.is_empty()
+            let needs_program = query.endpoint.is_none() && !server.ports.is_empty();
+            if needs_program
                 && Instant::now() < deadline
                 && let Ok(Some(program)) = time::timeout_at(deadline, program(docker, local)).await
             {
@@ -94,6 +94,8 @@ pub(crate) async fn read(
     servers.into_iter().flatten().collect_tree()
 }
 
+/// Reads a container's listening ports and its connections within the network. Returns `None` if
+/// its namespace cannot be read.
 async fn sockets(snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Server> {
     let network = snapshot.cluster.network(local.endpoint.network)?;
     let namespace = local.sandbox.open_if(&local.endpoint.sandbox).ok()??;

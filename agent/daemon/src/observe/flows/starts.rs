@@ -1,4 +1,5 @@
-//! Finds the services whose start no recording has seen. Many connect somewhere only at that time.
+//! Finds the services that have not started during a flow recording. Their flows may be incomplete,
+//! because many services make some connections only at startup.
 
 use std::{collections::BTreeSet, time::SystemTime};
 
@@ -66,6 +67,8 @@ impl Starts {
             .collect_tree()
     }
 
+    /// Collects the services that `journal` has seen start since `from`, and the services of the
+    /// `stopped` containers that it has not seen start.
     fn of(
         cluster: &Cluster,
         journal: &Journal,
@@ -102,7 +105,8 @@ fn unseen_service(container: &ContainerSummary, started: &[&Endpoint]) -> Option
     Some(stable_selector(&name, service.as_ref(), &labels)?.to_string())
 }
 
-/// Returns whether a later container can have the same selector. None reuses a generated name.
+/// Returns whether a later container can have the same selector. That is not so for a container
+/// outside a service whose name was generated.
 fn may_return(name: &Label, service: Option<&Label>) -> bool {
     service.is_some() || !looks_generated(name.as_str())
 }
@@ -130,6 +134,7 @@ impl Recorder {
     }
 }
 
+/// Lists the stopped Docker and Podman containers of `network`. Returns `None` if an engine fails.
 async fn stopped(
     snapshot: &Snapshot,
     network: &Network,
@@ -144,7 +149,7 @@ async fn stopped(
     if locals.any(|local| engine_of(&local.endpoint.labels).is_some()) {
         match podman::labels::stopped(&network.name).await {
             Ok(listed) => containers.extend(listed),
-            // This is no failure, because the plugins also serve other engines than Podman.
+            // Podman may not be in use, because other engines call the same plugins.
             Err(error) if podman::labels::is_foreign(&error) => {}
             Err(_) => return None,
         }
@@ -152,8 +157,8 @@ async fn stopped(
     Some(containers)
 }
 
-/// Returns the time since which `endpoint` has been learning, or 0. The default deny has blocked the
-/// connections of an earlier start.
+/// Returns the time since which a learning policy has selected `endpoint`, or 0 if none does. An
+/// earlier start does not count, because the default deny blocked its connections.
 fn learning_since(cluster: &Cluster, endpoint: &Endpoint) -> Millis {
     let learnings = cluster.policy_records(endpoint.network).filter(|record| {
         record.defined().is_some_and(|policy| {

@@ -1,8 +1,8 @@
 //! Derives the policies of an application's networks from their observed flows. Performs no I/O.
 //!
-//! The result admits nothing that the current policies deny, except for flows that have passed a
-//! default deny by right, and for named clusters. A flow that no safe policy can admit is omitted,
-//! with the reason.
+//! The result allows nothing that the current policies deny, with two exceptions: flows that
+//! legitimately passed a default deny, and clusters that the operator has named. A flow that no
+//! safe policy can allow is omitted, and the reason is reported.
 
 #[cfg(test)]
 mod tests;
@@ -124,8 +124,8 @@ impl Inputs<'_> {
 
     /// Returns the audit and learning policies that the file ends, with their revisions.
     ///
-    /// Of several, it ends those that select all containers or have matched a reported flow. The
-    /// others belong to another application's lock-down.
+    /// If there are several, the file ends only those that select all containers or have matched a
+    /// reported flow. The others are assumed to be observing another application.
     fn audits_to_end(&self, network: &Network) -> BTreeMap<Label, u64> {
         let mut audits = audits(self.cluster, network.id);
         if audits.len() > 1 {
@@ -182,7 +182,8 @@ pub(in crate::observe) fn related<'a>(
     related
 }
 
-/// Returns an owner for each set of networks, so that `--prune` leaves other suggestions alone.
+/// Derives the policy owner from the names of `networks`. Each set of networks gets its own owner,
+/// so that `--prune` leaves the policies of other suggestions alone.
 fn owner(networks: &[&Network]) -> Label {
     let names = BTreeSet::from_iter(networks.iter().map(|network| network.name.as_str()));
     let names = Vec::from_iter(names).join("-and-");

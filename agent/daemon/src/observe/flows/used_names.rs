@@ -31,7 +31,7 @@ use super::{
     verdicts::{Containers, selector_text, service},
 };
 
-/// A name that only `--resolve '*'` allows.
+/// A stand-in for any name that no policy lists. Only `--resolve '*'` allows it.
 const UNLISTED: &str = "";
 
 /// The queries of one container for one name.
@@ -44,8 +44,8 @@ struct Lookup<'a> {
     evidence: Evidence,
 }
 
-/// Returns the services of `network` to which DNS refuses unlisted names `after` a change, but not
-/// `before`. `report` was judged before.
+/// Returns the services of `network` that a policy change restricts to resolving only listed names.
+/// The verdicts in `report` must be those from `before` the change.
 pub(crate) fn name_refusals(
     (before, after): (&Cluster, &Cluster),
     network: &Network,
@@ -127,6 +127,7 @@ pub(super) fn added_to(
     suggestion
 }
 
+/// Adds lookup policies to the section for `network`, and lists the lookups that stay refused.
 fn add_to_section(
     suggestion: &mut Suggestion,
     cluster: &Cluster,
@@ -146,6 +147,7 @@ fn add_to_section(
         .filter(|policy| policy.has_domains() || policy.is_lookup())
         .collect();
 
+    // Divide the lookups that would be refused into those that a policy can allow and the rest.
     let mut allowed = BTreeMap::<_, BTreeSet<_>>::new();
     let mut omitted = BTreeMap::<_, Vec<_>>::new();
     for lookup in lookups.iter().filter(|lookup| is_refused(cluster, &name_policies, lookup)) {
@@ -165,7 +167,18 @@ fn add_to_section(
         .policies
         .sort_by_cached_key(|entry| (entry.policy.action, entry.policy.from.to_string()));
 
-    for SuggestedPolicy { policy, evidence, .. } in &mut suggestion.policies {
+    set_lookup_evidence(&mut suggestion.policies, cluster, &lookups);
+
+    suggestion.omitted.extend(omitted.values().filter_map(|alike| omission(alike, is_supported)));
+}
+
+/// Sets the evidence of each lookup policy to the total of the `lookups` that it allows.
+fn set_lookup_evidence<'a>(
+    entries: &mut [SuggestedPolicy],
+    cluster: &Cluster,
+    lookups: &'a [Lookup<'a>],
+) {
+    for SuggestedPolicy { policy, evidence, .. } in entries {
         if policy.is_lookup() {
             let covered = lookups
                 .iter()
@@ -173,8 +186,6 @@ fn add_to_section(
             *evidence = total(covered);
         }
     }
-
-    suggestion.omitted.extend(omitted.values().filter_map(|alike| omission(alike, is_supported)));
 }
 
 /// Returns whether `policies` restrict the source of `lookup` to listed names, and do not list its name.
@@ -243,8 +254,8 @@ fn lookups<'a>(
     lookups
 }
 
-/// Returns the working lookups of each member of a named cluster as lookups of the other members,
-/// which need the same names after a failover.
+/// Copies each cluster member's working lookups to the other members, which need the same names
+/// after a failover. Applies only to the clusters that the operator has named.
 fn shared_lookups<'a>(
     cluster: &'a Cluster,
     network: &Network,
@@ -267,7 +278,7 @@ fn shared_lookups<'a>(
     shared
 }
 
-/// Returns as few lookup policies as the limits allow. They never have a wildcard.
+/// Packs `names` into as few lookup policies as the size limits allow, without using wildcards.
 fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<PolicyRule> {
     let Ok(from) = source.parse::<Selector>() else { return Vec::new() };
 

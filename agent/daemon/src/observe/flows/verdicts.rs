@@ -51,6 +51,8 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
     }
 }
 
+/// Sets the flow's selectors, and the verdict that a new connection would get now. Leaves the
+/// verdict unchanged if a container at either end is unknown.
 fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, observed: &mut ObservedFlow) {
     let flow = &observed.flow;
     let Some(network) = cluster.network(flow.network_id) else { return };
@@ -82,6 +84,7 @@ fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, observed: &mut Obs
     }
 }
 
+/// Sets the source's selector, and whether DNS would allow or refuse the name now.
 fn judge_queries(cluster: &Cluster, containers: &Containers<'_>, queries: &mut Queries) {
     let Some(network) = cluster.network(queries.network_id) else { return };
     let Some(from) = containers.at(&queries.source) else { return };
@@ -124,9 +127,10 @@ pub(super) fn is_relied_on(flow: &ObservedFlow) -> bool {
 /// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`. A
 /// crash of the agent loses the names of the latest answers, but their addresses stay admitted.
 fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flow) -> bool {
-    let Some(policy) = flow.policy.as_ref().filter(|_| flow.verdict == FlowVerdict::Allowed) else {
+    if flow.verdict != FlowVerdict::Allowed {
         return false;
-    };
+    }
+    let Some(policy) = &flow.policy else { return false };
     NameRules::of(cluster, network, Some(from)).admitting.iter().any(|(name, _)| *name == policy)
 }
 
@@ -163,7 +167,7 @@ pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations 
     }
 
     report.lookups.retain(|lookup| lookup.current_verdict == Some(FlowVerdict::Denied));
-    // A flow with an unknown end stays, because it may break.
+    // Keep a flow with an unknown end, because it cannot be evaluated and may break.
     report.flows.retain(|flow| matches!(flow.current_verdict, None | Some(FlowVerdict::Denied)));
     report.exited.clear();
     report
@@ -208,8 +212,11 @@ pub(super) fn selector_text(cluster: &Cluster, endpoint: &Endpoint) -> Option<St
     selector(cluster, endpoint).map(|selector| selector.to_string())
 }
 
-/// Narrows the text of a [`selector`] for a command. A bare name would also match that name in every
-/// project. Returns a placeholder if it does, and an older node lacks the means to prevent that.
+/// Returns the text of a [`selector`] for use in a suggested command.
+///
+/// A bare name also matches containers with that name in any project, so this adds the label that
+/// excludes projects. If an older node does not support that label and a project does use the name,
+/// returns a placeholder for the operator to replace.
 pub(super) fn exact(cluster: &Cluster, network: &Network, text: &str) -> String {
     let mut bare = match text.parse::<Selector>() {
         Ok(selector) if project_labels(&selector.labels).is_empty() => selector,

@@ -22,6 +22,7 @@ pub(super) fn note(cluster: &Cluster) -> Option<Note> {
     })
 }
 
+/// Returns whether `network` sends unencrypted traffic between hosts over public addresses.
 fn is_readable(cluster: &Cluster, network: &Network) -> bool {
     let hosts = cluster.carriers(network.id).into_iter().filter_map(|id| cluster.node(id));
     !network.encrypted

@@ -8,8 +8,8 @@ use weft_model::{NodeId, command};
 
 use crate::observe::findings::paths::list;
 
-/// Names the `lossy` peers. The text has no figure, so that the notes of all hosts about one bad link
-/// merge.
+/// Returns a note that names the `lossy` peers. It omits the loss rate, so that all hosts report
+/// one bad link in the same words and their notes are merged.
 pub(super) fn note(cluster: &Cluster, lossy: &BTreeSet<NodeId>) -> Option<Note> {
     let mut names: Vec<_> = lossy.iter().map(|peer| cluster.node_name(*peer)).collect();
     names.sort_unstable();

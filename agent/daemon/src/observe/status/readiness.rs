@@ -31,18 +31,23 @@ impl Report {
             return Err("this node has been removed from the cluster".into());
         }
 
-        for Forwarded { port, network, pool } in forwarded(&snapshot, &plane, only)? {
-            if only.is_some() {
-                if self.plane.observed().firewall_blocks.ports.contains_key(&port) {
-                    return Err(format!("the host's firewall drops port {port}"));
-                }
-                self.check_backends(&snapshot, network, pool)
-                    .map_err(|why| format!("port {port} {why}"))?;
+        let ports = forwarded(&snapshot, &plane, only)?;
+        if only.is_none() {
+            return Ok(());
+        }
+
+        for Forwarded { port, network, pool } in ports {
+            if self.plane.observed().firewall_blocks.ports.contains_key(&port) {
+                return Err(format!("the host's firewall drops port {port}"));
             }
+            self.check_backends(&snapshot, network, pool)
+                .map_err(|why| format!("port {port} {why}"))?;
         }
         Ok(())
     }
 
+    /// Checks that this host can reach a ready backend in `pool`. The error completes the sentence
+    /// "port N …".
     fn check_backends(
         &self,
         snapshot: &Snapshot,
@@ -150,10 +155,14 @@ fn published(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<HostPort> {
     ports
 }
 
-/// Follows `port` through the applied rules of the host and of a network to its backends.
+/// Follows `port` through the applied rules of the host and of a network to its backends. Returns
+/// `None` if any of those rules is missing.
 fn follow_rules(plane: &Status, port: HostPort) -> Option<Forwarded<'_>> {
     let host = &plane.services.host;
-    let applied = host.applied.as_ref().filter(|_| host.open.contains(&port))?;
+    if !host.open.contains(&port) {
+        return None;
+    }
+    let applied = host.applied.as_ref()?;
     let to = applied.ports.get(&port).or_else(|| applied.proxies.get(&port))?;
     let frontend = Frontend { ip: to.ip(), protocol: port.protocol, port: Some(to.port()) };
 

@@ -50,8 +50,8 @@ impl Report {
         Ok(Resolved { name: name.to_owned(), answers })
     }
 
-    /// Returns the endpoints that match `text` by name, alias, address or ID prefix, or else those
-    /// that it leads to in DNS. Each comes with its network.
+    /// Finds endpoints, with their networks, by name, alias, address or ID prefix. If none matches,
+    /// resolves `text` in DNS and returns the endpoints behind its addresses and VIPs.
     pub(crate) fn find_endpoints<'a>(
         &self,
         snapshot: &'a Snapshot,
@@ -83,7 +83,7 @@ impl Report {
 
 /// Returns the zone that DNS serves once the kernel has applied `cluster`.
 fn upcoming_zone(me: NodeId, cluster: &Cluster, domain: &DnsName) -> Directory {
-    // Without local endpoints, no name waits for the kernel.
+    // Pass an empty local state, so that no name is held back until the kernel has applied it.
     let kernel = Kernel { data_plane: &weft_desired::Status::default(), warming_up: false };
     NamesProjection::new(domain.clone()).directory(me, cluster, &LocalState::default(), kernel)
 }
@@ -126,8 +126,8 @@ fn answers(
     answers
 }
 
-/// Queries `zone`. Also accepts the spellings of a service that only commands know, such as the
-/// generated name in the JSON of `weft service ls`.
+/// Resolves `query` in `zone`. Also accepts service names that are valid only on the command line,
+/// such as the generated name in the JSON of `weft service ls`.
 fn addresses(zone: &Directory, network: &Network, query: &DnsName) -> BTreeSet<IpAddr> {
     for name in [query.to_string()].into_iter().chain(full_service_name(zone, network, query)) {
         if let Ok(answer) = would_answer(zone, network.id, &name)
@@ -139,7 +139,9 @@ fn addresses(zone: &Directory, network: &Network, query: &DnsName) -> BTreeSet<I
     BTreeSet::new()
 }
 
-/// Reads `query` as a command's name for a service, and returns the fully qualified DNS name.
+/// Interprets `query` as a service name from the command line, and returns the service's fully
+/// qualified DNS name. Returns `None` if it is no such name, or is already qualified and spelt as
+/// in DNS.
 fn full_service_name(zone: &Directory, network: &Network, query: &DnsName) -> Option<String> {
     let name = relative_name(query, network, zone.domain());
     let (tasks, bare) = name.strip_prefix("tasks.").map_or(("", name), |bare| ("tasks.", bare));

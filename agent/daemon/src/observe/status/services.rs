@@ -63,11 +63,14 @@ impl Report {
         };
 
         // One project's part of an undeclared service uses the pool of the whole service.
-        let qualified =
-            QualifiedName::of_record(name).filter(|_| service.mode == ServiceMode::Implied);
-        let name = qualified.as_ref().map_or(name, |qualified| &qualified.service);
+        let qualified = if service.mode == ServiceMode::Implied {
+            QualifiedName::of_record(name)
+        } else {
+            None
+        };
+        let pool_name = qualified.as_ref().map_or(name, |qualified| &qualified.service);
         let frontends = connections.iter().filter(|(frontend, _)| {
-            applied.frontends.get(frontend).is_some_and(|pool| pool.service == *name)
+            applied.frontends.get(frontend).is_some_and(|pool| pool.service == *pool_name)
         });
         let mut counts: BTreeMap<IpAddr, u64> = BTreeMap::new();
         for (backend, count) in frontends.flat_map(|(_, backends)| backends) {
@@ -92,7 +95,8 @@ impl Report {
                 .filter_map(|network| Part::find(cluster, network.id, name))
                 .collect(),
         };
-        // A project's containers are often on several networks, of which one declares the service.
+        // A project's containers are often on several networks. Prefer the networks on which the
+        // service is declared for that project.
         if parts.iter().any(|part| part.whole.scope().is_some()) {
             parts.retain(|part| part.whole.scope().is_some());
         }
@@ -213,6 +217,7 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
+    /// Builds the status of a service from its definition, or from its backends if it has none.
     fn service(&self, part: &Part<'_>) -> ServiceStatus {
         let cluster = &self.snapshot.cluster;
         let service = &part.whole;
@@ -228,7 +233,8 @@ impl Reading<'_> {
             None => part.backends().find_map(|backend| service.check(&backend)),
         };
 
-        // A port that another service has taken is listed, because clients send the list back.
+        // List even a port that another service has taken. API clients send this list back in
+        // updates, and would otherwise remove the port.
         let published: Vec<_> = match definition {
             Some(definition) => definition.published.iter().collect(),
             None => part.label_ports().collect(),
@@ -340,17 +346,18 @@ impl Reading<'_> {
             return PortHolder::Process(owner).has(port);
         }
 
-        let is_backed =
+        if ports.iter().any(|port| host.open.contains(port)) {
+            return "open".into();
+        }
+
+        let has_local_backend =
             service.backends_of(publication).any(|backend| backend.node == self.snapshot.me);
-        match ports.iter().any(|port| host.open.contains(port)) {
-            true => "open".into(),
-            false if is_local_only(publication) && !is_backed => {
-                "closed: no backend on this host".into()
-            }
-            false => match &host.error {
-                Some(error) => format!("not open: {error}"),
-                None => "not open yet".into(),
-            },
+        if is_local_only(publication) && !has_local_backend {
+            return "closed: no backend on this host".into();
+        }
+        match &host.error {
+            Some(error) => format!("not open: {error}"),
+            None => "not open yet".into(),
         }
     }
 }

@@ -233,6 +233,7 @@ fn excluded(
         .then(|| format!("the owner of its address block has not delegated the address to {node}"))
 }
 
+/// Returns the reason why the service does not use `backend`, or `None` if it does.
 fn not_ready(service: ServiceView<'_>, backend: &Backend<'_>) -> Option<String> {
     match backend.state {
         BackendState::Ready => {

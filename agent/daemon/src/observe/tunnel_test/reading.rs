@@ -72,7 +72,8 @@ pub(super) struct Paths {
     pub(super) relayed: BTreeMap<NodeId, String>,
 }
 
-/// The replies that each peer has yet to send. Each reply changes the smoothed round-trip time.
+/// Tracks the probe replies that are still awaited from each peer. A reading has no reply counter,
+/// so a change in the smoothed round-trip time counts as a reply.
 pub(super) struct Replies(BTreeMap<NodeId, Awaited>);
 
 struct Awaited {

@@ -54,6 +54,7 @@ enum Problem {
     Unreachable(String),
 }
 
+/// Returns the reason why the host `id` failed the test, or `None` if it passed.
 fn problem(cluster: &Cluster, id: NodeId, name: &Label, results: &Results) -> Option<Problem> {
     let Some(node) = cluster.node(id) else {
         let reason = format!("{name} is absent, and any containers on it are unknown");
@@ -87,8 +88,10 @@ fn failed_paths(cluster: &Cluster, id: NodeId, node: &Node, results: &Results) -
     let failed = readable(results).filter_map(|(from, paths)| {
         let reason = paths.failed.get(&id)?;
         let is_senders_fault = outbound.is_some_and(|outbound| {
-            outbound.failed.contains_key(&from)
-                && (paths.failed.len(), from) > (outbound.failed.len(), id)
+            let fails_both_ways = outbound.failed.contains_key(&from);
+            // The node IDs break a tie, so that exactly one of the two hosts is reported.
+            let sender_has_more_failures = (paths.failed.len(), from) > (outbound.failed.len(), id);
+            fails_both_ways && sender_has_more_failures
         });
         (!is_senders_fault).then(|| (cluster.node_name(from), reason))
     });

@@ -1,5 +1,5 @@
-//! Excludes the direct connections between replicas from a host's drain. The members of a cluster keep
-//! theirs for as long as they run, so the drain would never end.
+//! Excludes the direct connections between replicas from a host's drain. The members of a clustered
+//! application stay connected for as long as they run, so the drain would otherwise never end.
 
 use std::{mem, net::SocketAddr};
 
@@ -31,7 +31,7 @@ pub(super) async fn exclude(api: &Api, mut drains: Vec<DrainDetails>) -> Vec<Dra
     drains
 }
 
-/// Returns the endpoint `id`, if the drain of its host is the cause of its own.
+/// Returns the endpoint `id` if it is draining because its host is drained.
 fn drained_with_host(cluster: &Cluster, id: EndpointId) -> Option<&Endpoint> {
     let mut endpoints = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
     let placed = endpoints.find(|placed| placed.endpoint.id == id)?;
@@ -39,7 +39,8 @@ fn drained_with_host(cluster: &Cluster, id: EndpointId) -> Option<&Endpoint> {
     (cause == DrainCause::Host).then_some(placed.endpoint)
 }
 
-/// Returns the number of direct connections of `peer`, if it is a replica of `server`.
+/// Counts the connections from `peer` to `server` that use no VIP or published port. Returns `None`
+/// if `peer` is not a replica of `server`, or if no such connection can be confirmed.
 async fn direct_connections(
     api: &Api,
     cluster: &Cluster,

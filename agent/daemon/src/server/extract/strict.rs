@@ -68,6 +68,7 @@ impl<H: Handler<T, S>, T: Reads + 'static, S: Send + 'static> Handler<T, S> for 
 #[derive(Deserialize, JsonSchema)]
 struct Nothing {}
 
+/// Rejects a query string or a body that the handler does not read. Otherwise returns the request.
 async fn check(request: Request, reads_query: bool, reads_body: bool) -> Result<Request, Response> {
     let (mut parts, mut body) = request.into_parts();
     if !reads_query {

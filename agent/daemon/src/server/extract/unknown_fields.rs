@@ -42,7 +42,7 @@ fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownF
         return None;
     }
 
-    // Add the applicable enum variants and flattened parts, and then theirs.
+    // Add the schemas of the applicable enum variants and flattened structs, recursively.
     let mut next = 0;
     while let Some(&schema) = schemas.get(next) {
         let parts = ["allOf", "anyOf", "oneOf"].map(|keyword| schema[keyword].as_array());
@@ -63,6 +63,8 @@ fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownF
     }
 }
 
+/// Returns the first of `fields` that none of `schemas` describes, or an unknown field nested in
+/// one.
 fn visit_object(
     fields: &Map<String, Value>,
     mut schemas: Vec<&Value>,

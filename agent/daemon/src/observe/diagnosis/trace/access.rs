@@ -78,7 +78,8 @@ impl Trace<'_> {
         true
     }
 
-    /// Decides a connection, and chooses the narrowest lasting way to select its destination.
+    /// Evaluates the policies for a connection. Also chooses how an allow policy should select the
+    /// destination: by a container's selector, by the traced domain, or else by address.
     fn destination(
         &self,
         network: &Network,
@@ -112,7 +113,8 @@ impl Trace<'_> {
         Destination { name, option: "to-cidr", selector: ip.to_string(), ruling }
     }
 
-    /// Reports the policy for which DNS refuses the traced name. Returns whether there is one.
+    /// Records a failed step if DNS has refused the traced name because of a policy. Returns
+    /// whether that is the case.
     pub(super) fn refused_name(&mut self, port: Option<PolicyPort>) -> bool {
         // A single label is more likely a container's name than a domain.
         let name = self.domain.as_ref().map(Domain::to_string).filter(|name| name.contains('.'));
@@ -204,10 +206,16 @@ impl Trace<'_> {
         }
     }
 
-    /// Returns the IPv4-only network that publishes `port`, if `ip` is an IPv6 address of a host.
+    /// Detects an IPv6 connection to a port that is published only for IPv4. Returns a publishing
+    /// network if `ip` is a host's IPv6 address and no network that publishes `port` there has
+    /// IPv6.
     fn ipv4_publisher(&self, ip: IpAddr, port: PolicyPort) -> Option<Network> {
+        if ip.is_ipv4() {
+            return None;
+        }
+
         let cluster = &self.snapshot.cluster;
-        let has_ip = |node| ip.is_ipv6() && own_addresses(node).any(|address| address == ip);
+        let has_ip = |node| own_addresses(node).any(|address| address == ip);
         let host = cluster.members().find(|member| member.node.as_ref().is_some_and(has_ip))?;
 
         let publishers: Vec<_> =
@@ -243,9 +251,10 @@ impl Trace<'_> {
         ips: &[IpAddr],
         port: Option<PolicyPort>,
     ) -> bool {
+        let Some(port) = port else { return true };
         let snapshot = self.snapshot;
         let ranges = published_ranges(snapshot.me, &snapshot.cluster, &snapshot.state, network);
-        for path in ranges.iter().filter_map(|range| range.at(port?)) {
+        for path in ranges.iter().filter_map(|range| range.at(port)) {
             let Some(ip) = ips.iter().find(|ip| path.addresses.contains(ip)) else { continue };
             let target = Some(path.target);
 

@@ -26,7 +26,8 @@ impl Trace<'_> {
         self.steps.extend(combine(ipv4, ipv6));
     }
 
-    /// Returns the steps for one family, apart from those of the trace so far.
+    /// Traces the addresses of one family. Returns their steps separately, leaving `self.steps`
+    /// unchanged.
     async fn try_family(&mut self, mut addresses: Vec<IpAddr>, port: Option<Port>) -> Steps {
         let earlier = mem::replace(&mut self.steps, self.diagnosis.steps(self.snapshot));
         addresses.truncate(MAX_FOLLOWED / 2);
@@ -39,7 +40,7 @@ impl Trace<'_> {
 fn combine(ipv4: Vec<Step>, ipv6: Vec<Step>) -> Vec<Step> {
     let fallback = match (has_failed(&ipv4), has_failed(&ipv6)) {
         (false, true) => Some("IPv4"),
-        // Many sites lack IPv6, so only a reply excuses a failure of IPv4.
+        // Many sites lack IPv6, so count it as a fallback only if its probe got a reply.
         (true, false) if has_reply(&ipv6) => Some("IPv6"),
         _ => None,
     };

@@ -1,4 +1,4 @@
-//! The trace step for a network's gateway, which unlike that of a Docker bridge is not the host.
+//! The trace step for a network's gateway. Unlike on a Docker bridge, the gateway is not the host.
 
 use std::net::IpAddr;
 

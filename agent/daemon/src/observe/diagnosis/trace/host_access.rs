@@ -75,7 +75,8 @@ impl Diagnosis {
 
         let is_uplink = |link: &String| link.ends_with(&network.id.short());
         let route = self.route(RouteQuery::ToNetwork { to: ip }).await;
-        if route.is_some_and(|route| !route.interface.iter().any(is_uplink)) {
+        let is_routed_elsewhere = route.is_some_and(|route| !route.interface.iter().any(is_uplink));
+        if is_routed_elsewhere {
             let reason = "the subnet overlaps a route or another network of this host";
             let remedy = format!("publish the port, or {expose} if `ip route` shows no overlap");
             return Err(closed(reason, remedy));

@@ -19,7 +19,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 use weft_host::checks::Steps;
-use weft_model::{Network, Protocol, command};
+use weft_model::{Network, NodeId, Protocol, command};
 
 use super::{
     Diagnosis, MAX_FOLLOWED, Port, SMALL, TIMEOUT, Trace, echo, in_query, milliseconds, not_found,
@@ -27,7 +27,8 @@ use super::{
 };
 
 impl Trace<'_> {
-    /// Resolves `name` in the container. A name that DNS lacks may be that of a host.
+    /// Resolves `name` in the container. If that gives no usable address and a host has the name,
+    /// returns the host's address instead.
     pub(super) async fn resolve_name_or_host(
         &mut self,
         name: &str,
@@ -50,8 +51,8 @@ impl Trace<'_> {
 }
 
 impl Diagnosis {
-    /// Traces a connection from the host `from` itself. Any member can request that, so the
-    /// destination must be in the cluster.
+    /// Traces a connection from the host `from` itself. Only destinations in the cluster are
+    /// allowed, because any member can request such a trace.
     pub(super) async fn trace_from_host(
         &self,
         snapshot: &Snapshot,
@@ -62,15 +63,7 @@ impl Diagnosis {
         let cluster = &snapshot.cluster;
         let host = lookup::optional_node(cluster, from)?.ok_or_else(|| not_found(from))?.id;
         if host != snapshot.me {
-            let path = format!("/v1/trace?from={host}&to={}{}", encode(to), in_query(port));
-            return self.read(snapshot, host, &path).await.map_err(|refusal| {
-                if refusal.message.contains("no host or container named") {
-                    let why =
-                        format!("cannot start a trace on host {from}; upgrade it to weft 0.6.0");
-                    return Refusal::new(RefusalKind::Unavailable, why);
-                }
-                refusal
-            });
+            return self.trace_on_peer(snapshot, host, from, to, port).await;
         }
 
         // Subnets may overlap, so prefer the network in which `to` is a container.
@@ -104,23 +97,34 @@ impl Diagnosis {
                     .await;
             }
 
-            let remedy = match network_of(ip) {
-                Some(network) => format!(
-                    "connect to a published port, or run `{}` on {} to give it access to the network",
-                    command!("weft expose {}", network.name),
-                    cluster.node_name(host)
-                ),
-                None => {
-                    "run `weft ps` to list the published ports, and check the firewalls of the \
-                         destination and its provider"
-                        .into()
-                }
-            };
+            let remedy = remedy_for_host(&cluster.node_name(host), network_of(ip));
             self.connect_from_host(&mut steps, ip, port, remedy).await;
         }
         Ok(steps.into_inner())
     }
 
+    /// Asks `host`, which the user named `from`, to trace a connection from itself.
+    async fn trace_on_peer(
+        &self,
+        snapshot: &Snapshot,
+        host: NodeId,
+        from: &str,
+        to: &str,
+        port: Option<Port>,
+    ) -> Result<Vec<Step>, Refusal> {
+        let path = format!("/v1/trace?from={host}&to={}{}", encode(to), in_query(port));
+        self.read(snapshot, host, &path).await.map_err(|refusal| {
+            // Older releases accept only a container as the source.
+            if refusal.message.contains("no host or container named") {
+                let why = format!("cannot start a trace on host {from}; upgrade it to weft 0.6.0");
+                return Refusal::new(RefusalKind::Unavailable, why);
+            }
+            refusal
+        })
+    }
+
+    /// Resolves `name` as an IP address, a host's name or a cluster name, or else with the host's
+    /// DNS.
     async fn resolve_on_host(&self, snapshot: &Snapshot, name: &str) -> Vec<IpAddr> {
         if let Some(ip) = name.parse().ok().or_else(|| address_of_host(snapshot, name)) {
             return vec![ip];
@@ -164,6 +168,20 @@ impl Diagnosis {
                 steps.lost("probe", format!("the host cannot connect to {target}: {error}"), remedy)
             }
         }
+    }
+}
+
+/// Returns the advice for a failed connection from `host`. `network` is the destination's network,
+/// or `None` if the destination is a host.
+fn remedy_for_host(host: &str, network: Option<&Network>) -> String {
+    match network {
+        Some(network) => format!(
+            "connect to a published port, or run `{}` on {host} to give it access to the network",
+            command!("weft expose {}", network.name)
+        ),
+        None => "run `weft ps` to list the published ports, and check the firewalls of the \
+                 destination and its provider"
+            .into(),
     }
 }
 

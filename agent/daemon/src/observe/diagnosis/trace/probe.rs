@@ -75,8 +75,9 @@ impl Trace<'_> {
         }
     }
 
-    /// Adds the evidence about a failed connection to `ip`. Unless a step then explains the loss,
-    /// returns a clause about the place where another probe is last seen.
+    /// Adds steps with evidence about a failed connection to `ip`. If none explains the loss, sends
+    /// another probe and returns a clause that says where it was last seen. Otherwise the result is
+    /// empty.
     async fn investigate(&mut self, ip: IpAddr, port: Option<Port>) -> String {
         let attachments = self.attachments();
         let direct = attachments.iter().find(|attachment| attachment.network.pool_of(ip).is_some());

@@ -14,8 +14,8 @@ use weft_model::{EndpointId, Family, Node, NodeId, Publication, command};
 use super::{Diagnosis, MAX_FOLLOWED, OUTBOUND_ONLY_CHECKS, Port};
 
 impl Diagnosis {
-    /// Follows `port` to the container or service for which a host publishes it at `ip`. Adds no step
-    /// if there is none, or if an earlier step has failed.
+    /// If a host publishes `port` at `ip`, checks the container or the service's backends behind
+    /// it. Adds no step if the port is not published, or if an earlier step has failed.
     pub(super) async fn follow_published(
         &self,
         steps: &mut Steps,
@@ -85,7 +85,8 @@ impl Diagnosis {
         }
     }
 
-    /// Returns the endpoints of `host` with their ports, which peers do not replicate.
+    /// Returns the endpoints of `host` with their published ports. Gossip does not carry the ports,
+    /// so a remote host is asked directly.
     async fn endpoints_on(&self, snapshot: &Snapshot, host: NodeId) -> Vec<EndpointStatus> {
         if host == snapshot.me {
             self.report.endpoints_here()
@@ -97,17 +98,20 @@ impl Diagnosis {
     }
 }
 
-/// Returns the host that receives packets for `ip`, and their destination after any NAT. This host
-/// comes first, because hosts can share an address such as that of `docker0`.
+/// Returns the host that receives packets for `ip`, and their destination after any NAT. Prefers
+/// this host, because hosts can share an address such as that of `docker0`.
 pub(super) fn host_at(snapshot: &Snapshot, ip: IpAddr) -> Option<(NodeId, IpAddr)> {
     let destination = |node: &Node| {
-        let translated = node.public_addresses.contains(&ip).then(|| node.vtep.ip());
-        translated.or_else(|| own_addresses(node).find(|address| *address == ip))
+        if node.public_addresses.contains(&ip) {
+            return Some(node.vtep.ip());
+        }
+        own_addresses(node).find(|address| *address == ip)
     };
     let hosts = snapshot
         .cluster
         .members()
         .filter_map(|member| Some((member.id, destination(member.node.as_ref()?)?)));
+    // `false` sorts first, so this host wins if it matches.
     hosts.min_by_key(|(id, _)| *id != snapshot.me)
 }
 

@@ -76,7 +76,8 @@ impl Trace<'_> {
     }
 }
 
-/// Translates a port of the VIP `ip` to that of the backends. A service without ports forwards all.
+/// Translates a port of the VIP `ip` to the backends' port. A service that lists no ports forwards
+/// every port unchanged. Fails if the service lists only other ports.
 fn target_port(
     service: ServiceView<'_>,
     ip: IpAddr,

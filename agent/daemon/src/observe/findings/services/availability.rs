@@ -37,7 +37,8 @@ pub(super) fn unusable_settings(cluster: &Cluster) -> Vec<Found> {
 
 /// Reports services that have no working backend.
 pub(super) fn findings(Readings { snapshot, crashes, dns, .. }: &Readings) -> Vec<Found> {
-    // An agent that has just started suspects every host until its first contact.
+    // Report nothing yet if the agent has just started, because it suspects every host until it has
+    // contacted it.
     let mut members = snapshot.cluster.members();
     if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
         return Vec::new();
@@ -67,7 +68,8 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, crashes: &[Crash]) -> Option<Foun
     let node = snapshot.cluster.node_name(snapshot.me);
     let service = format!("service {} of network {network}", group.service.as_service());
 
-    // As in the other outages, only a service that several projects have names its project.
+    // Name the project in the subject only if several projects have this service, as `outages`
+    // does.
     let subject = match &group.project {
         Some(project) if spans_projects(&snapshot.cluster, crash, crashes) => {
             format!("{service} in project {project}")
@@ -107,9 +109,11 @@ fn crash_remedy(crash: &Crash, network: &Label, node: &str) -> String {
         (Engine::Podman, None) => command!("podman logs {}", name),
         (Engine::Podman, Some(unit)) => command!("journalctl -u {}", unit),
     });
-    let repair = match logs.filter(|_| *failure != Failure::HostRestarted) {
-        Some(logs) => format!("find the cause with `{logs}` on {node}, then start"),
-        None => "start".to_owned(),
+    let repair = match logs {
+        Some(logs) if *failure != Failure::HostRestarted => {
+            format!("find the cause with `{logs}` on {node}, then start")
+        }
+        Some(_) | None => "start".to_owned(),
     };
 
     // Suggest `weft detach` only if the container is gone, because it would disconnect a running one.
@@ -134,59 +138,66 @@ fn subject(network: &Network, service: &ServiceView<'_>) -> String {
     format!("service {} of network {}", service.name.as_service(), network.name)
 }
 
+/// Reports a declared service for which fewer VIPs are in effect than its definition has.
 fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
-    (service.vips.len() < service.definition()?.vips.len()).then(|| {
-        let name = subject(network, service);
-        found(
-            FindingId::ServiceAddress,
-            &name,
-            format!(
-                "{name}: a VIP is not confirmed by the owner of its address block, or is in use \
+    let definition = service.definition()?;
+    if service.vips.len() >= definition.vips.len() {
+        return None;
+    }
+
+    let name = subject(network, service);
+    Some(found(
+        FindingId::ServiceAddress,
+        &name,
+        format!(
+            "{name}: a VIP is not confirmed by the owner of its address block, or is in use \
                  elsewhere"
+        ),
+        format!(
+            "allocate a new VIP with `{}`, then `{}`",
+            command!(
+                "weft service update {} --network {} --vip none",
+                service.name.as_service(),
+                network.name
             ),
-            format!(
-                "allocate a new VIP with `{}`, then `{}`",
-                command!(
-                    "weft service update {} --network {} --vip none",
-                    service.name.as_service(),
-                    network.name
-                ),
-                command!(
-                    "weft service update {} --network {} --vip auto",
-                    service.name.as_service(),
-                    network.name
-                )
-            ),
-        )
-    })
+            command!(
+                "weft service update {} --network {} --vip auto",
+                service.name.as_service(),
+                network.name
+            )
+        ),
+    ))
 }
 
 /// Reports a declared service that prefers local backends but balances no connections.
 fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
-    let definition =
-        service.definition().filter(|definition| definition.prefer == Prefer::Local)?;
-    (definition.vips.is_empty() && definition.published.is_empty()).then(|| {
-        let name = subject(network, service);
-        found(
-            FindingId::OptionIgnored,
-            &name,
-            format!("{name}: --prefer local has no effect without a VIP or a published port"),
-            format!(
-                "run `{}`, or use `--prefer none`",
-                command!(
-                    "weft service update {} --network {} --vip auto",
-                    service.name.as_service(),
-                    network.name
-                )
-            ),
-        )
-    })
+    let definition = service.definition()?;
+    let is_balanced = !definition.vips.is_empty() || !definition.published.is_empty();
+    if definition.prefer != Prefer::Local || is_balanced {
+        return None;
+    }
+
+    let name = subject(network, service);
+    Some(found(
+        FindingId::OptionIgnored,
+        &name,
+        format!("{name}: --prefer local has no effect without a VIP or a published port"),
+        format!(
+            "run `{}`, or use `--prefer none`",
+            command!(
+                "weft service update {} --network {} --vip auto",
+                service.name.as_service(),
+                network.name
+            )
+        ),
+    ))
 }
 
 /// Reports each group of backends that has no ready member, unless one of `crashes` explains it.
 ///
-/// A client resolves an undeclared service to the backends of its own project, and a port from a
-/// label leads only to the containers that have the label.
+/// A declared service is one group. An undeclared service has a group for each project, because
+/// clients resolve it within their own project. Each port from a label is a group too, because it
+/// routes only to the containers that have the label.
 fn outages(
     cluster: &Cluster,
     network: &Network,
@@ -200,7 +211,8 @@ fn outages(
 
     let mut projects: BTreeMap<Option<String>, Vec<Backend<'_>>> = BTreeMap::new();
     for backend in service.backends() {
-        let project = backend.endpoint.project().filter(|_| service.definition().is_none());
+        let project =
+            if service.definition().is_some() { None } else { backend.endpoint.project() };
         projects.entry(project).or_default().push(backend);
     }
 
@@ -216,8 +228,9 @@ fn outages(
                 .projects(network.id, service.short_name())
                 .any(|client| client == project || !projects.contains_key(client))
         };
-        if are_drained(cluster, service, backends) && !has_port(service, backends) && !has_clients()
-        {
+        let is_in_use = || has_port(service, backends) || has_clients();
+        // Draining a service that nothing uses is not an outage.
+        if are_drained(cluster, service, backends) && !is_in_use() {
             continue;
         }
         let Some(outage) = outage(cluster, network, service, backends) else { continue };

@@ -59,26 +59,32 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
     )
 }
 
-/// Reports the declared ports that lead to another service, or on this host to a container.
+/// Reports the declared service ports that another service, or a container on this host, has taken.
 fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
     let containers = PortIndex::of_containers(state);
     let mut findings = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
-            for (publication, holder) in service.declared_ports() {
-                let holder =
-                    holder.map(|holder| PortHolder::service(cluster, holder)).or_else(|| {
-                        let owner = containers.overlapping(publication)?;
-                        let is_served_here = !is_local_only(publication)
-                            || service.backends().any(|backend| backend.node == *me);
-                        is_served_here.then_some(PortHolder::Container(&owner.name))
-                    });
-                let Some(holder) = holder else { continue };
+            for (publication, winner) in service.declared_ports() {
+                let holder = if let Some(other_service) = winner {
+                    PortHolder::service(cluster, other_service)
+                } else {
+                    // A container's port conflicts only if the service would open the port on this
+                    // host.
+                    let Some(container) = containers.overlapping(publication) else { continue };
+                    let is_served_here = !is_local_only(publication)
+                        || service.backends().any(|backend| backend.node == *me);
+                    if !is_served_here {
+                        continue;
+                    }
+                    PortHolder::Container(&container.name)
+                };
                 findings.push(port_conflict(cluster, network, &service, publication, &holder));
             }
         }
     }
 
+    // Keep only the first finding for each port of a service.
     let mut seen = BTreeSet::new();
     findings.retain(|finding| seen.insert(finding.subject.clone()));
     findings

@@ -30,6 +30,7 @@ pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     findings
 }
 
+/// Turns a fault in a service's labels into a finding.
 fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
     let name = service.name.as_service();
     let network = network_name(cluster, service.network);

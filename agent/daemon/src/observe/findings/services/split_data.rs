@@ -42,6 +42,8 @@ impl<'a> Copies<'a> {
         }
     }
 
+    /// Returns whether at least one replica is known to have its own volume, and replicas that may
+    /// have one run on several hosts.
     fn is_split(&self) -> bool {
         !self.hosts.is_empty() && self.hosts.union(&self.outdated).count() > 1
     }
@@ -71,6 +73,8 @@ pub(super) fn split_data(cluster: &Cluster) -> Vec<Found> {
     findings
 }
 
+/// Returns whether a backend that is not marked as replicated has a volume, or runs on a host that
+/// is too old to report one.
 fn may_have_own_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
     let labels = &backend.endpoint.labels;
     !is_replicated(labels) && (labels.contains_key(VOLUME) || is_outdated(cluster, backend.node))
@@ -81,7 +85,8 @@ fn is_outdated(cluster: &Cluster, node: NodeId) -> bool {
 }
 
 /// Returns whether clients can get the backend's data, now or after a failover. An active/standby
-/// service that nothing depends on is taken for a proxy, whose volume holds only certificates.
+/// service that no container depends on is assumed to be a proxy, whose volume holds only
+/// certificates.
 fn serves_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
     matches!(backend.state, BackendState::Ready | BackendState::Standby)
         && weight(backend.endpoint) > 0

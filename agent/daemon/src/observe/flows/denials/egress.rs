@@ -1,7 +1,8 @@
 //! Turns repeatedly denied egress into notes.
 //!
-//! An alert or a mail may be retried only every few minutes, and is then dropped. A note raises no
-//! alarm, so it spans much longer pauses than a finding, and outlasts the attempts.
+//! An application may retry an alert or a mail only every few minutes, and then give up. Notes
+//! catch this: because they raise no alarm, they can tolerate much longer pauses between attempts
+//! than findings do, and they stay visible after the attempts end.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -27,12 +28,12 @@ use crate::observe::flows::{
 
 /// The pause that ends a series of attempts, and its note.
 const HOLD: Millis = 3_600_000;
-/// The number of series of one source. All of their ports fit in one policy.
+/// The maximum number of series for each source, chosen so that all their ports fit in one policy.
 const MAX_SERIES: usize = Policy::MAX_PORTS;
 /// The number of destinations of one source that get their own note.
 const MAX_NOTES: usize = 5;
 
-/// The series of each source's selector.
+/// The series of denied attempts, by the selector of their source.
 #[derive(Debug, Default)]
 pub(super) struct DeniedEgress(BTreeMap<String, SeriesByTarget>);
 
@@ -41,7 +42,7 @@ type SeriesByTarget = BTreeMap<(Destination, Option<PolicyPort>), Series>;
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Destination {
     Domain(Domain),
-    /// An address that no name admits, with the name that led to it.
+    /// An address that a domain policy cannot allow, with the domain that resolved to it, if any.
     Address(IpAddr, Option<Domain>),
 }
 
@@ -95,12 +96,14 @@ impl DeniedEgress {
         }
     }
 
+    /// Returns a note for each source and destination with lasting, unintended denials.
     pub(super) fn notes(&self, judge: &Judge<'_>, me: NodeId) -> Vec<Note> {
         let network = &judge.network.name;
         let mut notes = Vec::new();
 
         for (source, by_target) in &self.0 {
-            // Traffic without ports needs a wider policy, and so gets its own note.
+            // Group the ports by destination. Keep traffic without ports separate, because allowing
+            // it needs a wider policy.
             let mut denials = BTreeMap::new();
             for ((to, port), series) in by_target {
                 if let Some(policy) = series.unintended(judge, me, to, *port) {
@@ -127,7 +130,8 @@ impl DeniedEgress {
     }
 }
 
-/// Deletes the oldest series. A short one goes before any lasting one, which a scan must not displace.
+/// Deletes the oldest series that is not lasting, or the oldest of all if there is none. This keeps
+/// a port scan from displacing the lasting ones.
 fn evict_one(by_target: &mut SeriesByTarget) {
     let evicted = by_target.iter().min_by_key(|(_, series)| (series.is_lasting(), series.last));
     if let Some(target) = evicted.map(|(target, _)| target.clone()) {
@@ -140,7 +144,8 @@ impl Series {
         self.last - self.first >= MIN_DURATION
     }
 
-    /// Returns the policy that denies a lasting series, unless a deny names both of its ends.
+    /// Returns the policy that still denies this series. Returns `None` if the series is short or
+    /// has ended, or if a deny policy names both ends, which shows that the denial is intended.
     fn unintended(
         &self,
         judge: &Judge<'_>,
@@ -168,7 +173,7 @@ impl Series {
             Target::Outside(self.to)
         };
         let (verdict, policy) = ruling(cluster, network, from, target, name.as_deref(), port);
-        policy.filter(|_| verdict == FlowVerdict::Denied && !is_intended)
+        if verdict == FlowVerdict::Denied && !is_intended { policy } else { None }
     }
 }
 
@@ -189,19 +194,20 @@ struct Denial<'a> {
     ports: Vec<PolicyPort>,
 }
 
+/// Describes one denial, with the command that would allow the traffic.
 fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Note {
     let Denial { to, policy, ports } = denial;
     let cluster = judge.cluster;
     let network = &judge.network.name;
     let from = exact(cluster, judge.network, source);
 
-    let has_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
+    let supports_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
     let (destination, allow) = match to {
         Destination::Domain(name) => (
             name.to_string(),
             command!("weft policy allow {} --from {} --to-domain {}", network, from, name),
         ),
-        Destination::Address(ip, None) if has_to_host && is_own(cluster, me, *ip) => (
+        Destination::Address(ip, None) if supports_to_host && is_own(cluster, me, *ip) => (
             "its own host".to_owned(),
             command!("weft policy allow {} --from {} --to-host", network, from),
         ),
@@ -211,7 +217,7 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
         ),
     };
 
-    let (traffic, allow) = match ports.as_slice() {
+    let (traffic, quoted_command) = match ports.as_slice() {
         [] => ("without TCP or UDP".to_owned(), format!("`{allow}`, which opens all ports")),
         _ => (
             format!("on {}", port_list(ports)),
@@ -239,7 +245,7 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
             "{source} has kept trying to reach {destination} {traffic} within the last hour, but \
              policy {policy} of network {network} denies it"
         ),
-        remedy: format!("{condition}, run {allow}{alternative}"),
+        remedy: format!("{condition}, run {quoted_command}{alternative}"),
         nodes: [].into(),
     }
 }

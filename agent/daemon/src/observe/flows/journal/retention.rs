@@ -18,9 +18,11 @@ use weft_vxlan::Flows;
 use super::{End, Journal, Key, MAX_ENTRIES, Route, Tally, duration};
 use crate::observe::flows::{holders::Millis, verdicts::selector_text};
 
-/// The number of starts that are kept. Each container with a generated name has its own.
+/// The maximum number of starts. A limit is needed because each container with a generated name
+/// counts as a service of its own.
 const MAX_STARTS: usize = 1024;
-/// The time for which a tenure is kept after its end. Its flows are read within a second.
+/// How long a tenure is kept after it ends. This is ample, because its flows are read within a
+/// second.
 const TENURE_RETENTION: Millis = 60_000;
 
 impl Journal {
@@ -62,25 +64,27 @@ impl Journal {
                 continue;
             }
 
-            // Keep a host or a link-local address apart, because no domain policy can admit it.
+            // Merge the addresses of one domain, except host and link-local addresses, because no
+            // domain policy can admit those.
             let Key { route: Route { from, to, protocol, port }, domain, verdict, policy } =
                 key.clone();
             let domain_suffices =
                 domain.is_some() && is_admissible(to.address) && !hosts.contains(&to.address);
             let source = self.service_or_address(from, cluster);
             let destination = (!domain_suffices).then(|| self.service_or_address(to, cluster));
-            let common = (source, domain, destination, protocol, port, verdict, policy);
+            let merge_key = (source, domain, destination, protocol, port, verdict, policy);
 
-            if let Some((_, earlier)) = merged.get(&common) {
+            if let Some((_, earlier)) = merged.get(&merge_key) {
                 tally.add(*earlier);
             }
-            merged.insert(common, (key, tally));
+            merged.insert(merge_key, (key, tally));
         }
         self.entries.extend(merged.into_values());
     }
 
-    /// Merges and deletes the old lookups of exited containers. A running container keeps all,
-    /// because it may resolve a name only when it starts, and will need it at the next start.
+    /// Merges and deletes the old lookups of exited containers. All lookups of a running container
+    /// are kept, because it may resolve a name only at startup and will need it again at its next
+    /// start.
     fn prune_lookups(&mut self, now: Millis, cluster: &Cluster) {
         let mut newest_first = Vec::from_iter(mem::take(&mut self.lookups));
         newest_first.sort_by_key(|(_, queries)| Reverse(queries.last));
@@ -125,11 +129,15 @@ impl Journal {
 
     /// Deletes the oldest entries beyond [`MAX_ENTRIES`]. The denied ones have their own limit.
     pub(super) fn limit_entries(&mut self) {
-        for is_denied in [true, false] {
+        for counts_denied in [true, false] {
+            let is_counted = |key: &Key| match key.verdict {
+                FlowVerdict::Denied => counts_denied,
+                _ => !counts_denied,
+            };
             let mut by_time: Vec<_> = self
                 .entries
                 .iter()
-                .filter(|(key, _)| (key.verdict == FlowVerdict::Denied) == is_denied)
+                .filter(|(key, _)| is_counted(key))
                 .map(|(key, tally)| (tally.last, key))
                 .collect();
             let Some(excess) = by_time.len().checked_sub(MAX_ENTRIES) else { continue };

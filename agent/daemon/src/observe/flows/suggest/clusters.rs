@@ -26,7 +26,7 @@ use self::{
 use super::{ports, site::Site};
 use crate::observe::flows::servers::Servers;
 
-/// The size from which connections in one direction can be evidence.
+/// The minimum group size at which one-way connections count as evidence of a cluster.
 const QUORUM: usize = 3;
 
 /// Services, by their selectors.
@@ -37,8 +37,9 @@ pub(super) struct Group {
     pub(super) is_certain: bool,
     /// Whether its policies may override a default deny: it was named, or has been learning.
     pub(super) lifts_default: bool,
-    /// The services whose cluster may lack members, because some of its mutual calls prove nothing. A
-    /// deny on any port between such a service and another keeps that pair from gaining ports.
+    /// The services that may belong to a larger cluster than was recognised, because some of their
+    /// mutual calls were not enough proof. If any port is denied between such a service and
+    /// another, no further ports are opened for that pair.
     pub(super) doubted: Members,
     pub(super) evidence: String,
 }
@@ -87,8 +88,9 @@ impl<'a> CallGraph<'a> {
         let alike = calls.iter().copied().filter(Call::has_one_kind);
         let links = Vec::from_iter(alike.clone().filter(Call::is_to_listening_port));
 
-        // A donor sends its state to a port that is open only for that transfer. Within a quorum
-        // of twins, therefore also count the calls to ports that are closed now.
+        // A member may send its state to another on a port that is open only during the transfer.
+        // So in a large enough group of twins, which run the same command, also count the calls to
+        // ports that are closed now.
         let mut twins = components(with_known_image(&links).filter(Call::is_between_twins));
         twins.retain(|members| members.len() >= QUORUM);
         let transfers: Vec<_> =
@@ -99,7 +101,7 @@ impl<'a> CallGraph<'a> {
         Self { candidates, calls, links, transfers, mutual, coordinators }
     }
 
-    /// Peers are members if each reaches the other, directly or through further peers.
+    /// Returns the proofs for peers that call each other, directly or through further peers.
     fn mutual_peers(&self) -> Vec<Proof<'a>> {
         let peers = with_known_image(&self.links).filter(Call::is_between_peers);
         in_cycles(peers.collect(), &self.transfers)
@@ -108,7 +110,8 @@ impl<'a> CallGraph<'a> {
             .collect()
     }
 
-    /// A quorum of numbered services is a cluster even with one-way calls, if it is coordinated.
+    /// Returns the proofs for groups of at least `QUORUM` numbered services. One-way calls are
+    /// enough if the group [is coordinated](Self::is_coordinated).
     fn numbered_members(&self) -> Vec<Proof<'a>> {
         let numbered = with_known_image(&self.links).filter(Call::is_between_numbered);
 
@@ -138,7 +141,7 @@ impl<'a> CallGraph<'a> {
         share_a_coordinator || members.iter().all(|a| members.iter().all(|b| are_connected(a, b)))
     }
 
-    /// The ends of a lasting connection are members if another cluster monitors both.
+    /// Returns a proof for each open connection whose ends are both monitored by another cluster.
     fn monitored_members(&self) -> Vec<Proof<'a>> {
         with_known_image(&self.links)
             .filter(|call| call.is_open)
@@ -147,8 +150,10 @@ impl<'a> CallGraph<'a> {
             .collect()
     }
 
-    /// Returns whether the services `monitors` have a quorum of containers, each of which holds a
-    /// connection to the port of `link` in every container of its two services. The images must match.
+    /// Returns whether `monitors` watch both services of `link`.
+    ///
+    /// There must be at least `QUORUM` monitor containers. Each must have the same image as the
+    /// containers of those two services, and an open connection to all of them on the link's port.
     fn is_monitored_by(&self, link: &Call<'_>, monitors: &Members) -> bool {
         let targets = [&link.from.service, &link.to.service];
         if targets.iter().any(|service| monitors.contains(*service)) {
@@ -156,11 +161,10 @@ impl<'a> CallGraph<'a> {
         }
 
         let watching = self.calls.iter().filter(|call| {
-            call.is_open
-                && call.from.kind.image == call.to.kind.image
-                && call.port == link.port
-                && monitors.contains(&call.from.service)
-                && targets.contains(&&call.to.service)
+            let is_from_monitor = monitors.contains(&call.from.service);
+            let is_to_target = call.port == link.port && targets.contains(&&call.to.service);
+            let has_same_image = call.from.kind.image == call.to.kind.image;
+            call.is_open && is_from_monitor && is_to_target && has_same_image
         });
         let watched_pairs: BTreeSet<_> =
             watching.map(|call| (call.from.endpoint.id, call.to.endpoint.id)).collect_tree();

@@ -29,7 +29,7 @@ pub(super) struct Draft<'a> {
     /// The flows that each existing policy admits.
     admitted: BTreeMap<&'a Label, Group<'a>>,
     allowed: BTreeMap<Pair, Allowed<'a>>,
-    /// The policies that stem from no flow.
+    /// The new policies that were not derived from a flow, such as copies from other networks.
     added: Vec<SuggestedPolicy>,
     pub(super) omitted: Vec<OmittedFlows>,
     pub(super) ranges: Vec<SuggestedPolicy>,
@@ -53,6 +53,8 @@ struct Needed<'a> {
 }
 
 impl<'a> Draft<'a> {
+    /// Drafts the policies of the site's network from `flows`, as the module documentation
+    /// describes.
     pub(super) fn of(site: &'a Site<'a>, siblings: &Siblings, flows: &'a [ObservedFlow]) -> Self {
         let mut draft = Self {
             site,
@@ -68,8 +70,8 @@ impl<'a> Draft<'a> {
 
         let sources = by_source(site, siblings, flows);
         let mut by_pair: BTreeMap<Pair, Group<'a>> = BTreeMap::new();
-        for (from, flows) in &sources {
-            for flow in flows {
+        for (from, source_flows) in &sources {
+            for flow in source_flows {
                 if let Some(policy) = site.admitting_domain(flow) {
                     draft.admitted.entry(policy).or_default().push(flow);
                     continue;
@@ -80,29 +82,31 @@ impl<'a> Draft<'a> {
             }
         }
 
-        for (pair, flows) in by_pair {
-            let needed = draft.without_admitted(&pair, flows);
+        for (pair, pair_flows) in by_pair {
+            let needed = draft.without_admitted(&pair, pair_flows);
             draft.add(&pair, needed);
         }
-        for (from, flows) in &sources {
-            draft.add_names(from, flows);
+        for (from, source_flows) in &sources {
+            draft.add_names(from, source_flows);
         }
         draft
     }
 
-    /// Counts each of `flows` for the existing policy that admits it. Returns those that no narrow
-    /// policy admits.
+    /// Records each of `flows` as evidence for the existing policy that admits it. Returns the
+    /// flows that still need a new policy, because no policy admits them or only one that is too
+    /// broad.
     fn without_admitted(&mut self, pair: &Pair, flows: Group<'a>) -> Needed<'a> {
         let site = self.site;
         let is_source = site.includes(&pair.from);
         let is_destination = site.includes(&pair.to);
         let admits = |policy: &PolicyRule| {
-            policy.action == PolicyAction::Allow
-                && is_source(&policy.from)
-                && match policy.to() {
-                    Some(selector) => pair.to.is_in_network() && is_destination(selector),
-                    None => site.reaches(policy, &pair.to, &flows),
-                }
+            if policy.action != PolicyAction::Allow || !is_source(&policy.from) {
+                return false;
+            }
+            match policy.to() {
+                Some(selector) => pair.to.is_in_network() && is_destination(selector),
+                None => site.reaches(policy, &pair.to, &flows),
+            }
         };
 
         let existing = Vec::from_iter(site.existing.iter().filter(|(_, policy)| admits(policy)));
@@ -127,7 +131,8 @@ impl<'a> Draft<'a> {
 
             // A flow to the source's own host is in two pairs, but must count only once.
             let admitted = self.admitted.entry(name).or_default();
-            if !site.is_to_own_host(flow) || !admitted.contains(&flow) {
+            let is_counted = site.is_to_own_host(flow) && admitted.contains(&flow);
+            if !is_counted {
                 admitted.push(flow);
             }
 
@@ -154,11 +159,11 @@ impl<'a> Draft<'a> {
 
         let mut safe = Group::new();
         let mut omitted_by_reason: BTreeMap<String, Group<'a>> = BTreeMap::new();
-        for (port, flows) in by_port {
+        for (port, port_flows) in by_port {
             let is_covered = broader.contains_key(&port);
-            match self.site.obstacle(&policy, is_covered, port, &flows) {
-                Some(reason) => omitted_by_reason.entry(reason).or_default().extend(flows),
-                None => safe.extend(flows),
+            match self.site.obstacle(&policy, is_covered, port, &port_flows) {
+                Some(reason) => omitted_by_reason.entry(reason).or_default().extend(port_flows),
+                None => safe.extend(port_flows),
             }
         }
 
@@ -169,14 +174,14 @@ impl<'a> Draft<'a> {
         );
         omitted_by_reason.insert(too_many_ports, excess);
 
-        let flows = self.propose_host_address(pair, &policy, fitting);
-        if !flows.is_empty() {
-            let notes = notes(pair, &flows, &broader);
-            self.allowed.insert(pair.clone(), Allowed { policy, flows, notes });
+        let allowed_flows = self.propose_host_address(pair, &policy, fitting);
+        if !allowed_flows.is_empty() {
+            let notes = notes(pair, &allowed_flows, &broader);
+            self.allowed.insert(pair.clone(), Allowed { policy, flows: allowed_flows, notes });
         }
 
-        for (reason, flows) in omitted_by_reason {
-            self.omit(pair, &flows, reason);
+        for (reason, omitted_flows) in omitted_by_reason {
+            self.omit(pair, &omitted_flows, reason);
         }
     }
 
@@ -199,8 +204,8 @@ impl<'a> Draft<'a> {
         });
     }
 
-    /// Returns `flows` without those that a new `to-host` policy already admits. For those, the
-    /// `policy` for the host's address becomes a mere proposal.
+    /// Returns `flows` without those that a new `to-host` policy already admits. For the removed
+    /// flows, `policy`, which names the host's address, is proposed instead of added.
     fn propose_host_address(
         &mut self,
         pair: &Pair,
@@ -225,8 +230,8 @@ impl<'a> Draft<'a> {
         others
     }
 
-    /// Proposes the ranges that the ports of `flows` seem to come from. Returns the flows that fit in
-    /// one policy, and the others.
+    /// Proposes a policy for each port range that `flows` seem to use. Returns the flows whose
+    /// ports fit in one policy, followed by the flows that do not fit.
     fn propose_ranges(
         &mut self,
         pair: &Pair,
@@ -248,6 +253,7 @@ impl<'a> Draft<'a> {
         flows.into_iter().partition(|flow| !is_scan && port(flow).is_some_and(is_single))
     }
 
+    /// Adds a warning about a likely port range, and a proposed policy that opens the range.
     fn propose_range(&mut self, pair: &Pair, policy: &PolicyRule, likely: &LikelyRange) {
         let Pair { from, to } = pair;
         let LikelyRange { range, count } = *likely;
@@ -270,8 +276,8 @@ impl<'a> Draft<'a> {
         self.ranges.push(SuggestedPolicy { notes, ..wide.into() });
     }
 
-    /// Allows the names of the flows that are admitted by address. A container with a domain policy
-    /// could otherwise no longer resolve them.
+    /// Adds domain policies for the flows that are allowed by address, if their source has any
+    /// domain policy. DNS would otherwise refuse to resolve their domains for that source.
     fn add_names(&mut self, from: &Side, flows: &Group<'a>) {
         let policies = self.policies_from(from);
         if !policies.iter().any(|policy| policy.has_domains()) {

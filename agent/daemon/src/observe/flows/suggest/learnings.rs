@@ -1,11 +1,12 @@
-//! Keeps a file from ending one of several learnings. The flows do not show which one is complete.
+//! Prevents a suggested file from ending a learning policy while several are active, because the
+//! flows do not show which of them is complete.
 
 use weft_api::types::Suggestion;
 use weft_control::cluster::Cluster;
 use weft_model::{Label, Network, PolicyRule, command};
 
-/// Returns whether `networks` have more than one learning. One that selects the same containers on
-/// each of them counts once.
+/// Returns whether more than one learning policy is active on `networks`. Policies on different
+/// networks count as one if they select the same containers.
 pub(super) fn are_several(cluster: &Cluster, networks: &[&Network]) -> bool {
     let policies = networks.iter().flat_map(|network| learning_policies(cluster, network));
     let sources = Vec::from_iter(policies.map(|(_, policy)| &policy.from));
@@ -14,7 +15,8 @@ pub(super) fn are_several(cluster: &Cluster, networks: &[&Network]) -> bool {
         || networks.iter().any(|network| learning_policies(cluster, network).count() > 1)
 }
 
-/// Replaces the end of each learning of `network` with a warning.
+/// Removes the learning policies of `network` from those that `section` ends, and adds a warning
+/// for each that explains how to end it.
 pub(super) fn keep(cluster: &Cluster, network: &Network, section: &mut Suggestion) {
     for (name, policy) in learning_policies(cluster, network) {
         section.audits.retain(|ended| ended != name);

@@ -1,4 +1,5 @@
-//! Recognises mail servers, whose recipients no audit can list.
+//! Recognises mail servers. They can deliver to any domain, so an audit cannot list their
+//! destinations.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,7 @@
 //! Finds the flows that must be allowed by address, although they have a domain.
 //!
-//! A domain can later resolve to any address. In place of an allowed range, it would thus open
-//! addresses that are denied now.
+//! A domain can later resolve to any address. Replacing an allowed range with a domain could
+//! therefore open addresses that are denied now.
 
 use weft_api::types::{Observations, ObservedFlow};
 use weft_control::{cluster::Cluster, projection::host_addresses};
@@ -9,7 +9,8 @@ use weft_model::{Endpoint, Family, PolicyAction, PolicyRule, is_admissible};
 
 use crate::observe::flows::verdicts::{Containers, policy_port};
 
-/// Returns the flows of `report`. Those that pass only because of their address lose their domain.
+/// Returns the flows of `report`, with the domain removed from those that are allowed only by
+/// address.
 pub(super) fn flows(cluster: &Cluster, report: &Observations) -> Vec<ObservedFlow> {
     let containers = Containers::of(cluster, &report.exited);
     let hosts = host_addresses(cluster);
@@ -30,7 +31,8 @@ pub(super) fn flows(cluster: &Cluster, report: &Observations) -> Vec<ObservedFlo
     flows
 }
 
-/// Returns whether a range admits the flow, and `from` may not reach every address of its domain.
+/// Returns whether the flow is allowed only by an address range, so that allowing its domain could
+/// give `from` more access than it has now.
 fn needs_range(
     cluster: &Cluster,
     from: &Endpoint,
@@ -47,10 +49,12 @@ fn needs_range(
         .filter(|policy| policy.from.matches(cluster.identity(from)).is_possible())
         .partition(|policy| policy.action == PolicyAction::Allow);
 
-    !denies.is_empty()
-        && allows.iter().any(|allow| allow.covers_address(flow.destination.address))
-        && !allows.iter().any(|allow| allow.covers_name(name))
-        && !network.pools.iter().all(|pool| open_all_addresses(&allows, pool.subnet.family()))
+    let is_restricted = !denies.is_empty()
+        && !network.pools.iter().all(|pool| open_all_addresses(&allows, pool.subnet.family()));
+    let is_allowed_by_address =
+        allows.iter().any(|allow| allow.covers_address(flow.destination.address));
+    let is_allowed_by_name = allows.iter().any(|allow| allow.covers_name(name));
+    is_restricted && is_allowed_by_address && !is_allowed_by_name
 }
 
 fn open_all_addresses(allows: &[&PolicyRule], family: Family) -> bool {

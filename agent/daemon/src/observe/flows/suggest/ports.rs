@@ -2,9 +2,10 @@
 
 use weft_model::{PolicyPort, PortRange};
 
-/// The number of ports from which a range is likely.
+/// The minimum number of nearby ports that suggests a range.
 pub(super) const MIN_PORTS: usize = 8;
-/// The largest distance between two neighbours in a range. Few ports of a wide range are seen.
+/// The largest gap between neighbouring ports of one range. It is large because only a few ports of
+/// a wide range are ever observed.
 const MAX_GAP: u16 = 4096;
 const FIRST_UNPRIVILEGED: u16 = 1024;
 

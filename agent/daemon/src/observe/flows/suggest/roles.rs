@@ -1,9 +1,9 @@
 //! Widens a suggestion for clusters, in which any member can take another's role.
 //!
-//! The observed flows show only the current roles. So that a failover works, the members get all
-//! ports of each other, and a client of one member gets its ports on all members. The members of
-//! a named cluster also share their destinations. Such a policy is only proposed, in a comment, if
-//! the cluster is uncertain or the policy would override a deny.
+//! The observed flows show only the current roles. So that a failover works, members may reach each
+//! other on all ports, and a client of one member may use the same ports on every member. The
+//! members of a named cluster also share their destinations. Such a policy is only proposed, in a
+//! comment, if the cluster is uncertain or the policy would override a deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -95,7 +95,8 @@ pub(super) fn widen(
             writer.warn_of_proposals();
         }
 
-        if named.iter().any(|members| group.members.is_subset(members)) {
+        let is_named = named.iter().any(|members| group.members.is_subset(members));
+        if is_named {
             writer.warn_of_unselectable();
             for policy in &clients {
                 writer.propose_own_ports(policy, servers);
@@ -103,7 +104,8 @@ pub(super) fn widen(
         }
     }
 
-    // These come last, because the other clusters' policies cover many of them.
+    // Add the shared destinations last, because the policies added above already cover many of
+    // them.
     for group in &with_named(site, Vec::new(), named) {
         Writer { site, section, group }.share_destinations(&observed, flows);
     }
@@ -225,7 +227,8 @@ impl Writer<'_> {
         policies
     }
 
-    /// Proposes a member's own ports, if it does not listen on those in the policy of a `client`.
+    /// Checks that the member in a `client` policy listens on the policy's ports. If not, adds a
+    /// warning and proposes a policy for the ports on which it does listen.
     fn propose_own_ports(&mut self, client: &PolicyRule, servers: &Servers) {
         let site = self.site;
         let Some(to) = client.to() else { return };
@@ -287,7 +290,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Only proposes the destinations of each member for the others, for a cluster that was not named.
+    /// Proposes each member's destinations for the other members, without allowing them. This
+    /// serves the clusters that the operator did not name.
     fn propose_destinations(&mut self, observed: &[PolicyRule]) {
         for policy in self.destination_policies(observed) {
             self.propose(policy, ROLES_CHANGE);
@@ -330,14 +334,15 @@ impl Writer<'_> {
         }
     }
 
-    /// Adds `policy` in place of the new ones that it covers, or else proposes it. Returns whether the
-    /// file allows it.
+    /// Adds `policy`, replacing the new policies that it covers. Only proposes it if the cluster is
+    /// uncertain or the policy would override a deny. Returns whether the file allows its traffic.
     fn add(&mut self, policy: PolicyRule, note: &str) -> bool {
         if self.is_allowed(&policy) {
             return true;
         }
 
-        // For a doubted service, a deny on any port is an obstacle.
+        // If either end is a doubted service, look for denies on all ports instead of only the
+        // policy's.
         let mut tested = policy.clone();
         if policy.selectors().any(|end| self.group.doubted.contains(&end.to_string())) {
             tested.ports = PolicyPorts::All;
@@ -380,8 +385,8 @@ impl Writer<'_> {
         members.iter().filter_map(|member| self.selector(member).ok()).collect()
     }
 
-    /// Returns the selector of `service`. That of a member without a project excludes all projects,
-    /// because one could get a service with its name.
+    /// Returns the selector of `service`. For a member outside any project, the selector excludes
+    /// all projects, because a project could later add a service with the same name.
     fn selector(&self, service: &str) -> Result<Selector, String> {
         let Site { cluster, network, .. } = self.site;
         if self.group.members.contains(service)
@@ -402,7 +407,7 @@ impl Writer<'_> {
     }
 }
 
-/// Returns the text of `selector` as a flow has it, which never excludes projects.
+/// Formats `selector` as it appears in flows, which is without the label that excludes projects.
 fn service(selector: &Selector) -> String {
     let mut plain = selector.clone();
     plain.labels.retain(|key, value| (key.as_str(), value.as_str()) != NO_PROJECT);

@@ -27,6 +27,8 @@ pub(super) struct Siblings {
 }
 
 impl Siblings {
+    /// Links each service to the same containers on their other networks. Marks it as open instead
+    /// if one of those networks was not requested and cannot safely restrict it.
     pub(super) fn of(cluster: &Cluster, requested: &[&Network]) -> Self {
         let containers = containers_with_several_networks(cluster, requested);
         let shared = containers.iter().flatten().map(|attachment| attachment.endpoint.id).collect();
@@ -87,7 +89,8 @@ impl Attachment<'_> {
     }
 
     /// Returns whether an egress policy for this service is safe on a network that was not requested.
-    /// It must affect only the `shared` endpoints, and no egress that has gone unrecorded.
+    /// The policy must select only the `shared` endpoints, and must not block egress that was never
+    /// recorded.
     fn can_be_restricted(&self, cluster: &Cluster, shared: &BTreeSet<EndpointId>) -> bool {
         let Self { network, endpoint, .. } = *self;
         let Some(selector) = selector(cluster, endpoint) else { return false };

@@ -1,4 +1,5 @@
-//! One network as it is now: the selectors for its flows, and what its policies already decide.
+//! The current state of one network, as a suggestion needs it: the selectors for the ends of its
+//! flows, and the traffic that its policies already allow or deny.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -86,8 +87,9 @@ impl<'a> Site<'a> {
         self.scope == Scope::WholeNetwork
     }
 
-    /// Returns the containers at `end`, given the selector of its `holder`. For a floating address,
-    /// they include all that may claim it, because it is allowed only if all of those are.
+    /// Returns the policy sides for one `end` of a flow, given the selector of the address's
+    /// `holder`. For a floating address, this includes every container that may claim it, because
+    /// traffic is allowed only if it is allowed for all of them.
     pub(super) fn sides(&self, end: &FlowEnd, holder: Option<String>) -> BTreeSet<Side> {
         let mut sides =
             BTreeSet::from([holder.map_or(Side::Unknown(end.address), Side::Containers)]);
@@ -150,6 +152,8 @@ impl<'a> Site<'a> {
         self.selector(&Side::Containers(text.to_owned()))
     }
 
+    /// Returns the selector for `side`, or the reason why it would be unsafe or useless in a
+    /// policy.
     fn selector(&self, side: &Side) -> Result<Selector, String> {
         let selector = side.selector();
         let selector = selector.ok_or_else(|| format!("the container at {side} is not known"))?;
@@ -174,7 +178,8 @@ impl<'a> Site<'a> {
         Ok(selector)
     }
 
-    /// Returns a test for the selectors that match all containers of `side`, and their replacements.
+    /// Returns a predicate that tests whether a selector matches all containers of `side`, and will
+    /// also match their replacements.
     pub(super) fn includes(&self, side: &Side) -> impl Fn(&Selector) -> bool {
         let containers = match side.selector() {
             Some(selector) => self.selected(&selector).collect(),
@@ -211,8 +216,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Returns the reason that `policy` must not admit the `flows` to `port`. `is_covered` is whether
-    /// a broader policy admits them already.
+    /// Returns the reason why `policy` must not allow the `flows` to `port`, or `None` if it may.
+    /// `is_covered` is whether a broader policy already allows them.
     pub(super) fn obstacle(
         &self,
         policy: &PolicyRule,
@@ -288,16 +293,23 @@ impl<'a> Site<'a> {
         // On a network that was not requested, the file's own denies take the default deny's place.
         let is_own =
             |name: &Label| !self.is_whole() && Policy::owner(name) == Some(self.owner.as_str());
-        self.denies(&allow.from)
-            .filter(|(name, deny)| {
-                !deny.is_default_deny() && !is_own(name) && shares_a_port(allow, deny)
-            })
-            .flat_map(|(_, deny)| deny.ranges())
-            .map(|range| range.net())
-            .any(|denied| opened.iter().any(|net| net.contains(&denied) || denied.contains(net)))
+
+        for (name, deny) in self.denies(&allow.from) {
+            let acts_as_default = deny.is_default_deny() || is_own(name);
+            if acts_as_default || !shares_a_port(allow, deny) {
+                continue;
+            }
+            for denied in deny.ranges().iter().map(|range| range.net()) {
+                if opened.iter().any(|net| net.contains(&denied) || denied.contains(net)) {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
-    /// Returns the domain policy that admitted `flow`, if a crash of the agent has lost the name.
+    /// Returns the domain policy that allowed an egress `flow` whose domain is unknown. That
+    /// happens if the agent crashed before it stored the DNS answer.
     pub(super) fn admitting_domain(&self, flow: &'a ObservedFlow) -> Option<&'a Label> {
         if flow.domain.is_some() || flow.flow.destination.kind != FlowEndKind::External {
             return None;
@@ -428,14 +440,14 @@ fn destination_ips(flows: &[&ObservedFlow]) -> impl Iterator<Item = IpAddr> {
     flows.iter().map(|observed| observed.flow.destination.address)
 }
 
-/// Returns the flow's domain. A query can contain `*`, which must not become a wildcard.
+/// Returns the flow's domain as an exact name, so that a `*` in a query never becomes a wildcard.
 pub(super) fn domain(flow: &ObservedFlow) -> Option<Domain> {
     Domain::exactly(flow.domain.as_ref()?)
 }
 
 /// Returns the name of the allow policy that currently matches `flow`.
 pub(super) fn allowing(flow: &ObservedFlow) -> Option<&Label> {
-    flow.current_policy.as_ref().filter(|_| flow.verdict_now() == FlowVerdict::Allowed)
+    if flow.verdict_now() == FlowVerdict::Allowed { flow.current_policy.as_ref() } else { None }
 }
 
 pub(super) fn has_passed(flow: &ObservedFlow) -> bool {

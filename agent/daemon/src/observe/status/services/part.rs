@@ -10,13 +10,14 @@ use weft_model::{
 
 pub(super) struct Part<'a> {
     pub(super) whole: ServiceView<'a>,
-    /// The name that a record for this part has or would have.
+    /// The service record name for this part, whether or not such a record exists.
     pub(super) name: Label,
     is_whole: bool,
 }
 
 impl<'a> Part<'a> {
-    /// Returns the service with the record `name`, or else the backends that such a record would have.
+    /// Finds the service `name`. If there is none and `name` is qualified with a project, returns
+    /// that project's backends of the unqualified service, if it has any.
     pub(super) fn find(cluster: &'a Cluster, network: NetworkId, name: &Label) -> Option<Self> {
         if let Some(whole) = cluster.service(network, name) {
             return Some(Self::whole(whole));
@@ -58,18 +59,18 @@ impl<'a> Part<'a> {
     }
 
     pub(super) fn definition(&self) -> Option<&'a Service> {
-        self.whole.definition().filter(|_| self.is_whole)
+        if self.is_whole { self.whole.definition() } else { None }
     }
 
     pub(super) fn record(&self) -> Option<&'a ServiceRecord> {
-        self.whole.record.filter(|_| self.is_whole)
+        if self.is_whole { self.whole.record } else { None }
     }
 
     pub(super) fn backends(&self) -> impl Iterator<Item = Backend<'a>> {
         self.whole.backends().filter(|backend| self.has(backend))
     }
 
-    /// Returns the ports that the labels of these backends have obtained.
+    /// Returns the ports that are published because of these backends' labels.
     pub(super) fn label_ports(&self) -> impl Iterator<Item = &'a Publication> {
         let ports = self.whole.published().filter(|_| self.whole.is_from_labels());
         ports.filter(|port| self.whole.backends_of(port).any(|backend| self.has(&backend)))

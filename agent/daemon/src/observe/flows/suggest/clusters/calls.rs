@@ -46,6 +46,7 @@ pub(super) struct Call<'a> {
     pub(super) is_learnt: bool,
 }
 
+/// Returns the running containers that have a selector and listen on a port, except one-off ones.
 pub(super) fn candidates<'a>(
     site: &Site<'a>,
     servers: &'a Servers,
@@ -82,16 +83,19 @@ pub(super) fn between<'a>(
         let Some(call) = Call::of(flow, candidates) else { continue };
         let Call { from, to, port, .. } = call;
 
-        if !call.is_to_listening_port() && from.kind.project.is_some() == to.kind.project.is_some()
-        {
+        // Count the closed ports that each source tries, to recognise scanners below.
+        let is_only_one_in_project = from.kind.project.is_some() != to.kind.project.is_some();
+        if !call.is_to_listening_port() && !is_only_one_in_project {
             closed_ports_tried.entry(from.endpoint.id).or_default().insert(port);
         }
 
         // A flow through a VIP shows the backend, so only the client's socket proves a direct call.
         let is_direct = call.is_open || !balanced.contains(&to.endpoint.id);
         let is_to_itself = from.endpoint.id == to.endpoint.id;
-        if has_passed(flow) && is_relied_on(flow) && is_direct && !is_to_itself && !call.is_scrape()
-        {
+        if !is_direct || is_to_itself {
+            continue;
+        }
+        if has_passed(flow) && is_relied_on(flow) && !call.is_scrape() {
             calls.push(call);
         }
     }

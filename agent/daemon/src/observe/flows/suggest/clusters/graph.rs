@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Members, calls::Call};
 
-/// Returns the `calls` whose destination reaches their source again, through them and `others`.
+/// Returns the `calls` that are part of a cycle in the graph formed by `calls` and `others`.
 pub(super) fn in_cycles<'a>(mut calls: Vec<Call<'a>>, others: &[Call<'a>]) -> Vec<Call<'a>> {
     let reachable = reachable(&[&calls[..], others].concat());
     calls.retain(|Call { from, to, .. }| {

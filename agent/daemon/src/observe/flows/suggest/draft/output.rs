@@ -22,7 +22,8 @@ impl Draft<'_> {
         policies.extend(self.merged());
         policies.extend(self.added.iter().cloned());
 
-        // An isolated or internal network already implies the respective deny.
+        // Add the default denies. An isolated network already denies connections between
+        // containers, and an internal one has no egress.
         if self.site.is_whole() && !self.site.network.options.isolated {
             let deny = Policy::new(PolicyAction::Deny).rule();
             push_if_new(&mut policies, deny, "Deny all other connections between containers.");
@@ -56,8 +57,8 @@ impl Draft<'_> {
         repeated
     }
 
-    /// Returns the new allow policies. Domains, or addresses, share one if they have the same source
-    /// and the same ports, because that admits nothing more.
+    /// Returns the new allow policies. Domains with the same source and ports are merged into one
+    /// policy, and so are addresses. Merging them allows no extra traffic.
     fn merged(&self) -> Vec<SuggestedPolicy> {
         let mut mergeable: BTreeMap<MergeKey<'_>, Vec<&Allowed<'_>>> = BTreeMap::new();
         for (pair, allowed) in &self.allowed {
@@ -92,7 +93,7 @@ impl Draft<'_> {
     }
 }
 
-/// The properties that policies must share to be merged. They also give the order in the file.
+/// The properties that policies must share to be merged. The field order is also the sort order.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct MergeKey<'a> {
     from: &'a Side,

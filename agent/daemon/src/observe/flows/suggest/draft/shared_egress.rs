@@ -75,9 +75,9 @@ impl Draft<'_> {
             }
 
             let copy = with_source(policy, from);
-            let mut existing = site.existing.values();
-            if !existing.any(|other| selects_here(&other.from) && with_source(other, from) == copy)
-            {
+            let is_equivalent =
+                |other: &&PolicyRule| selects_here(&other.from) && with_source(other, from) == copy;
+            if !site.existing.values().any(is_equivalent) {
                 self.add_if_new(copy, format!("The same as {name} on network {}.", network.name));
             }
         }

@@ -50,7 +50,8 @@ const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Client {
     socket: PathBuf,
     deadline: Duration,
-    /// Whether a request fails before its deadline if the agent responds to nothing.
+    /// Whether a request fails before its deadline if the agent stops responding to liveness
+    /// checks.
     checks_liveness: bool,
     /// Whether slow requests show a progress line on the terminal.
     shows_progress: bool,
@@ -121,6 +122,8 @@ impl Client {
         Ok((head.status, kind.unwrap_or(HeaderValue::from_static("text/plain")), body))
     }
 
+    /// Sends a request and parses the JSON response. An error status becomes
+    /// [`ClientError::Refused`].
     async fn call<A: DeserializeOwned>(
         &self,
         method: Method,
@@ -144,6 +147,7 @@ impl Client {
         serde_json::from_slice(&body).map_err(ClientError::Answer)
     }
 
+    /// Sends a request, and gives up at the deadline or when a liveness check times out.
     async fn exchange(
         &self,
         method: Method,
@@ -165,8 +169,9 @@ impl Client {
     async fn stops_responding(&self) {
         loop {
             time::sleep(LIVENESS_INTERVAL).await;
-            // Every release responds with 404. An agent that is shutting down refuses the
-            // connection, but still completes the requests that it has accepted.
+            // Only a timeout counts as a failure. Every release responds to this path with 404. An
+            // agent that is shutting down refuses the connection, but still completes the requests
+            // that it has accepted.
             let check = Box::pin(self.send(Method::GET, "/", Bytes::new()));
             if time::timeout(LIVENESS_TIMEOUT, check).await.is_err() {
                 return;
@@ -187,6 +192,7 @@ impl Client {
     }
 }
 
+/// Sends one HTTP request over `stream`, and reads the whole response.
 async fn exchange(
     stream: UnixStream,
     method: Method,

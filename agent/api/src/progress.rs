@@ -23,15 +23,17 @@ pub async fn show<T>(what: &str, work: impl Future<Output = T>) -> T {
     let mut shown = false;
     loop {
         // Ignore write errors: a closed terminal must not abort the command.
-        let _ = tokio::select! {
-            done = &mut work => {
+        tokio::select! {
+            output = &mut work => {
                 if shown {
                     let _ = write!(terminal, "\r\x1b[K");
                 }
-                return done;
+                return output;
             }
-            _ = seconds.tick() => write!(terminal, "\r{what}: {} s ", started.elapsed().as_secs()),
-        };
-        shown = true;
+            _ = seconds.tick() => {
+                let _ = write!(terminal, "\r{what}: {} s ", started.elapsed().as_secs());
+                shown = true;
+            }
+        }
     }
 }

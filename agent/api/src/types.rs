@@ -441,7 +441,8 @@ pub struct IssuerDetails {
 }
 
 impl IssuerDetails {
-    /// Checks both fields, because an agent of release 0.3.0 sets only `authority`.
+    /// Returns whether the issuer holds the cluster CA's private key. Checks both fields, because
+    /// an agent of release 0.3.0 sets only `authority`.
     pub fn has_ca_key(&self) -> bool {
         self.ca_key || self.status.authority
     }

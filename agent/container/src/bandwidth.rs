@@ -57,13 +57,14 @@ impl FromStr for Bandwidth {
         let mut received = None;
         let mut sent = None;
         for part in text.split(',') {
-            let (side, rate) = part.split_once('=').ok_or(InvalidBandwidth)?;
-            let side = match side.trim().to_ascii_lowercase().as_str() {
+            let (direction, rate) = part.split_once('=').ok_or(InvalidBandwidth)?;
+            let limit = match direction.trim().to_ascii_lowercase().as_str() {
                 "in" => &mut received,
                 "out" => &mut sent,
                 _ => return Err(InvalidBandwidth),
             };
-            if side.replace(rate.parse()?).is_some() {
+            let is_repeated = limit.replace(rate.parse()?).is_some();
+            if is_repeated {
                 return Err(InvalidBandwidth);
             }
         }
@@ -75,11 +76,10 @@ impl fmt::Display for Bandwidth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.received, self.sent) {
             (Some(received), Some(sent)) if received == sent => received.fmt(f),
-            (received, sent) => {
-                let sides = [("in", received), ("out", sent)].into_iter();
-                let given = sides.filter_map(|(side, rate)| Some(format!("{side}={}", rate?)));
-                f.write_str(&given.collect::<Vec<_>>().join(","))
-            }
+            (Some(received), Some(sent)) => write!(f, "in={received},out={sent}"),
+            (Some(received), None) => write!(f, "in={received}"),
+            (None, Some(sent)) => write!(f, "out={sent}"),
+            (None, None) => Ok(()),
         }
     }
 }
@@ -113,10 +113,11 @@ impl FromStr for Rate {
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write_bits(f, self.bits_per_second)?;
-        self.burst.map_or(Ok(()), |burst| {
+        if let Some(burst) = self.burst {
             f.write_str("/")?;
-            write_bits(f, burst)
-        })
+            write_bits(f, burst)?;
+        }
+        Ok(())
     }
 }
 
@@ -124,6 +125,7 @@ impl fmt::Display for Rate {
 const UNITS: [(&str, u64); 4] =
     [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
 
+/// Parses a positive amount with a unit, such as `10mbit`, into bits.
 fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
     let text = text.trim().to_ascii_lowercase();
     let split = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, size)));
@@ -132,6 +134,7 @@ fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
     number.checked_mul(*size).filter(|bits| *bits > 0).ok_or(InvalidBandwidth)
 }
 
+/// Writes `bits` in the largest unit that gives a whole number.
 fn write_bits(f: &mut fmt::Formatter<'_>, bits: u64) -> fmt::Result {
     let fits = UNITS.iter().find(|(_, size)| bits.is_multiple_of(*size));
     let (unit, size) = fits.expect("every value is a multiple of one bit");

@@ -1,9 +1,10 @@
 //! A container as Docker and Podman report it.
 //!
-//! The engines and their releases disagree on some fields. For example, Podman 4 has a number as the
-//! stop signal, and lists mounts as strings. Each reader therefore names the fields that it
-//! [needs](Needs). An unexpected value in one of those is an error, so unreadable labels never pass
-//! for none. Any other field then has its default.
+//! The engines and their releases disagree on some fields. For example, Podman 4 reports the stop
+//! signal as a number, and lists mounts as strings. Each reader therefore names the fields that it
+//! [needs](Needs). An invalid value in one of those fields is an error, so a container with
+//! unreadable labels is never mistaken for one without labels. An invalid value in any other field
+//! is replaced with the default.
 
 #[cfg(test)]
 mod tests;

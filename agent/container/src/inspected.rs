@@ -25,7 +25,7 @@ pub struct Inspected {
     /// The time of creation, in seconds since the Unix epoch.
     pub created: Option<u64>,
     pub state: RunState,
-    /// The state that a paused container had.
+    /// The state that the container was in before it was paused.
     pub before_pause: Option<RunState>,
 }
 
@@ -46,7 +46,8 @@ impl Inspected {
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Inventory {
     by_id: BTreeMap<String, Arc<Inspected>>,
-    /// The containers that have an owner, which are few.
+    /// The containers that share another container's network namespace. They are stored apart from
+    /// `by_id`, so that a search for members scans only these few.
     members: BTreeMap<String, Arc<Inspected>>,
 }
 
@@ -73,9 +74,15 @@ impl Inventory {
     /// Returns the container that created the network namespace of `id`. An owner can itself have
     /// joined another container.
     pub fn root<'a>(&'a self, id: &'a str) -> &'a str {
-        // Limit the steps, so that a cycle of owners ends too.
-        let owner = |id: &&'a str| self.members.get(*id)?.owner.as_deref();
-        std::iter::successors(Some(id), owner).take(self.members.len() + 1).last().unwrap_or(id)
+        let mut root = id;
+        // Limit the steps, so that the loop ends even if the owners form a cycle.
+        for _ in 0..self.members.len() {
+            match self.members.get(root).and_then(|member| member.owner.as_deref()) {
+                Some(owner) => root = owner,
+                None => break,
+            }
+        }
+        root
     }
 
     /// Returns the other containers in the network namespace of `owner`.
@@ -91,8 +98,8 @@ pub fn shared_identity(members: &[Arc<Inspected>], owner_labels: &Labels) -> Sha
         let mut labels = member.labels.clone();
         labels::normalise(&mut labels);
 
-        let of_compose = labels.get(SERVICE).and_then(|name| name.parse().ok());
-        shared.names.extend(labels::service(&labels).into_iter().chain(of_compose));
+        let compose_service = labels.get(SERVICE).and_then(|name| name.parse().ok());
+        shared.names.extend(labels::service(&labels).into_iter().chain(compose_service));
         shared.names.insert(member.label());
 
         shared
@@ -102,8 +109,9 @@ pub fn shared_identity(members: &[Arc<Inspected>], owner_labels: &Labels) -> Sha
     shared
 }
 
-/// Reports the `weft.*` labels of `members` that their owner does not have. They configure an
-/// endpoint, so only the owner's apply. The Docker API reads `weft.port` from any container.
+/// Reports the `weft.*` labels that `members` set and their owner does not. These labels configure
+/// an endpoint, and only the owner has one, so they have no effect. `weft.port` is exempt, because
+/// the Docker API reads it from any container.
 pub fn ignored_labels(
     members: &[Arc<Inspected>],
     owner: &Label,

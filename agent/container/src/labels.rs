@@ -140,12 +140,17 @@ pub fn readable(selector: &str) -> String {
     nomad_name(selector).unwrap_or_else(|| selector.to_owned())
 }
 
+/// Returns the qualified name for a selector that consists of a name, a Nomad namespace and a job
+/// ID. Returns `None` for any other selector.
 fn nomad_name(selector: &str) -> Option<String> {
     let Selector { name, labels } = selector.parse().ok()?;
+    if labels.len() != 2 {
+        return None;
+    }
+
     let label = |key| labels.get(&format!("com.hashicorp.nomad.{key}"));
     let project = format!("{}/{}", label("namespace")?, label("job_id")?);
-    let name = QualifiedName::new(&name?, &project)?;
-    (labels.len() == 2).then(|| name.to_string())
+    QualifiedName::new(&name?, &project).map(|qualified| qualified.to_string())
 }
 
 /// Returns the engine name and container ID recorded in an endpoint's labels.
@@ -228,11 +233,14 @@ fn port(text: &str) -> Result<String, String> {
     })
 }
 
+/// Checks that a port name is a lower-case DNS label with at least one letter.
 fn port_name(text: &str) -> Result<(), String> {
     let is_valid = text.parse::<Label>().is_ok_and(|name| name.as_str() == text)
         && text.bytes().any(|byte| byte.is_ascii_lowercase());
-    let invalid = || format!("invalid port name {text:?}: expected a lower-case name such as http");
-    is_valid.then_some(()).ok_or_else(invalid)
+    if !is_valid {
+        return Err(format!("invalid port name {text:?}: expected a lower-case name such as http"));
+    }
+    Ok(())
 }
 
 fn ports(text: &str) -> Result<String, String> {
@@ -263,6 +271,7 @@ fn scheme(text: &str) -> Result<String, String> {
     Ok(parse::keyword("scheme", text, &[("http", "http"), ("https", "https")])?.to_owned())
 }
 
+/// Converts each item of a list to its canonical spelling. An empty list is invalid.
 fn list(text: &str, item: Parser) -> Result<String, String> {
     let items = parse::list(text).map(item).collect::<Result<Vec<_>, _>>()?;
     if items.is_empty() { Err("the value is empty".to_owned()) } else { Ok(items.join(",")) }
@@ -278,7 +287,7 @@ pub fn scrape_setting<'a>(labels: &'a Labels, name: &str) -> Option<&'a str> {
 pub fn scraped_ports(labels: &Labels) -> Option<BTreeSet<u16>> {
     let setting = |name| scrape_setting(labels, name);
     let enabled = setting("scrape").or_else(|| labels.get("weft.scrape").map(String::as_str));
-    let default = match (enabled, setting("scheme")) {
+    let default_port = match (enabled, setting("scheme")) {
         (Some("true"), None | Some("http")) => 80,
         (Some("true"), Some("https")) => 443,
         _ => return None,
@@ -287,7 +296,7 @@ pub fn scraped_ports(labels: &Labels) -> Option<BTreeSet<u16>> {
     let number = |text: &str| Some(text.trim().parse::<NonZeroU16>().ok()?.get());
     match setting("port") {
         Some(list) => list.split(',').map(number).collect(),
-        None => Some([default].into()),
+        None => Some([default_port].into()),
     }
 }
 

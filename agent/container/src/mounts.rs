@@ -12,7 +12,8 @@ const DISPOSABLE: [&str; 5] = [".cache", "cache", "log", "logs", "tmp"];
 pub fn may_hold_data(target: &Path, is_bind: bool) -> bool {
     let is_system = SYSTEM.iter().any(|system| target.starts_with(system));
     let is_disposable = target.iter().any(|part| DISPOSABLE.iter().any(|name| part == *name));
-    !(is_system || is_disposable || is_bind && target.starts_with("/etc"))
+    let is_configuration = is_bind && target.starts_with("/etc");
+    !(is_system || is_disposable || is_configuration)
 }
 
 #[cfg(test)]

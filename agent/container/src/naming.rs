@@ -54,7 +54,8 @@ impl Names {
         for text in aliases {
             let alias = DnsName::askable(text)?;
             let is_known = alias.as_str() == self.name.as_str() || self.aliases.contains(&alias);
-            if !is_known && Some(text.as_str()) != id.get(..SHORT) {
+            let is_short_id = Some(text.as_str()) == id.get(..SHORT_ID_DIGITS);
+            if !is_known && !is_short_id {
                 self.aliases.push(alias);
             }
         }
@@ -134,7 +135,7 @@ pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Label
     let Some((project, service)) = labels.get(PROJECT).zip(labels.get(SERVICE)) else { return };
     let is_job = |name: &str| is_job_name(name, project, service);
 
-    // Check the aliases too, because a name that is no DNS label has become one.
+    // Check the aliases too, because a name that is not a valid DNS label is stored as an alias.
     if is_job(name.as_str()) || aliases.iter().any(|alias| is_job(alias.as_str())) {
         aliases.retain(|alias| !alias.as_str().eq_ignore_ascii_case(service));
         labels.remove(CONTAINER_NUMBER);
@@ -142,6 +143,7 @@ pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Label
     }
 }
 
+/// Returns whether `name` is `PROJECT_SERVICE_tmpNUMBER`, with underscores or hyphens.
 fn is_job_name(name: &str, project: &str, service: &str) -> bool {
     let Some((prefix, number)) = name.rsplit_once("tmp") else { return false };
     let expected = [format!("{project}_{service}_"), format!("{project}-{service}-")];
@@ -167,7 +169,9 @@ pub fn join_service(name: &Label, aliases: &mut Vec<DnsName>, labels: &Labels) -
 
 /// Returns whether Compose created the container, rather than only built its image.
 ///
-/// Compose gives each replica its service's name, and labels that it never puts on an image.
+/// A container inherits the project and service labels from its image, so this looks for two other
+/// signs: Compose adds the service's name to a replica's DNS names, and it sets the replica number
+/// and the one-off label only on containers.
 fn is_from_compose(name: &Label, aliases: &[DnsName], labels: &Labels) -> bool {
     let Some(Ok(service)) = labels.get(SERVICE).map(|service| DnsName::askable(service)) else {
         return false;
@@ -186,7 +190,8 @@ pub fn use_id(name: &mut Label, aliases: &mut Vec<DnsName>, id: &str) {
     aliases.insert(0, mem::replace(name, unique).into());
 }
 
-/// Parses the name of a network. A name with dots is converted like a container engine's.
+/// Parses the name of a network. A name with dots is converted to a single label, in the same way
+/// as the network names of a container engine.
 ///
 /// # Errors
 ///
@@ -198,14 +203,15 @@ pub fn network_name(text: &str) -> Result<Label, InvalidName> {
 }
 
 /// The number of hexadecimal digits in a short container ID.
-const SHORT: usize = 12;
-const DIGITS: usize = 64;
+const SHORT_ID_DIGITS: usize = 12;
+const FULL_ID_DIGITS: usize = 64;
 
 /// Derives a stable DNS label from a container ID. A trailing run of 64 hexadecimal digits is
 /// shortened to 12, and any prefix is kept.
 fn of_id(id: &str) -> Label {
     let start = id.trim_end_matches(|c: char| c.is_ascii_hexdigit()).len();
-    let short = if id.len() - start == DIGITS { &id[..start + SHORT] } else { id };
+    let short =
+        if id.len() - start == FULL_ID_DIGITS { &id[..start + SHORT_ID_DIGITS] } else { id };
     Label::standing_for(short)
 }
 

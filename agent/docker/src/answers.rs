@@ -11,7 +11,8 @@ use weft_control::{
 pub const RETRY_WINDOW: Duration = Duration::from_secs(30);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Returns `false` if the refusal blames a request field, because a retry would fail again.
+/// Returns whether a refused request is worth retrying: something was unavailable, and no request
+/// field was at fault.
 pub fn is_transient(refusal: &Refusal) -> bool {
     refusal.kind == RefusalKind::Unavailable && refusal.field.is_none()
 }

@@ -26,13 +26,14 @@ pub enum ApiRequest {
     Network(String),
     CreateNetwork(Value),
     RemoveNetwork(String),
-    /// Lists all containers. Unlike an inspection, no list waits for one that is starting.
+    /// Lists all containers. Unlike an inspection, a list does not block while a container is
+    /// starting.
     Containers,
     /// Lists the containers that can be started.
     Stopped,
     /// Lists the containers with this name.
     Named(String),
-    /// Lists the containers with a name that starts like this, in any case.
+    /// Lists the containers whose names start with this prefix, ignoring case.
     NamedLike(String),
     /// Inspects a container.
     Container(String),

@@ -53,7 +53,8 @@ pub struct DesiredNetwork {
     /// Whether the containers may reach each other without a policy, if the user has specified it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) icc: Option<bool>,
-    /// Whether a new weft network admits its hosts. A Docker network from before 0.6.0 lacks this.
+    /// Whether hosts may reach their containers on a newly created weft network. False for a Docker
+    /// network that was created before 0.6.0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) host_access: bool,
     /// Whether the agent created this Docker network to mirror a network that every host's Docker
@@ -78,7 +79,7 @@ pub(crate) struct Range {
     pub(crate) subnet: Subnet,
     /// Whether weft chose the subnet because the user did not specify one.
     pub(crate) picked: bool,
-    /// Whether the user specified the size of such a subnet.
+    /// Whether the user specified the prefix length of a subnet that weft chose.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) sized: bool,
     /// The range for dynamically allocated addresses (`--ip-range`).
@@ -278,6 +279,7 @@ impl DesiredNetwork {
         differences
     }
 
+    /// Describes how the subnet of one address family in `network` differs from the requested one.
     fn subnet_differences(&self, network: &Network, family: Family) -> Vec<String> {
         let range = self.ranges.iter().find(|range| range.subnet.family() == family);
         match (range, network.pool(family)) {
@@ -299,6 +301,7 @@ impl DesiredNetwork {
 }
 
 impl Range {
+    /// Describes each requested IPAM setting that `pool` does not match, with a remedy.
     fn differences(&self, pool: &weft_model::Pool) -> Vec<String> {
         let len = self.subnet.prefix_len();
         if self.sized && len != pool.subnet.prefix_len() {
@@ -371,9 +374,11 @@ pub(crate) fn needs_gateway(key: &str) -> Refusal {
     Refusal::field("options", format!("option {key} needs -o {GATEWAY_OPTION}=true: {reason}"))
 }
 
+/// Parses the source address for egress traffic, which must be a unicast address of `family`.
 fn source(key: &str, value: &str, family: Family) -> Result<IpAddr, Refusal> {
     let ip = address(key, value)?;
-    if Family::of(ip) != family || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() {
+    let is_unusable = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast();
+    if Family::of(ip) != family || is_unusable {
         let expected = format!("one of the host's external {family} addresses");
         return refuse("options", format!("invalid option {key}={value}: expected {expected}"));
     }

@@ -38,7 +38,8 @@ pub enum Input {
     Done(OperationId, Outcome),
     /// An event from the stream that [`Operation::Watch`] has opened, or the end of that stream.
     Event(Result<Event, ClientError>),
-    /// The controller's latest snapshot. It must precede the answers that followed it.
+    /// The controller's latest snapshot. Pass it in before any answer that the controller sent
+    /// after publishing it.
     Snapshot(Arc<Snapshot>),
     Tick,
 }
@@ -130,29 +131,29 @@ pub enum Topic {
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "an effect holds its operation in a box")]
 pub enum Operation {
-    /// `Api`.
+    /// Sends a Docker API request. Returns `Api`.
     Api(ApiRequest),
-    /// Opens Docker's event stream. `Api`.
+    /// Opens Docker's event stream. Returns `Api`.
     Watch,
-    /// `Answer`.
+    /// Sends a request to the controller. Returns `Answer`.
     Control(Request),
-    /// Attaches a sandbox with reserved addresses. `Answer`.
+    /// Attaches a sandbox with reserved addresses. Returns `Answer`.
     Attach(Attach, Vec<EndpointId>),
-    /// Writes the registry. At most one write is in flight. `Answer`.
+    /// Writes the registry. At most one write is in flight. Returns `Answer`.
     Persist(Arc<RegistryState>),
-    /// Limits the bandwidth of an endpoint. `Answer`.
+    /// Limits the bandwidth of an endpoint. Returns `Answer`.
     Limit(NetworkId, SandboxAttachment, Bandwidth),
-    /// Examines the daemon with this process ID. `Daemon`.
+    /// Examines the daemon with this process ID. Returns `Daemon`.
     ReadDaemon(u32),
-    /// Reads containers from this data directory. `Stored`.
+    /// Reads containers from this data directory. Returns `Stored`.
     ReadStored(PathBuf, Selection),
-    /// Reads the daemon's default DNS servers. `Servers`.
+    /// Reads the daemon's default DNS servers. Returns `Servers`.
     ReadServers,
-    /// Reads a sandbox's default routes. `Routes`.
+    /// Reads a sandbox's default routes. Returns `Routes`.
     ReadRoutes(PathBuf),
-    /// Checks whether any of these sandboxes exists. `Exists`.
+    /// Checks whether any of these sandboxes exists. Returns `Exists`.
     FindSandbox(Vec<PathBuf>),
-    /// Finds the first of a process's mount points that is on a local disk. `Volume`.
+    /// Finds the first of a process's mount points that is on a local disk. Returns `Volume`.
     FindVolume(u32, BTreeSet<String>),
 }
 

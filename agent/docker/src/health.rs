@@ -44,8 +44,9 @@ impl EngineHealth {
     }
 }
 
-/// Returns the health that Docker's checks have found. Docker also calls a container unhealthy from
-/// the start of a pause until a check passes, although too few have failed.
+/// Returns a container's health according to its checks, ignoring the effect of a pause. Docker
+/// reports a container as unhealthy from the start of a pause until a check passes, even if too few
+/// checks have failed.
 pub(crate) fn health_of(container: &ContainerInspect) -> EngineHealth {
     let Some(health) = &container.state.health else { return EngineHealth::Unchecked };
     let reported = EngineHealth::from_docker(&health.status);
@@ -59,7 +60,7 @@ pub(crate) fn health_of(container: &ContainerInspect) -> EngineHealth {
         return reported;
     }
 
-    // Only a pause has made it unhealthy, so go by the check before the current failures.
+    // The status comes from a pause, so use the last check before the current run of failures.
     let failures = failures as usize;
     match health.log.iter().flatten().rev().nth(failures) {
         Some(check) if check.exit_code == 0 => EngineHealth::Healthy,

@@ -25,8 +25,8 @@ pub(crate) fn is_predefined(network: &str) -> bool {
     ["bridge", "host", "none"].contains(&network)
 }
 
-/// Returns whether a container's Compose labels look like those of its image. Compose also labels the
-/// images that it builds, but gives them no hash.
+/// Returns whether a container seems to have inherited its Compose labels from its image. Compose
+/// labels the images that it builds too, but sets the `config-hash` label only on containers.
 pub(crate) fn has_inherited_labels(labels: &Labels) -> bool {
     labels.contains_key("com.docker.compose.version")
         && !labels.keys().any(|key| key.ends_with(".config-hash") || key.contains(".swarm."))

@@ -29,8 +29,8 @@ pub struct RegistryState {
     /// The daemon's last known default address for published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_binding: Option<IpAddr>,
-    /// Whether each container's Compose labels come from its image, by container ID. It covers only
-    /// the containers whose own files leave that open.
+    /// Whether each container's Compose labels come from its image, by container ID. It has entries
+    /// only for the containers where deciding this took an inspection of the image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) inherits_labels: BTreeMap<String, bool>,
     /// The addresses of deleted endpoints, for which Docker is about to call `ReleaseAddress`.
@@ -43,7 +43,7 @@ pub struct RegistryState {
 /// The connections that need a repair, by Docker's name for the network and then by container ID.
 pub(crate) type Losses = BTreeMap<String, BTreeMap<String, Connection>>;
 
-/// The facts that restore a container's connection to a weft network.
+/// The details needed to restore a container's connection to a weft network.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(crate) struct Connection {
     pub(crate) network: NetworkId,
@@ -151,7 +151,8 @@ impl RegistryState {
         self.endpoints.get(endpoint)?.joined.as_ref()
     }
 
-    /// Removes an endpoint whose addresses Docker releases next.
+    /// Removes an endpoint, and notes that a `ReleaseAddress` call will follow for each of its
+    /// addresses.
     pub(crate) fn delete_endpoint(&mut self, id: &EngineId, now: u64) {
         let Some(DockerEndpoint { network, addresses, .. }) = self.endpoints.remove(id) else {
             return;
@@ -161,7 +162,8 @@ impl RegistryState {
         self.unreleased.extend(addresses.into_iter().map(unreleased));
     }
 
-    /// Returns whether a release of `address` belongs to an endpoint that is already deleted.
+    /// Consumes the note that [`Self::delete_endpoint`] left for `address`. Returns whether there
+    /// was one, in which case the release concerns an endpoint that is already deleted.
     pub(crate) fn take_unreleased(
         &mut self,
         network: &EngineId,
@@ -208,7 +210,8 @@ impl RegistryState {
         chosen.into_values().collect_tree()
     }
 
-    /// Checks that the source addresses of the Docker network `id` apply.
+    /// Fails if an egress source address of the Docker network `id` is overridden by another Docker
+    /// network that is bound to the same weft network.
     pub(crate) fn check_sources(&self, id: &EngineId) -> Result<(), Refusal> {
         let Some(DockerNetwork { wanted, network: Some(network), .. }) = self.networks.get(id)
         else {

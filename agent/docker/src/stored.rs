@@ -1,7 +1,7 @@
 //! The facts that a daemon's process and files provide before its API responds. Performs no I/O.
 //!
-//! Docker does not document these formats. Whatever is missing or unreadable proves nothing, and the
-//! driver then waits for the API.
+//! Docker does not document these formats, so the driver draws no conclusion from missing or
+//! unreadable data. It waits for the API instead.
 
 use std::{
     net::IpAddr,
@@ -125,15 +125,27 @@ impl StoredContainer {
 /// sandbox's file after the first 12 digits of that random ID. The pair never changes, so a copy on a
 /// freed page of the database is as good as the current one.
 pub fn owner_of<'a>(database: &'a [u8], sandbox: &Path) -> Option<&'a str> {
-    let short = sandbox.file_name()?.to_str().filter(|name| name.len() == 12)?;
-    let start = format!(r#"{{"ID":"{short}"#);
-    let mut owners = memmem::find_iter(database, &start).filter_map(|at| {
-        let rest = database.get(at + start.len() + ID_DIGITS - short.len()..)?;
-        let id = rest.strip_prefix(br#"","Cid":""#)?.get(..ID_DIGITS)?;
-        str::from_utf8(id).ok().filter(|_| id.iter().all(u8::is_ascii_hexdigit))
+    let short_id = sandbox.file_name()?.to_str().filter(|name| name.len() == 12)?;
+    let prefix = format!(r#"{{"ID":"{short_id}"#);
+    let remaining_digits = ID_DIGITS - short_id.len();
+
+    let mut owners = memmem::find_iter(database, &prefix).filter_map(|at| {
+        let after_sandbox_id = database.get(at + prefix.len() + remaining_digits..)?;
+        leading_container_id(after_sandbox_id)
     });
+
+    // Trust the result only if all copies agree.
     let first = owners.next()?;
     owners.all(|other| other == first).then_some(first)
+}
+
+/// Parses `","Cid":"<container>` at the start of `bytes`.
+fn leading_container_id(bytes: &[u8]) -> Option<&str> {
+    let id = bytes.strip_prefix(br#"","Cid":""#)?.get(..ID_DIGITS)?;
+    if !id.iter().all(u8::is_ascii_hexdigit) {
+        return None;
+    }
+    str::from_utf8(id).ok()
 }
 
 const ID_DIGITS: usize = 64;

@@ -170,6 +170,8 @@ pub struct InvalidDnsServer(String);
 const NO_INTERFACE: &str = "its interface does not exist";
 
 impl InvalidDnsServer {
+    /// Distinguishes a missing interface from a syntax error, by parsing the text again as if every
+    /// interface existed.
     fn reason(&self) -> &'static str {
         let word = parse::trim(&self.0);
         let is_valid = !word.contains(is_separator)
@@ -241,8 +243,9 @@ impl AgentConfig {
 
         let first = self.sealed_port;
         let queues = self.queues();
-        let Some(last) = first.checked_add(u16::from(queues) - 1).filter(|_| first != 0) else {
-            return Err(PortClash::Range { first, queues });
+        let last = match first.checked_add(u16::from(queues) - 1) {
+            Some(last) if first != 0 => last,
+            _ => return Err(PortClash::Range { first, queues }),
         };
 
         let other_ports = [(agent, "listen"), (vxlan, "vxlan_port")];
@@ -307,6 +310,7 @@ fn distinct<'de, D: Deserializer<'de>>(suites: D) -> Result<Vec<Suite>, D::Error
     }
 }
 
+/// Deserialises a list of offloads to disable. All others stay enabled.
 fn all_but<'de, D: Deserializer<'de>>(names: D) -> Result<OffloadSwitches, D::Error> {
     let mut switches = OffloadSwitches::ALL_ON;
     for name in Vec::<String>::deserialize(names)? {

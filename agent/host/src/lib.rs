@@ -1,5 +1,5 @@
-//! The local host, as both the daemon and the commands that work without it see it: the
-//! configuration, the underlay address, sandboxes, and the checks of its requirements.
+//! Access to the local host: its configuration, underlay address, sandboxes and requirement checks.
+//! Both the daemon and the commands that run without it use this crate.
 
 #![doc(hidden)]
 

@@ -10,33 +10,37 @@ use self::journal::Journal;
 
 /// Installs the global logger. `WEFT_LOG` sets the filter.
 pub fn start() {
-    let text = std::env::var("WEFT_LOG").map(|text| with_current_paths(&text));
-    let filter = text.ok().and_then(|text| EnvFilter::try_new(text).ok());
+    let directives = std::env::var("WEFT_LOG").map(|text| with_current_paths(&text));
+    let filter = directives.ok().and_then(|text| EnvFilter::try_new(text).ok());
     let filter = filter.unwrap_or_else(|| EnvFilter::new("info"));
 
     let journal = Journal::behind_stderr();
-    let text = journal.is_none().then(|| {
+    let stderr_layer = journal.is_none().then(|| {
         let stderr = std::io::stderr;
         tracing_subscriber::fmt::layer().with_writer(stderr).with_ansi(stderr().is_terminal())
     });
-    tracing_subscriber::registry().with(filter).with(journal).with(text).init();
+    tracing_subscriber::registry().with(filter).with(journal).with(stderr_layer).init();
 }
 
 /// Translates a filter that names the modules of an earlier release. The daemon was part of
 /// `weft_agent` until 0.4.0, and the Docker driver was part of the daemon until 0.5.0.
 fn with_current_paths(filter: &str) -> String {
     let filter = filter.replace("weft_agent", "weft_daemon");
+
+    // Split each directive into its target and the rest, such as `=debug`.
     let mut directives = Vec::from_iter(filter.split(',').map(str::trim).map(|directive| {
         directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
     }));
 
-    // Repeat each directive that covered the old driver for the new one. The last of several equal
-    // targets applies, so put the more specific ones later, and the user's own filter last.
+    // For each directive that covered the driver's old path, add one for its new path. If two
+    // directives have the same target, the later one wins. So add them from the least to the most
+    // specific, and end with the user's own filter.
     directives.sort_by_key(|(target, _)| target.len());
     let mut added = Vec::new();
     for (target, rest) in directives {
-        let is_ancestor = RELEASED_DRIVER.starts_with(target) && !DRIVER.starts_with(target);
-        if is_ancestor {
+        let covers_only_old_path =
+            RELEASED_DRIVER.starts_with(target) && !DRIVER.starts_with(target);
+        if covers_only_old_path {
             added.push(format!("{DRIVER}{rest},"));
         } else if let Some(module) = target.strip_prefix(RELEASED_DRIVER) {
             added.push(format!("{DRIVER}{module}{rest},"));

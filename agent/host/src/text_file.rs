@@ -84,7 +84,8 @@ impl Read for Timed {
                 ready => ready? > 0,
             };
             match self.file.read(buffer) {
-                // An end without a hang-up means that the pipe never had a writer (fifo(7)).
+                // End-of-file without a hang-up from `poll` means that the pipe never had a writer
+                // (fifo(7)).
                 Ok(0) if !is_ready => {
                     return Err(io::Error::other("it is a named pipe that no process writes to"));
                 }

@@ -123,7 +123,8 @@ pub fn configured(
         file.write_later(fallbacks.clone());
     }
 
-    // Record that a new node began with the route's source, so that later starts choose it too.
+    // If a new node has selected the default route's source address, and the older detection would
+    // select another, record that. Later starts must make the same choice.
     if is_new(&config.state_dir)
         && route_source(host)? == Some(selection.ip)
         && advertise_address(host)?.ip() != selection.ip
@@ -140,8 +141,8 @@ pub(crate) fn current(config: &AgentConfig, host: &Namespace) -> Result<IpAddr, 
     Ok(resolve(config, stored, host)?.1.ip)
 }
 
-/// Returns the address that a release before 0.6.0 would select, if that is another. Such a release
-/// ignores the source that the kernel chooses for the default route.
+/// Returns the address that a release before 0.6.0 would select, or `None` if it equals the current
+/// one. Those releases ignore the source address that the kernel chooses for the default route.
 #[doc(hidden)]
 pub fn before_0_6_0(
     config: &AgentConfig,
@@ -157,6 +158,8 @@ pub fn before_0_6_0(
     Ok((earlier.ip != now.ip).then_some(earlier.ip))
 }
 
+/// Returns the agent's socket address and its selection. The configuration overrides the `stored`
+/// option.
 fn resolve(
     config: &AgentConfig,
     stored: Option<AdvertiseOption>,
@@ -168,6 +171,7 @@ fn resolve(
     Ok((SocketAddr::new(selection.ip, port.unwrap_or(AGENT_PORT)), selection))
 }
 
+/// Selects the underlay address, taking account of the previous address and the recorded fallbacks.
 fn select(
     selector: Option<Selector>,
     state_dir: &Path,
@@ -177,7 +181,10 @@ fn select(
     let fallbacks = Fallbacks::file(state_dir).load_or_relearn().unwrap_or_default();
     let source =
         if fallbacks.follows_route || is_new(state_dir) { route_source(host)? } else { None };
-    let detect = || source.map_or_else(|| Ok(advertise_address(host)?.ip()), Ok);
+    let detect = || match source {
+        Some(ip) => Ok(ip),
+        None => Ok(advertise_address(host)?.ip()),
+    };
     fallbacks.select(last.as_ref(), &candidates(selector, host)?.preferring(source), detect)
 }
 

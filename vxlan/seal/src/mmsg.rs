@@ -283,12 +283,17 @@ impl Control {
         Self { header, value }
     }
 
+    /// Returns the segment size if this is a `UDP_GRO` control message.
     fn gro_size(&self) -> Option<usize> {
-        let ours = self.header.cmsg_level == libc::SOL_UDP
+        let is_gro = self.header.cmsg_level == libc::SOL_UDP
             && self.header.cmsg_type == libc::UDP_GRO
             && self.header.cmsg_len >= size_of::<libc::cmsghdr>() + size_of::<libc::c_int>();
+        if !is_gro {
+            return None;
+        }
+
         let [a, b, c, d, ..] = self.value;
-        ours.then(|| usize::try_from(i32::from_ne_bytes([a, b, c, d])).ok())?
+        usize::try_from(i32::from_ne_bytes([a, b, c, d])).ok()
     }
 }
 

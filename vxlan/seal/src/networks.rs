@@ -55,6 +55,7 @@ impl Networks {
         &self.snapshot
     }
 
+    /// Adds a network, or replaces its TAP and forwarding table.
     pub(crate) fn carry(
         &self,
         tap: TapQueues,
@@ -102,12 +103,12 @@ impl Networks {
 
     /// Disables networks whose wire numbers collide, and publishes a new snapshot to the workers.
     fn publish(&self, all: &mut BTreeMap<NetworkId, Arc<NetworkState>>) {
-        let mut named = BTreeMap::<u32, Vec<NetworkId>>::new();
+        let mut ids_by_number = BTreeMap::<u32, Vec<NetworkId>>::new();
         for (&network, carried) in all.iter() {
-            named.entry(carried.number).or_default().push(network);
+            ids_by_number.entry(carried.number).or_default().push(network);
         }
         for (&network, carried) in all.iter_mut() {
-            let colliding = named[&carried.number].iter().find(|other| **other != network);
+            let colliding = ids_by_number[&carried.number].iter().find(|other| **other != network);
             let fault = colliding.map(|other| {
                 format!(
                     "the id of network {other} starts with the same four bytes, so their \

@@ -69,7 +69,8 @@ impl QueueSocket {
         }
         forbid_fragments(socket.as_fd(), address.ip()).map_err(failed("disable fragmentation"))?;
         let warning = raise_buffers(&socket, address);
-        // The address may be missing for now, for example while a VPN is down.
+        // Allow binding to an address that the host does not have at present, for example while a
+        // VPN is down.
         let freebind = match address {
             SocketAddr::V4(_) => socket.set_freebind_v4(true),
             SocketAddr::V6(_) => socket.set_freebind_v6(true),
@@ -110,6 +111,8 @@ impl AsFd for QueueSocket {
     }
 }
 
+/// Tries to enable `offload` with `ask`, and records the result, unless it is disabled in the
+/// configuration.
 fn probe(offloads: &Offloads, offload: Offload, ask: impl Fn() -> Result<(), Errno>) {
     if offloads.state(offload) == OffloadState::Off {
         return;

@@ -142,12 +142,9 @@ fn set_offloads(
     kernel::set_offload(fd, flags)
         .map_err(|errno| TapError::new(name, "enable checksum offload on", false, errno))?;
 
-    let mut probe = |offload: Offload, more: u32, possible: bool| {
+    let mut probe = |offload: Offload, more: u32| {
         if !switches.allows(offload) {
             return OffloadState::Off;
-        }
-        if !possible {
-            return OffloadState::Unsupported("requires tap-tso".into());
         }
         match kernel::set_offload(fd, flags | more) {
             Ok(()) => {
@@ -157,8 +154,8 @@ fn set_offloads(
             Err(errno) => OffloadState::Unsupported(format!("TUNSETOFFLOAD: {errno}")),
         }
     };
-    let tso = probe(Offload::TapTso, kernel::TUN_F_TSO, true);
-    let uso = probe(Offload::TapUso, kernel::TUN_F_USO, true);
+    let tso = probe(Offload::TapTso, kernel::TUN_F_TSO);
+    let uso = probe(Offload::TapUso, kernel::TUN_F_USO);
     Ok([(Offload::TapTso, tso), (Offload::TapUso, uso)])
 }
 

@@ -20,7 +20,8 @@ impl Client {
         self.get(&Route::new("networks").join(network)).await
     }
 
-    /// Like [`networks`](Self::networks), with the settings that the released status lacks.
+    /// Like [`networks`](Self::networks), but includes the settings that `NetworkStatus` has no
+    /// field for.
     pub async fn detailed_networks(&self) -> Result<Vec<NetworkDetails>, ClientError> {
         self.get("/v1/networks").await
     }
@@ -92,7 +93,7 @@ impl Client {
         self.delete(&Route::new("networks").join(network).join("conflicts")).await
     }
 
-    /// With `force`, detaches the network's endpoints first.
+    /// Removes a network. With `force`, detaches its endpoints first.
     pub async fn remove_network(
         &self,
         network: impl Display,
@@ -134,7 +135,8 @@ impl Client {
         self.delete(&route).await
     }
 
-    /// Makes changes from the start of the list, and returns how many.
+    /// Applies `changes` in order, and returns the number applied. The agent may stop before the
+    /// end of the list.
     pub async fn change_policies(&self, changes: &[Change]) -> Result<usize, ClientError> {
         self.post("/v1/policies/batch", &changes).await
     }

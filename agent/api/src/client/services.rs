@@ -53,7 +53,8 @@ impl Client {
         self.post("/v1/services", request).await
     }
 
-    /// With `revision`, fails with a conflict if the service has changed since.
+    /// Updates a service. With `revision`, fails with a conflict if the service has changed since
+    /// that revision.
     pub async fn update_service(
         &self,
         name: &Label,
@@ -88,7 +89,8 @@ impl Client {
         self.post(&route, request).await
     }
 
-    /// Closes the host ports that lead to the container port `target`, or only `port`.
+    /// Closes the host ports that forward to the container port `target`. With `port`, closes only
+    /// that host port.
     pub async fn unpublish(
         &self,
         name: &Label,

@@ -1,4 +1,4 @@
-//! The test of the tunnels, and the encryption of an existing network.
+//! The API types for testing tunnels and for encrypting an existing network.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -179,6 +179,7 @@ pub struct Queries {
 }
 
 impl Observations {
+    /// Adds another host's observations. The observed period becomes the shorter of the two.
     pub fn merge(&mut self, other: Self) {
         self.flows.extend(other.flows);
         self.refused_names.extend(other.refused_names);

@@ -31,7 +31,8 @@ impl Needs {
     }
 }
 
-/// Removes one invalid field after another, until `json` decodes or such a field is `needed`.
+/// Decodes `json`, discarding invalid fields one at a time so that they take their defaults. Fails
+/// if an invalid field is `needed`.
 pub(super) fn decode<T: DeserializeOwned>(mut json: Value, needed: &[&str]) -> Result<T, Error> {
     loop {
         let error = match serde_path_to_error::deserialize(&json) {
@@ -62,6 +63,7 @@ fn overlaps(pattern: &str, path: &[&str]) -> bool {
     })
 }
 
+/// Removes and returns the field at `path`, or returns `None` if there is no such field.
 fn remove(mut json: &mut Value, path: &[&str]) -> Option<Value> {
     let (field, parents) = path.split_last()?;
     for parent in parents {

@@ -163,6 +163,7 @@ pub struct ContainerConfig {
 pub struct HealthConfig {
     #[serde(deserialize_with = "nullable")]
     pub test: Vec<String>,
-    /// Zero selects the default.
+    /// The number of consecutive failures that make the container unhealthy. Zero selects the
+    /// default.
     pub retries: i64,
 }

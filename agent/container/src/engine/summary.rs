@@ -41,7 +41,7 @@ impl ContainerSummary {
     ///
     /// Fails if a needed field of any entry is invalid.
     pub fn decode_list(json: &[u8], needed: &[&str]) -> serde_json::Result<Vec<Self>> {
-        // Try the direct way first, because a list can be long and is usually valid throughout.
+        // Try to decode the whole list at once first, because it can be long and is usually valid.
         if let Ok(list) = serde_json::from_slice(json) {
             return Ok(list);
         }
@@ -73,8 +73,9 @@ impl ContainerSummary {
         self.network_settings.iter().flat_map(|settings| &settings.networks)
     }
 
-    /// Returns whether the container is configured for a network. Until its first start, the key
-    /// is the name or ID that the user gave.
+    /// Returns whether the container is configured for the network with this `id` and `name`. Until
+    /// the container first starts, Docker lists the network under the name or ID prefix that the
+    /// user gave.
     pub fn uses(&self, id: &str, name: &str) -> bool {
         let mut keys = self.networks().map(|(name, _)| name);
         keys.any(|key| key == name || id.starts_with(key))

@@ -70,6 +70,7 @@ struct ScrapeState {
 }
 
 impl Sources {
+    /// Samples all subsystems and returns the registry for one scrape.
     async fn registry(&self, scrape_state: ScrapeState) -> Registry {
         let reading = self.read(scrape_state).await;
         reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
@@ -243,6 +244,8 @@ impl Reading {
         out.counters("policy_denied_packets", "Packets that a policy has denied on this host", rows)
     }
 
+    /// Writes the reconciliation metrics of each kernel table. The host's own tables have an empty
+    /// `network` label.
     fn tables(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
         let host = (("network", String::new()), &self.plane.host);
         let networks = self
@@ -450,7 +453,8 @@ impl Reading {
     }
 }
 
-/// Returns the `table` label value of the first 0.1.0 build, which is exported beside the current one.
+/// Returns the name that a table had in the first 0.1.0 build, if it has been renamed since. Its
+/// series are exported under both names.
 fn deprecated_name(table: weft_vxlan::Table) -> Option<&'static str> {
     match table {
         weft_vxlan::Table::Ingress => Some("transit"),

@@ -62,6 +62,7 @@ pub(super) async fn request_address(
     Ok(AddressResponse { address: address.to_string(), data: Default::default() })
 }
 
+/// Reserves a container's address in the weft network that is bound to the Docker network `docker`.
 async fn request_for_container(
     cx: &Context,
     req: &RequestAddress,
@@ -100,11 +101,12 @@ async fn reserve(
     };
 
     reservations::add(cx, network.id, reservation, guess);
-    within(network, reservation.ip)
+    with_prefix_len(network, reservation.ip)
 }
 
-/// Handles `ReleaseAddress`. An endpoint that still holds the address is removed if its
-/// deletion can have been lost in a restart of the daemon or the agent.
+/// Handles `ReleaseAddress`. If an endpoint still holds the address, its `DeleteEndpoint` call may
+/// have been lost in a restart of the daemon or the agent, so the endpoint is removed now. `caller`
+/// is the PID of the daemon.
 pub(super) async fn release_address(
     cx: &Context,
     req: ReleaseAddress,
@@ -126,9 +128,11 @@ pub(super) async fn release_address(
     let holder =
         known.endpoints_of(docker).find(|(_, endpoint)| endpoint.addresses.contains(&req.address));
     if let Some((endpoint, _)) = holder {
-        // Keep an endpoint that this same daemon has created, because it would have deleted that
-        // first. The release undoes an older request, which went to the previous agent.
-        if caller.is_some() && caller == cx.read(|state| state.creators.get(endpoint).copied()) {
+        // Keep an endpoint that the calling daemon created, because it would have deleted the
+        // endpoint before releasing its address. This release undoes an older request for the same
+        // address, which went to the previous agent.
+        let creator = cx.read(|state| state.creators.get(endpoint).copied());
+        if caller.is_some() && caller == creator {
             return Ok(());
         }
         tracing::info!(%endpoint, address = %req.address, "removing endpoint because Docker released its address");
@@ -139,14 +143,16 @@ pub(super) async fn release_address(
     reservations::release(cx, reserved.as_slice()).await
 }
 
+/// Grants the gateway address that the user specified and stores it, or else grants the default
+/// one.
 async fn request_gateway(
     cx: &Context,
     req: &RequestAddress,
     pool: &Pool,
 ) -> Result<IpNet, Refusal> {
-    let Some(ip) = req.address else { return inside(pool, default_gateway(cx, pool)) };
+    let Some(ip) = req.address else { return host_in_pool(pool, default_gateway(cx, pool)) };
 
-    let net = inside(pool, ip)?;
+    let net = host_in_pool(pool, ip)?;
     store::change(cx, |known| {
         if let Some(pool) = known.pools.get_mut(&req.pool_id) {
             pool.range.gateway = Some(ip);
@@ -156,7 +162,8 @@ async fn request_gateway(
     Ok(net)
 }
 
-/// Returns the gateway of the weft network whose subnet `pool` has, or else its first host address.
+/// Chooses the gateway for a pool. If the pool has the subnet of an existing weft network, this is
+/// that network's gateway. Otherwise it is the subnet's first host address.
 fn default_gateway(cx: &Context, pool: &Pool) -> IpAddr {
     let snapshot = cx.snapshot();
     let subnet = pool.range.subnet;
@@ -184,7 +191,7 @@ fn request_auxiliary(req: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal
             ),
         )
     })?;
-    inside(pool, ip)
+    host_in_pool(pool, ip)
 }
 
 fn pool(cx: &Context, id: &str) -> Result<Pool, Refusal> {
@@ -196,7 +203,8 @@ fn pool(cx: &Context, id: &str) -> Result<Pool, Refusal> {
     })
 }
 
-fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
+/// Returns `ip` with the pool's prefix length. Fails unless it is a host address of the pool.
+fn host_in_pool(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
     let subnet = pool.range.subnet;
     if subnet.is_host(ip) {
         Ok(IpNet::new(ip, subnet.prefix_len())
@@ -210,7 +218,7 @@ fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
 }
 
 /// Returns `ip` with the prefix length of its subnet in `network`.
-fn within(network: &Network, ip: IpAddr) -> Result<IpNet, Refusal> {
+fn with_prefix_len(network: &Network, ip: IpAddr) -> Result<IpNet, Refusal> {
     let pool = network.pool_of(ip).ok_or_else(|| {
         Refusal::field(
             "addresses",

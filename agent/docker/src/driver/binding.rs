@@ -72,11 +72,14 @@ pub(super) fn is_gateway_of(cx: &Context, id: &EngineId) -> bool {
         || known.networks.get(&endpoint.network).is_some_and(|docker| docker.wanted.gateway)
 }
 
+/// Returns the weft network for a Docker network. Binds it if it is unbound, and rebinds it if its
+/// weft network has lost a name conflict and has no local endpoints.
 async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
     let docker = docker_network(cx, id)?;
     let snapshot = cx.snapshot();
-    let bound = docker.network.and_then(|bound| snapshot.cluster.network(bound));
-    let Some(network) = bound else { return bind_afresh(cx, id, &docker).await };
+    let Some(network) = docker.network.and_then(|bound| snapshot.cluster.network(bound)) else {
+        return bind_afresh(cx, id, &docker).await;
+    };
 
     let bound = network.id;
     match snapshot.cluster.conflict(bound) {
@@ -85,7 +88,8 @@ async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
         Some(other) if other.name == network.name && is_unused(cx, bound) => {
             docker.wanted.check_same(other)?;
             if docker.wanted.metrics {
-                // Move the setting, which would otherwise keep the superseded network.
+                // Move the metrics setting to the winner. Left in place, it would prevent the
+                // removal of the superseded network.
                 set_metrics(cx, other.id, true).await?;
                 set_metrics(cx, bound, false).await?;
             }
@@ -129,7 +133,7 @@ async fn bind_afresh(
     Ok(network)
 }
 
-/// Returns the weft network `name`, with the definition and the settings of `wanted`.
+/// Finds or creates the weft network `name`, and enables its metrics if `wanted` asks for them.
 pub(super) async fn find_or_create(
     cx: &Context,
     wanted: &DesiredNetwork,
@@ -147,7 +151,9 @@ async fn set_metrics(cx: &Context, network: NetworkId, enabled: bool) -> Result<
     cx.control_network(request).await.map(drop)
 }
 
-/// Returns the weft network `name`, creating it from `wanted` if it does not exist.
+/// Returns the weft network `name`, creating it from `wanted` if it does not exist. Fails if it
+/// exists with different settings. Makes up to three attempts, because other requests can create or
+/// remove the network concurrently.
 async fn find_or_define(
     cx: &Context,
     wanted: &DesiredNetwork,
@@ -159,7 +165,9 @@ async fn find_or_define(
         let snapshot = latest_snapshot(cx).await?;
         if let Some(network) = pools::by_name(&snapshot.cluster, &name) {
             let Err(mismatch) = wanted.check_same(network) else { return Ok(Arc::clone(network)) };
-            if cx.edit(|state| state.networks.released.remove(&network.id)).is_none() {
+            let was_released =
+                cx.edit(|state| state.networks.released.remove(&network.id)).is_some();
+            if !was_released {
                 return Err(mismatch);
             }
             // Docker has just removed the mismatched network, so delete it now instead of after
@@ -169,8 +177,8 @@ async fn find_or_define(
         }
 
         if snapshot.warming_up {
-            // The network may exist on peers that this agent has not synced with since it
-            // started.
+            // Wait for the first sync and look again, because the network may already exist on a
+            // peer.
             cx.until(|state| !state.snapshot.warming_up).await;
             continue;
         }
@@ -218,6 +226,7 @@ fn with_free_subnets(
     Ok(wanted)
 }
 
+/// Reads a network's name from Docker's API, and converts it to the name of a weft network.
 async fn docker_name(cx: &Context, id: &EngineId) -> Result<Label, Refusal> {
     let response = cx.timeout(API_TIMEOUT, cx.network(id.as_str())).await;
     let unknown = |why: String| {
@@ -249,6 +258,7 @@ async fn record_binding(cx: &Context, id: &EngineId, network: NetworkId) -> Resu
     .await
 }
 
+/// Returns whether the network has no endpoints on this host.
 fn is_unused(cx: &Context, network: NetworkId) -> bool {
     cx.snapshot().state.endpoints.of(network).next().is_none()
 }

@@ -40,7 +40,8 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             json_response(json!({"Implements": ["NetworkDriver"]}))
         }
         "Plugin.Activate" => {
-            // This is a new daemon, even if it has the PID of the previous one.
+            // Forget which daemon created each endpoint. An activation always comes from a new
+            // daemon, even if that has the same PID as the previous one.
             cx.edit(|state| state.creators.clear());
             json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]}))
         }
@@ -137,6 +138,7 @@ async fn dispatch_ipam(cx: &Context, call: &Call) -> Result<Option<Value>, Refus
     }
 }
 
+/// Decodes the JSON body of a call. The error names the invalid field.
 fn read<T: DeserializeOwned>(Call { method, body, .. }: &Call) -> Result<T, Refusal> {
     let mut json = serde_json::Deserializer::from_slice(body);
     serde_path_to_error::deserialize(&mut json).map_err(|error| {

@@ -1,8 +1,9 @@
 //! Distinguishes a lost connection from a deliberate `docker network disconnect`.
 //!
-//! Docker reports both alike, so the driver watches every connection to a weft network. One that goes
-//! missing is lost if the container is left without a network, if Compose has stopped the container
-//! for it, or if another network takes the name soon after. Otherwise it is forgotten.
+//! Docker reports both in the same way, so the driver watches every connection to a weft network. A
+//! connection that disappears counts as lost if the container is left without a network, if Compose
+//! stopped the container in order to disconnect it, or if another network takes the same name soon
+//! after. Any other disconnection is taken as deliberate, and is forgotten.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -18,10 +19,11 @@ use crate::registry::{Connection, Losses, RegistryState};
 pub(super) const GRACE: Duration = Duration::from_secs(3);
 /// The maximum time between a disconnection and the replacement of the network that caused it.
 const REPLACEMENT_WINDOW: Duration = Duration::from_secs(30);
-/// The same time after a stop. It includes a resync, because that disconnection has no event.
+/// The time for which a container's stop is remembered, to link it to a later disconnection. It
+/// allows for one resync, because Docker sends no event when it disconnects a stopped container.
 const STOP_WINDOW: Duration = Duration::from_secs(60);
-/// The time for which a listed network is remembered. It includes a resync, and the delay of an
-/// event or a list that arrives after the network's removal.
+/// The time for which a network is remembered after Docker last listed it. It allows for one
+/// resync, and for an event or a container list that arrives after the network's removal.
 const NETWORK_MEMORY: Duration = Duration::from_secs(60);
 
 /// The recent connections of Docker's containers, by container ID. All times are uptimes.
@@ -33,6 +35,7 @@ pub(super) struct Connections {
     networks: BTreeMap<String, Listed>,
     /// The options of `docker network connect` for each network, as last inspected.
     options: BTreeMap<String, BTreeMap<String, Vec<String>>>,
+    /// The time at which each recently stopped container was stopped.
     stops: BTreeMap<String, Duration>,
 }
 
@@ -63,7 +66,8 @@ impl Connections {
         connections.filter_map(|watched| watched.missing_since).any(|since| now < since + GRACE)
     }
 
-    /// Returns the options that connect a container as before, or else as its Compose service.
+    /// Returns the `docker network connect` options that restore a container's connection. If they
+    /// were never inspected, a Compose replica gets its service's name as an alias.
     pub(super) fn options(&self, container: &ContainerSummary, network: &str) -> Vec<String> {
         if let Some(by_network) = self.options.get(&container.id)
             && let Some(options) = by_network.get(network)
@@ -83,7 +87,8 @@ impl Connections {
         self.stops.insert(container.into(), now);
     }
 
-    /// Watches a connection that has just ended, because it may have appeared in no list.
+    /// Starts to watch a connection that has just ended. It may have been too brief to appear in
+    /// any container list.
     pub(super) fn note_disconnection(&mut self, container: &str, network_id: &str) {
         if let Some(Listed { name, connection, .. }) = self.networks.get(network_id).cloned() {
             let by_network = self.watched.entry(container.into()).or_default();
@@ -91,7 +96,8 @@ impl Connections {
         }
     }
 
-    /// Returns whether the container's options have changed.
+    /// Records the options of each of the container's connections. Returns whether any have
+    /// changed.
     pub(super) fn note_options(
         &mut self,
         container: &ContainerInspect,
@@ -117,15 +123,15 @@ impl Connections {
         self.stops.retain(|_, at| now < *at + STOP_WINDOW);
         self.note_networks(listing, now);
 
-        let mut watched_before = mem::take(&mut self.watched);
+        let mut previously_watched = mem::take(&mut self.watched);
         let mut losses = Losses::new();
         for container in listing.containers {
-            let before = watched_before.remove(&container.id).unwrap_or_default();
-            let mut to_watch = self.present(listing, container);
+            let previous = previously_watched.remove(&container.id).unwrap_or_default();
+            let mut to_watch = self.listed_connections(listing, container);
 
-            for (name, mut watched) in self.missing(before, listing, container, now) {
-                let since = self.note_missing(container, &name, &mut watched, now);
-                let is_recent = now < since + REPLACEMENT_WINDOW;
+            for (name, mut watched) in self.missing_connections(previous, listing, container, now) {
+                let missing_since = self.note_missing(container, &name, &mut watched, now);
+                let is_recent = now < missing_since + REPLACEMENT_WINDOW;
 
                 let connection = &mut watched.connection;
                 if is_recent && has_successor(listing, &name, connection) {
@@ -135,13 +141,17 @@ impl Connections {
                     connection.needs_start = false;
                 }
 
-                // A stored loss has had its grace period already.
+                // Report a loss after its grace period. For a stored loss, that has already passed.
                 let is_lost = is_lost(listing, container, connection);
                 let is_stored = stored(listing, container).any(|(network, _)| *network == name);
-                if is_lost && (is_stored || since + GRACE <= now) {
+                let is_past_grace = is_stored || missing_since + GRACE <= now;
+                if is_lost && is_past_grace {
                     let by_container = losses.entry(name.clone()).or_default();
                     by_container.insert(container.id.clone(), connection.clone());
                 }
+
+                // Keep watching a recent disconnection too, because its network may yet be
+                // replaced.
                 if is_lost || is_recent {
                     to_watch.insert(name, watched);
                 }
@@ -155,7 +165,7 @@ impl Connections {
     }
 
     /// Returns the container's listed connections to weft networks.
-    fn present(
+    fn listed_connections(
         &self,
         listing: &Listing<'_>,
         container: &ContainerSummary,
@@ -176,7 +186,7 @@ impl Connections {
     }
 
     /// Returns the container's `watched` and stored connections that Docker does not list.
-    fn missing(
+    fn missing_connections(
         &self,
         mut watched: BTreeMap<String, Watched>,
         listing: &Listing<'_>,
@@ -190,7 +200,7 @@ impl Connections {
 
         watched.retain(|name, _| container.networks().all(|(listed, _)| listed != name));
         if watched.is_empty() {
-            watched.extend(self.unwitnessed(listing, container, now));
+            watched.extend(self.lost_before_start(listing, container, now));
         }
         watched
     }
@@ -200,6 +210,7 @@ impl Connections {
         self.watched.remove(container);
     }
 
+    /// Remembers the listed weft networks, and forgets those that have expired or been deleted.
     fn note_networks(&mut self, listing: &Listing<'_>, now: Duration) {
         self.networks.retain(|_, listed| {
             now < listed.at + NETWORK_MEMORY && !listing.has_ended(listed.connection.network)
@@ -228,8 +239,9 @@ impl Connections {
         })
     }
 
-    /// Returns the first network of a container that lost all of them before the agent started.
-    fn unwitnessed(
+    /// Detects a loss that happened before the agent started. A container that has no networks left
+    /// still names its first one in its network mode. Returns that connection if it counts as lost.
+    fn lost_before_start(
         &self,
         listing: &Listing<'_>,
         container: &ContainerSummary,
@@ -244,8 +256,10 @@ impl Connections {
         connection.options = self.options(container, name);
         connection.needs_start = is_composed(container, &connection);
 
-        is_lost(listing, container, &connection)
-            .then(|| (name.clone(), Watched { connection, missing_since: Some(now) }))
+        if !is_lost(listing, container, &connection) {
+            return None;
+        }
+        Some((name.clone(), Watched { connection, missing_since: Some(now) }))
     }
 }
 
@@ -253,18 +267,23 @@ impl Connections {
 fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Connection) -> bool {
     let is_cut_off = is_isolated(container) && container.is_running();
     if listing.has_ended(connection.network) {
-        // Usually the network was removed on purpose. But the loss itself ends a transient network
-        // that no other host uses, so report that case.
+        // The weft network is gone, usually because a user removed it. The exception is a transient
+        // network that no other host uses: the loss itself causes its deletion, so report that
+        // case.
         return is_cut_off && connection.is_transient && connection.project.is_none();
     }
 
+    // A user who connects a container to `none` wants it to have no network.
+    if container.networks().any(|(name, _)| name == "none") {
+        return false;
+    }
+
     // A stopped container counts too if Compose would start it without its network.
-    let is_broken = is_isolated(container) && is_composed(container, connection);
-    container.networks().all(|(name, _)| name != "none")
-        && (is_cut_off || is_broken || connection.is_replaced || connection.needs_start)
+    let would_start_isolated = is_isolated(container) && is_composed(container, connection);
+    is_cut_off || would_start_isolated || connection.is_replaced || connection.needs_start
 }
 
-/// Returns whether another Docker network than that of `connection` now has the `name`.
+/// Returns whether `name` now belongs to a different Docker network than the one in `connection`.
 fn has_successor(listing: &Listing<'_>, name: &str, connection: &Connection) -> bool {
     let mut networks = listing.networks.iter();
     networks.any(|network| network.name == name && network.id != connection.docker.as_str())
@@ -301,6 +320,7 @@ fn connect_options(
         }
     };
 
+    // Skip the aliases that Docker adds by itself: the short ID and the name.
     let implied = [container.id.get(..12), container.name.strip_prefix('/')];
     for alias in settings.aliases.iter().flatten() {
         if !implied.contains(&Some(alias)) {

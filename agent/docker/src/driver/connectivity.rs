@@ -81,8 +81,8 @@ pub(super) async fn repair_ports(
     let ports = Ports { requests: ports::configured(container)?, is_split: gateway.is_split };
     let default = default_address(cx, &gateway.id, &ports).await?;
 
-    // Check again during the turn. Docker moves a route before it makes its calls, so this reading
-    // is at least as new as any call that had its turn earlier.
+    // Read the routes again while holding the lock on the ports. Docker moves a route before it
+    // calls the plugin, so this reading is at least as new as any call that held the lock earlier.
     let _turn = cx.turn(ports_of(cx, &gateway.id)).await;
     if unannounced_gateway(cx, container).await.as_ref() != Some(&gateway) {
         return Ok(());
@@ -109,21 +109,23 @@ pub(super) async fn open_deferred(cx: &Context) {
     }
 }
 
-/// The address for the ports that have none. `None` stands for all addresses.
+/// The host address for ports that are published without one. `Ok(None)` means all addresses.
 type DefaultAddress = Result<Option<IpAddr>, Unknown>;
 
+/// Returns the default host address for `ports`: the network's binding option, or else the daemon's
+/// default. The daemon is asked only if a port needs its default.
 async fn default_address(
     cx: &Context,
     id: &EngineId,
     ports: &Ports,
 ) -> Result<DefaultAddress, Refusal> {
     let network = attached(cx, id)?.docker.network;
-    let of_network = binding::docker_network(cx, &network)?.wanted.binding;
+    let network_default = binding::docker_network(cx, &network)?.wanted.binding;
 
-    if of_network.is_none() && ports.requests.iter().any(|request| request.host_ip.is_none()) {
+    if network_default.is_none() && ports.requests.iter().any(|request| request.host_ip.is_none()) {
         return Ok(default_binding::read(cx).await);
     }
-    Ok(Ok(of_network))
+    Ok(Ok(network_default))
 }
 
 /// Publishes `ports`. If the `default` address is unknown, defers those that need it.
@@ -144,10 +146,11 @@ async fn open_ports(
     let network =
         cx.registry().network_of(&docker).and_then(|id| cx.snapshot().cluster.network(id).cloned());
     let network_has_v6 = network.is_some_and(|network| network.pool(Family::V6).is_some());
+    let may_have_v6_gateway = ports.is_split || network_has_v6;
     if !docker.has(Family::V4) {
         free_ipv6_ports(cx, endpoint).await?;
         ports::limit_to_family(&mut requests, Family::V6);
-    } else if !docker.has(Family::V6) && (ports.is_split || network_has_v6) {
+    } else if !docker.has(Family::V6) && may_have_v6_gateway {
         ports::limit_to_family(&mut requests, Family::V4);
     }
 
@@ -170,10 +173,13 @@ async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusa
     let sandbox = snapshot.state.endpoints.get(gateway).map(|local| &local.endpoint.sandbox);
 
     for (id, other) in &snapshot.state.endpoints.by_id {
-        if Some(&other.endpoint.sandbox) == sandbox
-            && other.endpoint.ips().all(|ip| ip.is_ipv4())
-            && other.ports.iter().any(|port| port.host_ip.is_none())
-        {
+        if Some(&other.endpoint.sandbox) != sandbox {
+            continue;
+        }
+
+        let is_ipv4_only = other.endpoint.ips().all(|ip| ip.is_ipv4());
+        let binds_both_families = other.ports.iter().any(|port| port.host_ip.is_none());
+        if is_ipv4_only && binds_both_families {
             let mut requests = other.ports.iter().map(request_for_same).collect();
             ports::limit_to_family(&mut requests, Family::V4);
             cx.answer(Operation::Control(Request::Ports(*id, Some(requests)))).await?;
@@ -182,6 +188,7 @@ async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusa
     Ok(())
 }
 
+/// Returns the request that publishes `port` again on the same host port.
 fn request_for_same(port: &PublishedPort) -> PortRequest {
     let PublishedPort { host_ip, host_port, container_port, protocol } = *port;
     PortRequest {
@@ -193,7 +200,8 @@ fn request_for_same(port: &PublishedPort) -> PortRequest {
     }
 }
 
-/// Stores the ports to open later, because Docker sends them only once.
+/// Stores the ports to open later, because Docker sends them only once, and reports them as closed.
+/// `None` clears both the stored ports and the finding.
 async fn defer(cx: &Context, id: &EngineId, ports: Option<Ports>) -> Result<(), Refusal> {
     if cx.registry().attachment(id).is_none_or(|joined| joined.deferred_ports == ports) {
         return Ok(());
@@ -211,8 +219,10 @@ async fn defer(cx: &Context, id: &EngineId, ports: Option<Ports>) -> Result<(), 
     .await
 }
 
+/// Builds the finding for an endpoint's closed ports. Returns `None` if it is no longer attached.
 fn closed_ports(cx: &Context, id: &EngineId, why: &str) -> Option<Found> {
-    let name = cx.snapshot().state.endpoints.get(joined(cx, id)?.endpoint)?.endpoint.name.clone();
+    let endpoint = joined(cx, id)?.endpoint;
+    let name = cx.snapshot().state.endpoints.get(endpoint)?.endpoint.name.clone();
     Some(found(
         FindingId::ContainerEngine,
         format!("the ports of container {name}"),
@@ -221,6 +231,7 @@ fn closed_ports(cx: &Context, id: &EngineId, why: &str) -> Option<Found> {
     ))
 }
 
+/// Returns the lock that serialises changes to the ports of the endpoint's sandbox.
 fn ports_of(cx: &Context, id: &EngineId) -> Resource {
     let sandbox = cx.registry().attachment(id).map(|joined| joined.sandbox.clone());
     Resource::Ports(sandbox.unwrap_or_default())
@@ -234,9 +245,9 @@ fn attached(cx: &Context, id: &EngineId) -> Result<JoinedEndpoint, Refusal> {
     })
 }
 
-/// Returns the endpoint that has a default route of `container`, if the agent's state does not show
-/// that.
-async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Option<Gateway> {
+/// Returns the endpoints through which weft could publish the ports of `container`. The result is
+/// empty if the container is not running, or if Docker publishes its ports through another driver.
+fn possible_gateways(cx: &Context, container: &ContainerInspect) -> Vec<JoinedEndpoint> {
     let settings = &container.network_settings;
     let ids = settings.networks.values().filter_map(|on| on.endpoint_id.clone().try_into().ok());
     let mut candidates: Vec<_> = ids.filter_map(|id| joined(cx, &id)).collect();
@@ -244,17 +255,29 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
     let has_other_driver = candidates.len() < settings.networks.len();
     let is_published_by_docker = has_other_driver && settings.has_host_ports();
     if !container.state.running || is_published_by_docker {
+        return Vec::new();
+    }
+
+    candidates.retain(|candidate| binding::is_gateway_of(cx, &candidate.id));
+    candidates
+}
+
+/// Finds an endpoint to which Docker has moved a default route of `container` without calling the
+/// plugin. Returns `None` if the agent's state matches the routes, or if they cannot be read.
+async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Option<Gateway> {
+    let candidates = possible_gateways(cx, container);
+    if candidates.is_empty() {
         return None;
     }
 
     // Without ports, the route matters only if it can move between two weft networks.
-    candidates.retain(|candidate| binding::is_gateway_of(cx, &candidate.id));
     let has_ports = ports::configured(container).is_ok_and(|requests| !requests.is_empty());
-    if candidates.is_empty() || (candidates.len() == 1 && !has_ports) {
+    if candidates.len() == 1 && !has_ports {
         return None;
     }
 
-    let DefaultRoutes { v4, v6 } = cx.read_routes(&settings.sandbox_key).await?;
+    // Each route is identified by the MAC address of its interface.
+    let DefaultRoutes { v4, v6 } = cx.read_routes(&container.network_settings.sandbox_key).await?;
     let snapshot = cx.snapshot();
     let locals = &snapshot.state.endpoints;
     let is_published = |family| {
@@ -267,11 +290,14 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
 
     for JoinedEndpoint { id, endpoint, docker } in &candidates {
         let mac = Some(docker.mac.octets());
+        // A call would have published the ports or, if there are none, recorded the route.
         let is_unannounced = if has_ports {
             let mut families = docker.addresses.iter().map(|ip| Family::of(*ip));
-            [v4, v6].contains(&mac) && !families.any(is_published)
+            let has_default_route = v4 == mac || v6 == mac;
+            has_default_route && !families.any(is_published)
         } else {
-            v4.or(v6) == mac && locals.get(*endpoint).is_some_and(|local| !local.default_route)
+            let has_main_route = v4.or(v6) == mac;
+            has_main_route && locals.get(*endpoint).is_some_and(|local| !local.default_route)
         };
         if is_unannounced {
             return Some(Gateway { id: id.clone(), is_split: v6.is_some() && v6 != mac });

@@ -40,7 +40,8 @@ use crate::{
     registry::SandboxAttachment,
 };
 
-/// The duration from which an update counts as stalled, and the interval of health polls from then on.
+/// The time after which an update counts as stalled. It is also the interval at which the
+/// container's state is polled during the stall.
 const STALLED_UPDATE: Duration = Duration::from_secs(1);
 
 /// Updates the names, labels, bandwidth limit, health and ports of a container's endpoints from a
@@ -72,6 +73,9 @@ pub(super) async fn note_member(cx: &Context, container: &str) {
     }
 }
 
+/// Applies the inspection of a container that has its own network namespace. If the update stalls,
+/// for example on a slow disk, a second job keeps the container's health current until it
+/// completes.
 async fn describe_owner(
     cx: &Context,
     details: Inspected,
@@ -94,7 +98,8 @@ async fn describe_owner(
     note_lookup_order(cx, &inspected);
 
     let mut update = pin!(async {
-        // Note the state first, because the records wait for the disk.
+        // Record the health and the pause first, because updating the records blocks on disk
+        // writes.
         note_state(cx, details, &inspected).await?;
         update_records(cx, &inspected).await
     });
@@ -127,7 +132,8 @@ async fn poll_state(cx: Context, id: String, is_stalled: Arc<AtomicBool>) {
     }
 }
 
-/// Records a container's health, process and pause, which all take effect without the disk.
+/// Records a container's health, its PID and whether it is paused. None of these waits for a disk
+/// write.
 async fn note_state(
     cx: &Context,
     details: Inspected,
@@ -170,7 +176,7 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
     let mut findings = Vec::new();
     let mut port_finding = None;
     let mut is_port_known = false;
-    let mut limited = Ok(());
+    let mut bandwidth_result = Ok(());
     for settings in inspected.network_settings.networks.values() {
         let Some(joined) = attachment(cx, settings) else { continue };
         let snapshot = cx.snapshot();
@@ -181,8 +187,8 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
         let description = description(cx, inspected, settings, network, &members, added.clone());
 
         let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
-        if let Some(network) = snapshot.cluster.network(network).map(|network| &network.name) {
-            match unlisted_ports::finding(inspected, (&description.name, network), prefixes) {
+        if let Some(network_name) = snapshot.cluster.network(network).map(|network| &network.name) {
+            match unlisted_ports::finding(inspected, (&description.name, network_name), prefixes) {
                 None => is_port_known = true,
                 Some(finding) if local.gateway_priority.is_some() => port_finding = Some(finding),
                 Some(_) => {}
@@ -191,22 +197,31 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
                 &members,
                 &description.name,
                 &description.labels,
-                network,
+                network_name,
             ));
-            findings.extend(names::ignored_options(inspected, settings, &description, network));
+            findings.extend(names::ignored_options(
+                inspected,
+                settings,
+                &description,
+                network_name,
+            ));
         }
 
-        limited = limited.and(limit(cx, network, &joined, &description.labels).await);
+        // Keep the first error for the end, so that a failed limit does not block the other
+        // updates.
+        bandwidth_result =
+            bandwidth_result.and(limit(cx, network, &joined, &description.labels).await);
         update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
     }
 
-    // Report an unlisted port only if Traefik can learn it from no network's Docker API.
+    // Report an unlisted port only if it is missing from the Docker API of every network, so that
+    // Traefik cannot discover it.
     if !is_port_known {
         findings.extend(port_finding);
     }
     cx.report(Topic::Options(inspected.id.clone()), findings);
 
-    limited.and(connectivity::repair_ports(cx, inspected).await)
+    bandwidth_result.and(connectivity::repair_ports(cx, inspected).await)
 }
 
 /// Describes one endpoint of a container. `added` has the labels that the agent adds.
@@ -228,8 +243,8 @@ pub(super) fn description(
         added.insert(labels::CONTAINER.to_owned(), short_id.to_owned());
     }
 
-    // Compare the members with the inspection's labels. The inventory also has those that the owner
-    // only inherits from its image.
+    // Compare the members' labels with those in the inspection, not with those in the inventory.
+    // The inventory still includes the labels that the owner inherits from its image.
     let owner_labels = inspected.config.labels.clone().unwrap_or_default();
     let selected = labels::selected(&cx.snapshot().cluster, network);
     shared_identity(members, &owner_labels).mark(&selected, &mut added);
@@ -245,8 +260,8 @@ pub(super) async fn servers_label(
 ) -> Option<(String, String)> {
     let mut servers = inspected.host_config.dns.clone();
     if servers.is_empty() {
-        let read = cx.read_servers().await;
-        let unread = |why| {
+        let configured = cx.read_servers().await;
+        let to_finding = |why| {
             found(
                 FindingId::ContainerEngine,
                 "Docker's configuration",
@@ -255,8 +270,8 @@ pub(super) async fn servers_label(
                  DNS servers",
             )
         };
-        cx.report(Topic::Configuration, read.as_ref().err().map(unread));
-        servers = read.unwrap_or_default();
+        cx.report(Topic::Configuration, configured.as_ref().err().map(to_finding));
+        servers = configured.unwrap_or_default();
     }
     (!servers.is_empty()).then(|| (labels::ENGINE_DNS_LABEL.to_owned(), servers.join(",")))
 }
@@ -291,7 +306,7 @@ async fn without_inherited(
     {
         let image_labels = match cx.get::<Image>(ApiRequest::Image(inspected.image.clone())).await {
             Err(error) if error.is_missing() => None,
-            image_labels => image_labels?.config.and_then(|config| config.labels),
+            response => response?.config.and_then(|config| config.labels),
         };
 
         let id = &inspected.id;
@@ -343,7 +358,7 @@ async fn limit(
     joined: &SandboxAttachment,
     labels: &Labels,
 ) -> Result<(), Refusal> {
-    // An invalid label has its own finding.
+    // Skip an invalid label, because another finding reports it.
     let Ok(Some(bandwidth)) = Bandwidth::of(labels) else { return Ok(()) };
     cx.answer(Operation::Limit(network, joined.clone(), bandwidth)).await.map(drop)
 }
@@ -373,6 +388,7 @@ pub(super) fn note_starting(cx: &Context, container: &ContainerInspect, endpoint
     cx.edit(|state| state.containers.ours.insert(container.id.clone()));
 }
 
+/// Deletes all state and findings for a removed container.
 pub(super) fn forget_container(cx: &Context, id: &str) {
     cx.edit(|state| state.containers.ours.remove(id));
     cx.edit(|state| state.containers.unprobed.remove(id));

@@ -29,7 +29,8 @@ const PROBE: &str = "weft_default_options";
 #[derive(Clone, Copy)]
 pub(super) struct Unknown;
 
-/// Returns the daemon's default address for bridge networks, if it has one.
+/// Returns the daemon's default address for bridge networks, or `None` if it has none. Tries the
+/// API probe first, and then the daemon's configuration.
 pub(super) async fn read(cx: &Context) -> Result<Option<IpAddr>, Unknown> {
     let is_blocked = startup::is_api_blocked(cx).await;
     let probed = if is_blocked { Err(ProbeFailure::Temporary) } else { probed(cx).await };
@@ -51,7 +52,8 @@ pub(super) async fn read(cx: &Context) -> Result<Option<IpAddr>, Unknown> {
     }
 }
 
-/// Returns the result of a probe, which concurrent callers share. A failed one is repeated.
+/// Returns the cached result of the probe. Starts a probe if none has run or if the last one
+/// failed. Concurrent callers wait for the same probe.
 async fn probed(cx: &Context) -> Result<Option<IpAddr>, ProbeFailure> {
     let progress = || cx.read(|state| state.daemon.default_binding.clone());
     if let Progress::NotStarted | Progress::Done(Err(_)) = progress() {
@@ -66,6 +68,7 @@ async fn probed(cx: &Context) -> Result<Option<IpAddr>, ProbeFailure> {
     }
 }
 
+/// Runs the probe, caches its result, and reports a failure as a finding.
 async fn refresh(cx: Context) {
     let run = cx.read(|state| state.daemon.run);
     let result = match cx.timeout(API_TIMEOUT, probe(&cx)).await {
@@ -101,6 +104,7 @@ async fn probe(cx: &Context) -> Result<Option<IpAddr>, ClientError> {
     Ok(network?.options.get(BINDING_OPTION).and_then(|address| address.parse().ok()))
 }
 
+/// Classifies a failed probe. It is temporary if the daemon was busy or not listening.
 fn failure_of(error: &ClientError) -> ProbeFailure {
     match error {
         ClientError::TimedOut { .. } | ClientError::Broken(_) => ProbeFailure::Temporary,

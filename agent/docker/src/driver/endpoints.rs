@@ -41,8 +41,8 @@ pub(super) async fn create_endpoint(
         .collect();
     check_addresses(&network, &addresses)?;
 
-    let given = req.interface.mac_address;
-    let mac = given.unwrap_or_else(|| {
+    let requested_mac = req.interface.mac_address;
+    let mac = requested_mac.unwrap_or_else(|| {
         let snapshot = cx.snapshot();
         default_mac(&snapshot.cluster, &snapshot.state, network.id, addresses[0])
     });
@@ -67,7 +67,8 @@ pub(super) async fn create_endpoint(
     store::change(cx, |known| known.endpoints.entry(req.endpoint_id).or_insert(endpoint).mac)
         .await?;
 
-    let mac_address = given.is_none().then_some(mac);
+    // Return the MAC address only if weft chose it. Docker rejects one if it has sent its own.
+    let mac_address = requested_mac.is_none().then_some(mac);
     Ok(EndpointCreated { interface: InterfaceResponse { mac_address } })
 }
 
@@ -89,9 +90,9 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
     }
 
     // A repeated call returns the interface that the first one has created.
-    let before = endpoint.joined.as_ref();
-    let attached = match before.filter(|before| before.sandbox == sandbox) {
-        Some(before) if ifname(cx, before.endpoint).is_some() => before.endpoint,
+    let previous_join = endpoint.joined.as_ref().filter(|joined| joined.sandbox == sandbox);
+    let attached = match previous_join {
+        Some(joined) if ifname(cx, joined.endpoint).is_some() => joined.endpoint,
         _ => {
             leave(cx, id).await?;
             match Box::pin(attach(cx, &req, &network, &endpoint)).await {
@@ -112,8 +113,10 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
     })?;
     let is_gateway = binding::is_gateway_of(cx, id);
     let gateway = |family| {
-        let pool = network.pool(family).filter(|_| is_gateway && endpoint.has(family));
-        pool.map(|pool| pool.gateway.to_string())
+        if !is_gateway || !endpoint.has(family) {
+            return None;
+        }
+        network.pool(family).map(|pool| pool.gateway.to_string())
     };
 
     Ok(Joined {
@@ -123,7 +126,8 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
     })
 }
 
-/// Handles `ProgramExternalConnectivity`.
+/// Handles `ProgramExternalConnectivity`. If a host port is taken, removes the endpoints that
+/// Docker has lost, which may still hold it, and tries once more.
 pub(super) async fn program_connectivity(
     cx: &Context,
     req: ProgramExternalConnectivity,
@@ -139,7 +143,8 @@ pub(super) async fn program_connectivity(
 
 /// Handles `DeleteEndpoint`. Idempotent.
 pub(super) async fn delete_endpoint(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
-    // If this call fails, the release of the address removes the endpoint.
+    // Forget the creator first, so that the following `ReleaseAddress` removes the endpoint if the
+    // rest of this call fails.
     cx.edit(|state| state.creators.remove(id));
     leave(cx, id).await?;
     let now = cx.now().unix;
@@ -190,7 +195,7 @@ async fn attach(
         gateway_bridge::prepare(cx);
     }
 
-    let earlier = cx.registry();
+    let registry_at_start = cx.registry();
     let caller = cx.read(|state| state.daemon.pid);
     let identity = identity::identify(cx, req, network.id).await;
     cx.until(|state| !(uses_gateway_bridge && state.networks.is_preparing_bridge)).await;
@@ -198,7 +203,7 @@ async fn attach(
     if let Some(container) = &identity.container {
         requesters::check_guess(cx, network.id, &endpoint.addresses, &container.name).await?;
     }
-    remove_stale_endpoints(cx, &req.network_id, &earlier, &identity).await?;
+    remove_stale_endpoints(cx, &req.network_id, &registry_at_start, &identity).await?;
 
     let description = identity.description.clone();
     let mut request = Attach {
@@ -236,13 +241,16 @@ async fn attach(
     };
     record_join(cx, id, joined).await?;
 
-    // If the caller has crashed meanwhile, lookups must wait for the next daemon's `Join`.
+    // Release the waiting DNS lookups only if the calling daemon is still the current one. If it
+    // has crashed meanwhile, they must wait for the next daemon's `Join`.
     if caller.is_none() || caller == cx.read(|state| state.daemon.pid) {
         identity::note_joined(cx, req, identity);
     }
     Ok(attached)
 }
 
+/// Stores the attachment in the registry. If that fails, or if Docker has deleted the endpoint
+/// meanwhile, detaches the weft endpoint again.
 async fn record_join(
     cx: &Context,
     id: &EngineId,
@@ -251,17 +259,17 @@ async fn record_join(
     let attached = joined.endpoint;
     let since = cx.now().unix;
     let recorded = store::change(cx, |known| {
-        let endpoint = known.endpoints.get_mut(id)?;
+        let Some(endpoint) = known.endpoints.get_mut(id) else { return false };
         endpoint.joined = Some(joined);
         endpoint.since = since;
-        Some(())
+        true
     })
     .await;
 
     match recorded {
-        Ok(Some(())) => Ok(()),
+        Ok(true) => Ok(()),
         // Roll back: an endpoint that is missing from the registry would never be detached.
-        Ok(None) => {
+        Ok(false) => {
             detach(cx, attached).await?;
             Err(Refusal::missing(format!("endpoint {id} was deleted while joining the network")))
         }
@@ -283,18 +291,21 @@ async fn attach_with_retry(
     }
 }
 
-/// Removes the `earlier` endpoints that a joining container replaces. Docker loses them if its daemon
-/// is killed.
+/// Removes the stale endpoints that a joining container replaces. Docker loses track of endpoints
+/// if its daemon is killed.
+///
+/// `registry_at_start` predates the listing in `identity`, so an endpoint that has joined since
+/// then is not mistaken for a lost one.
 async fn remove_stale_endpoints(
     cx: &Context,
     network: &EngineId,
-    earlier: &RegistryState,
+    registry_at_start: &RegistryState,
     identity: &Identity,
 ) -> Result<(), Refusal> {
     let snapshot = cx.snapshot();
     let name = &identity.description.name;
 
-    for (id, endpoint) in earlier.endpoints_of(network) {
+    for (id, endpoint) in registry_at_start.endpoints_of(network) {
         let Some(joined) = &endpoint.joined else { continue };
         let local = snapshot.state.endpoints.get(joined.endpoint);
         let is_stale = if let Some(listed) = &identity.listed {
@@ -316,7 +327,8 @@ async fn remove_stale_endpoints(
     Ok(())
 }
 
-/// Removes the endpoints that publish ports although Docker has lost them, if its API responds.
+/// Removes the endpoints that still hold published ports although Docker no longer lists them. Does
+/// nothing if the Docker API does not respond.
 async fn free_lost_ports(cx: &Context) -> Result<(), Refusal> {
     if startup::is_api_blocked(cx).await {
         return Ok(());

@@ -15,7 +15,7 @@ use weft_model::EndpointId;
 use super::jobs::Context;
 use crate::protocol::EngineId;
 
-/// The duration of a plugin call from which the driver checks for an exit.
+/// If a teardown call takes longer than this, the driver checks whether the container has exited.
 const SLOW_CALL: Duration = Duration::from_millis(500);
 
 /// Records the process behind `endpoints`. It skips one that the agent cannot see, which would
@@ -62,7 +62,7 @@ fn process_of(cx: &Context, id: &EngineId) -> Option<u32> {
     cx.read(|state| state.containers.processes.get(&endpoint).copied())
 }
 
-/// Marks the endpoints of the process `pid` in all networks, if it has exited.
+/// If the process `pid` has exited, marks its endpoints on all networks as exited.
 async fn report_exit(cx: Context, pid: u32) {
     if is_running(&cx, pid).await {
         return;

@@ -20,7 +20,9 @@ const ATTEMPTS: usize = 16;
 
 /// Starts to create the bridge, unless a job is doing so for another container.
 pub(super) fn prepare(cx: &Context) {
-    if !cx.edit(|state| std::mem::replace(&mut state.networks.is_preparing_bridge, true)) {
+    let was_preparing =
+        cx.edit(|state| std::mem::replace(&mut state.networks.is_preparing_bridge, true));
+    if !was_preparing {
         cx.spawn(async |cx| {
             create_if_missing(&cx).await;
             cx.edit(|state| state.networks.is_preparing_bridge = false);
@@ -44,19 +46,21 @@ async fn create_if_missing(cx: &Context) {
     }
 }
 
+/// Creates the bridge with Docker's choice of subnet, and recreates it on another subnet if that
+/// choice overlaps a weft network.
 async fn make_gateway_bridge(cx: &Context) -> Result<(), Refusal> {
     cx.send(ApiRequest::CreateNetwork(definition(None))).await.map_err(|error| refused(&error))?;
-    let made = cx.network(NAME).await.map_err(|error| refused(&error))?;
+    let bridge = cx.network(NAME).await.map_err(|error| refused(&error))?;
 
     let snapshot = cx.snapshot();
     let pools = snapshot.cluster.networks().flat_map(|network| &network.pools);
     let taken: BTreeSet<IpNet> = pools.map(|pool| pool.subnet.net()).collect_tree();
-    let Some(chosen) = made.subnet_v4().filter(|net| overlaps(*net, &taken)) else {
+    let Some(chosen) = bridge.subnet_v4().filter(|net| overlaps(*net, &taken)) else {
         return Ok(());
     };
 
     cx.send(ApiRequest::RemoveNetwork(NAME.into())).await.map_err(|error| refused(&error))?;
-    let mut last = None;
+    let mut last_error = None;
     for subnet in free_after(chosen, &taken).take(ATTEMPTS) {
         match cx.send(ApiRequest::CreateNetwork(definition(Some(subnet)))).await {
             Ok(_) => {
@@ -65,11 +69,11 @@ async fn make_gateway_bridge(cx: &Context) -> Result<(), Refusal> {
             }
             Err(error @ ClientError::TimedOut { .. }) => return Err(refused(&error)),
             // Another Docker network probably uses this subnet, so try the next.
-            Err(error) => last = Some(refused(&error)),
+            Err(error) => last_error = Some(refused(&error)),
         }
     }
 
-    Err(last.unwrap_or_else(|| {
+    Err(last_error.unwrap_or_else(|| {
         let why = format!("no free subnet after {chosen} for {NAME}");
         Refusal::new(RefusalKind::Unavailable, why)
     }))

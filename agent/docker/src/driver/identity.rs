@@ -29,6 +29,8 @@ pub(super) struct Container {
     pub(super) name: String,
 }
 
+/// Identifies the container behind a `Join`, from Docker's API or else from its files. Any part of
+/// the description that neither source provides stays pending until the container is inspected.
 pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Identity {
     let partial_description = |name: Option<&str>, labels| {
         let selected = labels::selected(&cx.snapshot().cluster, network);
@@ -37,12 +39,12 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
 
     // Prefer the API.
     let listed = list(cx, req).await;
-    let name = listed
+    let listed_name = listed
         .iter()
         .flat_map(|network| network.containers.values())
         .find(|member| member.endpoint_id == req.endpoint_id)
         .map(|member| member.name.clone());
-    if let Some(name) = &name
+    if let Some(name) = &listed_name
         && let Some(Ok(Some(summary))) = cx.timeout(API_TIMEOUT, cx.summary_of(name)).await
     {
         let description = partial_description(Some(name), Some(summary.labels.unwrap_or_default()));
@@ -52,15 +54,17 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
 
     // Fall back to Docker's files.
     let Some(mut stored) = read_stored(cx, req).await else {
-        let description = partial_description(name.as_deref(), None);
+        let description = partial_description(listed_name.as_deref(), None);
         return Identity { description, container: None, listed, stored: None };
     };
     let name = stored.name.trim_start_matches('/').to_owned();
     let container = Some(Container { id: stored.id.clone(), name: name.clone() });
 
-    // The labels also depend on the containers that share this network namespace. Leave them
-    // pending unless the events or a whole listing show those containers.
-    if startup::examination(cx).await.stored.is_empty() && !cx.is_watching() {
+    // The labels also depend on the containers that share this network namespace. The driver learns
+    // of those from the event stream, or by reading the files of all containers. Without either,
+    // leave the labels pending.
+    let has_read_all_containers = !startup::examination(cx).await.stored.is_empty();
+    if !has_read_all_containers && !cx.is_watching() {
         let description = partial_description(Some(&name), None);
         return Identity { description, container, listed, stored: None };
     }
@@ -75,14 +79,16 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
     }
 }
 
-/// Records the health of a container that is a backend before it can be inspected.
+/// Records the health of a container that was described from Docker's files, because it becomes a
+/// service backend before it can be inspected.
 pub(super) fn note_health(cx: &Context, identity: &Identity, endpoint: EndpointId) {
     if let Some(stored) = &identity.stored {
         containers::note_starting(cx, stored, endpoint);
     }
 }
 
-/// Ends the wait of the lookups by and for a container that cannot be inspected yet.
+/// Releases the DNS lookups that wait for a container that was described from Docker's files: both
+/// its own queries, and other containers' queries for its names.
 pub(super) fn note_joined(cx: &Context, req: &Join, identity: Identity) {
     let Some(mut stored) = identity.stored else { return };
     let known = cx.registry();
@@ -103,6 +109,8 @@ pub(super) fn note_joined(cx: &Context, req: &Join, identity: Identity) {
     startup::note_joined(cx, &stored.id, &req.network_id);
 }
 
+/// Inspects the network that the container joins. Returns `None` if the API is blocked, fails or
+/// times out.
 async fn list(cx: &Context, req: &Join) -> Option<NetworkInspect> {
     if startup::is_api_blocked(cx).await {
         return None;
@@ -114,13 +122,15 @@ async fn list(cx: &Context, req: &Join) -> Option<NetworkInspect> {
     listed.inspect_err(log).ok()
 }
 
+/// Reads the container that owns the request's sandbox from Docker's files.
 async fn read_stored(cx: &Context, req: &Join) -> Option<ContainerInspect> {
     let process = startup::process(cx).await?;
     let sandbox = req.sandbox_key.clone().into();
     Some(cx.read_stored(&process.root, Selection::Sandbox(sandbox)).await.pop()?.inspect)
 }
 
-/// Returns `None` if the files lack a part of the description.
+/// Builds the endpoint's full description from Docker's files. Returns `None` if they lack a part
+/// of it.
 async fn describe_stored(
     cx: &Context,
     req: &Join,
@@ -131,8 +141,14 @@ async fn describe_stored(
     let mut networks = stored.network_settings.networks.values();
     let settings =
         networks.find(|settings| settings.network_id == req.network_id.as_str())?.clone();
-    if names::lacks_service_alias(stored) && *cx.registry().inherits_labels.get(&stored.id)? {
-        stored.config.labels.iter_mut().for_each(names::remove_compose_labels);
+
+    if names::lacks_service_alias(stored) {
+        // The Compose labels may come from the image. Only an earlier inspection can have checked
+        // that.
+        let inherits_labels = *cx.registry().inherits_labels.get(&stored.id)?;
+        if inherits_labels && let Some(labels) = &mut stored.config.labels {
+            names::remove_compose_labels(labels);
+        }
     }
 
     let members = cx.read(|state| state.containers.inventory.members_of(&stored.id));

@@ -15,7 +15,8 @@ const MAX_INSPECTIONS: usize = 64;
 /// The delay before an inspection is repeated.
 const INSPECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Queues an inspection. Those of one container never overlap, so the latest result applies last.
+/// Queues an inspection. Inspections of the same container never overlap, so the latest result is
+/// applied last.
 pub(super) fn enqueue(cx: &Context, container: String) {
     cx.edit(|state| state.containers.queued.insert(container));
     start_queued(cx);
@@ -27,6 +28,8 @@ fn start_queued(cx: &Context) {
     }
 }
 
+/// Moves one container from `queued` to `inspecting`. Returns `None` at the concurrency limit, or
+/// if every queued container is already being inspected.
 fn take_next(Containers { queued, inspecting, .. }: &mut Containers) -> Option<String> {
     if inspecting.len() >= MAX_INSPECTIONS {
         return None;
@@ -56,15 +59,17 @@ async fn inspect(cx: Context, container: String) {
         Ok(_) | Err(_) => {
             cx.edit(|state| state.containers.failed.remove(&container));
             cx.report(topic, None);
-            if cx.edit(|state| state.containers.unprobed.remove(&container)) {
+            let awaits_health_check = cx.edit(|state| state.containers.unprobed.remove(&container));
+            if awaits_health_check {
                 repeat(&cx, container).await;
             }
             return;
         }
     };
 
-    // Report only a repeated failure, because the first is usually that of an exiting container.
-    if cx.edit(|state| state.containers.failed.insert(container.clone())) {
+    // Report only a repeated failure. A single one usually means that the container was exiting.
+    let is_first_failure = cx.edit(|state| state.containers.failed.insert(container.clone()));
+    if is_first_failure {
         tracing::warn!(%container, %why, "failed to update container names and labels");
     } else {
         cx.report(topic, [stale_container(&container, &why)]);
@@ -72,6 +77,7 @@ async fn inspect(cx: Context, container: String) {
     repeat(&cx, container).await;
 }
 
+/// Queues another inspection after a delay, unless one is already scheduled.
 async fn repeat(cx: &Context, container: String) {
     if cx.edit(|state| state.containers.retrying.insert(container.clone())) {
         cx.sleep(INSPECTION_RETRY_DELAY).await;

@@ -1,6 +1,6 @@
 //! Records the facts about each container that other containers and the rest of the agent depend on.
 
-use std::{collections::BTreeMap, sync::Arc, time::UNIX_EPOCH};
+use std::{sync::Arc, time::UNIX_EPOCH};
 
 use weft_container::{engine::ContainerInspect, inspected::Inspected};
 use weft_control::cluster::RunState;
@@ -13,10 +13,15 @@ use crate::{
     protocol::EngineId,
 };
 
+/// Stores a container in the inventory, or removes it if `details` is `None`. Publishes the
+/// inventory if it has changed.
 pub(super) fn note_details(cx: &Context, id: &str, details: Option<Inspected>) {
     let mut known = cx.read(|state| Arc::clone(&state.containers.inventory));
+    if known.get(id).map(Arc::as_ref) == details.as_ref() {
+        return;
+    }
+
     match details {
-        _ if known.get(id).map(Arc::as_ref) == details.as_ref() => return,
         Some(details) => Arc::make_mut(&mut known).insert(details),
         None => Arc::make_mut(&mut known).remove(id),
     }
@@ -24,17 +29,20 @@ pub(super) fn note_details(cx: &Context, id: &str, details: Option<Inspected>) {
     cx.show(Output::Inventory(known));
 }
 
+/// Records the order in which DNS searches a container's networks, and publishes any change.
 pub(super) fn note_lookup_order(cx: &Context, inspected: &ContainerInspect) {
     let snapshot = cx.snapshot();
     let known = cx.registry();
-    let networks = inspected.network_settings.networks.values().filter_map(|settings| {
+
+    // Map the ID of each Docker endpoint to its weft network, and skip those of other drivers.
+    let weft_networks = inspected.network_settings.networks.values().filter_map(|settings| {
         let id = EngineId::try_from(settings.endpoint_id.clone()).ok()?;
         let network = known.network_of(known.endpoints.get(&id)?)?;
         Some((settings.endpoint_id.as_str(), &**snapshot.cluster.network(network)?))
     });
-    let networks = networks.collect_tree();
+    let weft_networks = weft_networks.collect_tree();
 
-    if cx.edit(|state| state.containers.lookup_order.update(inspected, &networks)) {
+    if cx.edit(|state| state.containers.lookup_order.update(inspected, &weft_networks)) {
         show_lookup_order(cx);
     }
 }
@@ -43,13 +51,17 @@ pub(super) fn show_lookup_order(cx: &Context) {
     cx.show(Output::LookupOrder(cx.read(|state| state.containers.lookup_order.by_sandbox())));
 }
 
+/// Converts Docker's inspection to an inventory entry. A paused container counts as stopped.
 pub(super) fn details(inspected: &ContainerInspect) -> Inspected {
     let ContainerInspect { config, state, .. } = inspected;
     let owner = inspected.host_config.owner();
     // Docker reports no ports for a container without its own network namespace.
-    let exposed = config.exposed_ports.iter().filter(|_| owner.is_none());
+    let ports = match &config.exposed_ports {
+        Some(exposed) if owner.is_none() => exposed.keys().cloned().collect(),
+        _ => Vec::new(),
+    };
     let created = humantime::parse_rfc3339(&inspected.created).ok();
-    let health = match health_of(inspected) {
+    let run_state = match health_of(inspected) {
         _ if !state.running => RunState::Stopped,
         EngineHealth::Unchecked => RunState::Running,
         EngineHealth::Healthy => RunState::Healthy,
@@ -61,10 +73,10 @@ pub(super) fn details(inspected: &ContainerInspect) -> Inspected {
         id: inspected.id.clone(),
         name: inspected.name.clone(),
         labels: config.labels.clone().unwrap_or_default(),
-        ports: exposed.flat_map(BTreeMap::keys).cloned().collect(),
+        ports,
         created: created.and_then(|at| Some(at.duration_since(UNIX_EPOCH).ok()?.as_secs())),
-        state: if state.paused { RunState::Stopped } else { health },
-        before_pause: state.paused.then_some(health),
+        state: if state.paused { RunState::Stopped } else { run_state },
+        before_pause: state.paused.then_some(run_state),
         owner,
     }
 }

@@ -68,6 +68,7 @@ impl Jobs {
         &self.context
     }
 
+    /// Sets the time, and marks the jobs whose deadlines have passed as ready.
     pub(super) fn advance(&self, now: Now) {
         self.context.schedule(|schedule| {
             schedule.now = now;
@@ -103,6 +104,7 @@ impl Jobs {
         self.context.schedule(|schedule| schedule.deadlines.values().min().copied())
     }
 
+    /// Registers the newly spawned jobs, and selects the oldest ready job as the current one.
     fn next_ready(&mut self) -> Option<JobId> {
         self.context.schedule(|schedule| {
             for job in schedule.spawned.drain(..) {
@@ -199,8 +201,10 @@ impl Context {
         .await
     }
 
-    /// Waits until no other job changes `resource`. Docker's API may be waiting for one of those
-    /// jobs, so the caller must not use it before dropping the result.
+    /// Locks `resource` until the returned guard is dropped.
+    ///
+    /// The caller must not use Docker's API while it holds the guard. The API may be blocked on a
+    /// plugin call that is waiting for the same lock.
     pub(super) async fn turn(&self, resource: Resource) -> Turn<'_> {
         let is_free = || self.schedule(|schedule| !schedule.turns.contains_key(&resource));
         poll_fn(|_| self.poll_until(is_free())).await;
@@ -232,7 +236,8 @@ impl Context {
         edit(&mut self.borrow().schedule)
     }
 
-    /// The mutex is never contended. It serves as a `RefCell` that can move between threads.
+    /// Borrows the shared state. The mutex is never contended: it serves as a `RefCell` that can
+    /// move between threads.
     fn borrow(&self) -> MutexGuard<'_, Shared> {
         match self.0.try_lock() {
             Ok(guard) => guard,

@@ -50,6 +50,8 @@ impl<'a> Listing<'a> {
         self.containers.iter().filter(is_member).collect()
     }
 
+    /// Returns whether the weft network no longer exists. A missing definition proves that only
+    /// after the agent has synced with its peers.
     pub(super) fn has_ended(&self, id: NetworkId) -> bool {
         self.cluster.is_removed(id) || (!self.is_warming_up && self.cluster.is_undefined(id))
     }

@@ -113,7 +113,7 @@ impl LookupOrder {
         self.containers.get(&container.id).is_some_and(|known| known.sandbox == *sandbox)
     }
 
-    /// Returns whether the container was known.
+    /// Forgets a container, and returns whether it was known.
     pub(super) fn remove(&mut self, container: &str) -> bool {
         self.containers.remove(container).is_some()
     }
@@ -138,7 +138,7 @@ impl LookupOrder {
     /// Returns the networks of each sandbox that is on a weft network.
     pub(super) fn by_sandbox(&self) -> BTreeMap<PathBuf, Networks> {
         let mut by_sandbox = BTreeMap::new();
-        // The containers on one of Docker's own networks share its index.
+        // Build the name index of each non-weft network once, and share it among its containers.
         let mut indexes = BTreeMap::new();
 
         for container in self.containers.values() {

@@ -21,7 +21,8 @@ use crate::{
     identifiers::is_weft_driver,
 };
 
-/// Returns whether Docker's lists matter although it has no weft network.
+/// Returns whether any connection, loss or name conflict is being tracked. If so, Docker's
+/// containers and networks must be listed even if it has no weft network.
 pub(super) fn needs_lists(cx: &Context) -> bool {
     cx.read(|state| {
         !(state.containers.connections.is_empty()
@@ -54,7 +55,8 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
         store::change_later(cx, |known| known.lost = lost);
     }
 
-    // Inspect the containers that a remedy moves, because it must repeat their aliases.
+    // Inspect the containers on a network that has taken a weft network's name. The suggested
+    // commands reconnect them, and must include their aliases.
     for container in taken.iter().flat_map(|name| listing.members(name)) {
         if !cx.read(|state| state.containers.connections.is_inspected(&container.id)) {
             inspections::enqueue(cx, container.id.clone());
@@ -66,6 +68,8 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
     }
 }
 
+/// Records stops and disconnections, and schedules a listing after any event that may cause or
+/// repair a loss.
 pub(super) fn on_event(cx: &Context, event: &Event) {
     let is_weft = event.actor.attributes.get("type").is_some_and(|driver| is_weft_driver(driver));
     let now = cx.now().uptime;
@@ -91,7 +95,8 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
 /// and sends none when it disconnects a stopped container.
 fn list_later(cx: &Context) {
     cx.edit(|state| state.watch.needs_later_list = true);
-    if !cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true)) {
+    let had_timer = cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true));
+    if !had_timer {
         cx.spawn(async |cx| {
             while cx.edit(|state| mem::take(&mut state.watch.needs_later_list)) {
                 cx.sleep(GRACE).await;

@@ -42,17 +42,21 @@ impl DockerNetworks {
 
     /// Returns the Docker networks that have the name of a synced or unbound weft network.
     pub(super) fn conflicts(&self, cluster: &Cluster) -> BTreeSet<String> {
-        let conflicting = self.foreign.iter().filter(|foreign| {
-            let name = Label::standing_for(&foreign.name);
-            cluster.find_network(name.as_str()).is_some_and(|network| {
-                if cluster.is_synced_to_docker(network) {
-                    return docker_name(network) == foreign.name;
-                }
-                let is_missing = !self.bound.contains(&network.id);
-                is_missing && network.name == name && network.driver == Driver::Overlay
-            })
-        });
-        conflicting.map(|foreign| foreign.name.clone()).collect_tree()
+        let names = self.foreign.iter().map(|foreign| &foreign.name);
+        names.filter(|name| self.hides_weft_network(cluster, name)).cloned().collect_tree()
+    }
+
+    /// Returns whether users would expect `--network FOREIGN_NAME` to select a weft network.
+    fn hides_weft_network(&self, cluster: &Cluster, foreign_name: &str) -> bool {
+        let name = Label::standing_for(foreign_name);
+        let Some(network) = cluster.find_network(name.as_str()) else { return false };
+        if cluster.is_synced_to_docker(network) {
+            return docker_name(network) == foreign_name;
+        }
+
+        // Compare the name, because `find_network` also matches IDs.
+        let is_in_docker = self.bound.contains(&network.id);
+        !is_in_docker && network.name == name && network.driver == Driver::Overlay
     }
 }
 

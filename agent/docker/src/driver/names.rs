@@ -42,12 +42,12 @@ pub(super) fn description(
     selected: &Selected,
 ) -> Description {
     let id = container.id.get(..12).unwrap_or(&container.id);
-    let name = container.name.trim_start_matches('/');
-    let Names { name, mut aliases, .. } = container_name(Some(name), id);
+    let docker_name = container.name.trim_start_matches('/');
+    let Names { name, mut aliases, .. } = container_name(Some(docker_name), id);
 
     let mut labels = container.config.labels.clone().unwrap_or_default();
     let links = settings.links.iter().flatten().filter_map(|link| link.split_once(':'));
-    let links: Vec<String> = links.map(|(name, alias)| format!("{alias}={name}")).collect();
+    let links: Vec<String> = links.map(|(target, alias)| format!("{alias}={target}")).collect();
     if !links.is_empty() {
         labels.insert(LINKS_LABEL.to_owned(), links.join(","));
     }
@@ -58,9 +58,10 @@ pub(super) fn description(
     for text in given.chain(&others).map(String::as_str) {
         let Ok(alias) = DnsName::askable(text) else { continue };
         length += alias.as_str().len();
-        let known = alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
+        let is_redundant =
+            alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
         // Drop the last aliases if the total exceeds the record size limit.
-        if !known && length <= MAX_FIELD_BYTES {
+        if !is_redundant && length <= MAX_FIELD_BYTES {
             aliases.push(alias);
         }
     }
@@ -77,7 +78,7 @@ pub(super) fn ignored_options(
 ) -> Option<Found> {
     let given = settings.aliases.iter().flatten();
     let given = given.filter(|text| Some(text.as_str()) != container.id.get(..12));
-    let of_aliases = given.filter_map(|text| match DnsName::askable(text) {
+    let ignored_aliases = given.filter_map(|text| match DnsName::askable(text) {
         Ok(alias) if alias.as_str() == name.as_str() || aliases.contains(&alias) => None,
         Ok(_) => Some(format!("alias {text:?} (all aliases exceed {MAX_FIELD_BYTES} bytes)")),
         Err(_) if text.contains('*') => Some(format!("alias {text:?} (wildcards are unsupported)")),
@@ -87,7 +88,7 @@ pub(super) fn ignored_options(
     // Skip the options that Docker applies itself, whatever the driver.
     let options = settings.driver_opts.keys().filter(|key| !key.starts_with(ENDPOINT_OPTIONS));
     let ignored: Vec<_> =
-        of_aliases.chain(options.map(|key| format!("driver option {key:?}"))).collect();
+        ignored_aliases.chain(options.map(|key| format!("driver option {key:?}"))).collect();
 
     let (first, rest) = ignored.split_first()?;
     let more = and_more(", ", rest.len());
@@ -103,10 +104,11 @@ pub(super) fn ignored_options(
 /// The label may then come from its image, because Compose also labels the images that it builds.
 pub(super) fn lacks_service_alias(container: &ContainerInspect) -> bool {
     let Some(labels) = &container.config.labels else { return false };
+    let Some(service) = labels.get(SERVICE) else { return false };
+
     let networks = container.network_settings.networks.values();
     let mut aliases = networks.flat_map(|settings| settings.aliases.iter().flatten());
-    !is_one_off(labels)
-        && labels.get(SERVICE).is_some_and(|name| aliases.all(|alias| alias != name))
+    !is_one_off(labels) && !aliases.any(|alias| alias == service)
 }
 
 /// Returns whether a container without its service's alias has inherited its Compose labels.

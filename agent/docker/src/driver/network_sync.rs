@@ -104,12 +104,13 @@ fn move_options_to_labels(request: &mut CreateNetwork) -> Result<(), Refusal> {
 fn unsynced_match(cx: &Context, request: &CreateNetwork) -> Option<NetworkId> {
     let snapshot = cx.snapshot();
     let network = pools::by_name(&snapshot.cluster, &request.name)?;
-    let is_open = !network.options.transient && !snapshot.cluster.is_synced_to_docker(network);
-    (is_open && apply::describes(request, network)).then_some(network.id)
+    let can_be_synced =
+        !network.options.transient && !snapshot.cluster.is_synced_to_docker(network);
+    (can_be_synced && apply::describes(request, network)).then_some(network.id)
 }
 
-/// Waits until a running daemon has `network`, or else every synced network. Returns those that it
-/// lacks at the timeout.
+/// Waits until Docker has added `network`, or every synced network if that is `None`. Returns the
+/// networks that are still missing at the timeout. The result is empty if no daemon is running.
 pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -> Vec<NetworkId> {
     let mut added = BTreeSet::new();
     let wanted = || match network {
@@ -121,7 +122,10 @@ pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -
         match cx.send(ApiRequest::Ping).await {
             Ok(_) | Err(ClientError::TimedOut { .. }) => {}
             // No daemon is running, so there is nothing to wait for.
-            Err(_) => return added.extend(wanted()),
+            Err(_) => {
+                added.extend(wanted());
+                return;
+            }
         }
 
         // Poll all networks in each round, so that one that Docker refuses does not hide the others.
@@ -139,7 +143,8 @@ pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -
     wanted().difference(&added).copied().collect()
 }
 
-/// Returns whether the local Docker daemon has network `id`, under its name, before the timeout.
+/// Waits until the local Docker daemon has the weft network `id` under its own name. Returns
+/// `false` on a timeout.
 async fn wait_until_bound(cx: &Context, id: NetworkId) -> bool {
     // The resync job creates the Docker network, here as on every other host.
     let created = async {
@@ -150,7 +155,8 @@ async fn wait_until_bound(cx: &Context, id: NetworkId) -> bool {
     cx.timeout(CREATE_TIMEOUT, created).await.is_some()
 }
 
-/// Docker stores a network after the last plugin call, so only its API shows that it is usable.
+/// Returns whether Docker has the weft network `id` under its own name. This asks the API, because
+/// a network becomes usable only some time after the last plugin call.
 async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
     for (docker, known) in &cx.registry().networks {
         if known.network == Some(id)
@@ -167,9 +173,10 @@ async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
 /// command after `docker system prune` finds it.
 pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
     let bound = cx.registry().bound_to(id);
-    let synced = bound.filter(|id| synced_networks(&cx.snapshot().cluster).contains(id));
-    let Some(network) = synced.filter(|_| cx.is_watching()) else {
-        return networks::forget_network(cx, id).await;
+    let is_synced = |network: NetworkId| synced_networks(&cx.snapshot().cluster).contains(&network);
+    let network = match bound {
+        Some(network) if is_synced(network) && cx.is_watching() => network,
+        _ => return networks::forget_network(cx, id).await,
     };
 
     // The resync job needs the current list if Docker also has the network under another name.
@@ -269,29 +276,35 @@ async fn remove_ended(cx: &Context, snapshot: &Snapshot, refused: &mut Refused) 
     }
 }
 
-/// Marks the Docker networks that users created for a network that has since been added to
-/// Docker. Otherwise they would outlive it, and recreate it without its policies.
+/// Marks a user-created Docker network as synced once its weft network has been added to Docker on
+/// all hosts. Otherwise the Docker network would survive the removal of the weft network, and would
+/// recreate it without its policies.
 async fn adopt_switched(cx: &Context, cluster: &Cluster) {
-    let is_due = |docker: &DockerNetwork| {
-        let network = docker.network.and_then(|id| cluster.network(id));
-        !docker.wanted.synced
-            && network.is_some_and(|network| {
-                cluster.docker_setting(network.id).is_some() && !network.options.transient
-            })
+    let needs_mark = |docker: &DockerNetwork| {
+        let Some(network) = docker.network.and_then(|id| cluster.network(id)) else {
+            return false;
+        };
+        let is_added_everywhere = cluster.docker_setting(network.id).is_some();
+        is_added_everywhere && !network.options.transient && !docker.wanted.synced
     };
-    if !cx.registry().networks.values().any(is_due) {
+    if !cx.registry().networks.values().any(needs_mark) {
         return;
     }
 
     let marked = store::change(cx, |known| {
-        let due = known.networks.values_mut().filter(|docker| is_due(docker));
-        due.for_each(|docker| docker.wanted.synced = true);
+        for docker in known.networks.values_mut() {
+            if needs_mark(docker) {
+                docker.wanted.synced = true;
+            }
+        }
     });
     if let Err(error) = marked.await {
         tracing::warn!(%error, "failed to mark a Docker network as synced");
     }
 }
 
+/// Recomputes the name conflicts. If they have changed, schedules a listing to update their
+/// findings.
 pub(super) fn note_name_conflicts(cx: &Context) {
     cx.edit(|state| {
         let taken = state.networks.listed.conflicts(&state.snapshot.cluster);
@@ -314,7 +327,8 @@ async fn list_networks(cx: &Context) -> bool {
     }
 }
 
-/// Returns `false` for a Docker network that joins a weft network of another name.
+/// Returns whether a Docker network has the same name as its weft network. `-o weft.network` can
+/// make them differ.
 fn has_weft_name(docker: &NetworkInspect) -> bool {
     let joined = docker.options.get("weft.network");
     joined.is_none_or(|name| Label::standing_for(name) == Label::standing_for(&docker.name))

@@ -79,6 +79,8 @@ pub(super) async fn free_network(cx: &Context, req: DeleteNetwork) -> Result<(),
     }
 }
 
+/// Stores a new Docker network and assigns `pools` to it. Binds it now if `wanted` names its weft
+/// network.
 async fn register_network(
     cx: &Context,
     id: &EngineId,
@@ -92,8 +94,8 @@ async fn register_network(
 
     let since = cx.now().unix;
     store::change(cx, |known| {
-        for pool in &pools {
-            if let Some(pool) = known.pools.get_mut(pool) {
+        for pool_id in &pools {
+            if let Some(pool) = known.pools.get_mut(pool_id) {
                 pool.network = Some(id.clone());
             }
         }
@@ -149,11 +151,14 @@ fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Rang
 }
 
 /// Matches a new network's IPAM data to unused pools. Returns each pool's ID and address range.
-fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String, Range>, Refusal> {
+fn pools_of(
+    known: &RegistryState,
+    subnets: &[&IpamData],
+) -> Result<BTreeMap<String, Range>, Refusal> {
     let mut pools = BTreeMap::new();
     let mut families = BTreeSet::new();
 
-    for data in data {
+    for data in subnets {
         let net = data.pool;
         if data.address_space != ADDRESS_SPACE {
             return refuse(

@@ -24,8 +24,9 @@ use crate::{
 /// The maximum number of pools without a network. Docker keeps requesting pools while the result
 /// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
 const MAX_UNUSED_POOLS: usize = 64;
-/// The number of pools without a network after which weft gives up a range of automatic subnets.
-/// Docker sees a new host route before the node's record does.
+/// The number of unused pools in one range of automatic subnets at which weft moves on to the next
+/// range. Docker is then probably declining them because of a new host route, which the node's
+/// record does not show yet.
 const MAX_UNUSED_IN_RANGE: usize = 24;
 /// The time after which a pool without a network expires, in seconds.
 const UNUSED_POOL_TTL_SECS: u64 = 600;
@@ -71,8 +72,8 @@ pub(super) fn grant(
         }
     };
 
-    // Date this pool after all others with its subnet, because `CreateNetwork` names only the
-    // subnet and takes the newest pool.
+    // Give this pool a later timestamp than any unused pool with the same subnet. `CreateNetwork`
+    // identifies a pool only by its subnet, and takes the newest match.
     let subnet = range.subnet;
     let rivals =
         known.pools.values().filter(|pool| pool.network.is_none() && pool.range.subnet == subnet);
@@ -102,15 +103,15 @@ pub(super) fn fresh(
 ) -> Result<Subnet, Refusal> {
     let pooled = known.pools.values().map(|pool| pool.range.subnet);
     let pooled: Vec<Subnet> = pooled.chain(declined_ranges(known)).collect();
-    let random = unique_local(NetworkId::from(random));
+    let random_v6 = unique_local(NetworkId::from(random));
 
     match (family, len) {
         (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
         (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
-        (Family::V6, None) => Ok(random),
+        (Family::V6, None) => Ok(random_v6),
         (Family::V6, Some(len)) => {
-            let net = IpNet::new(random.net().addr(), len)
-                .map_or_else(|_| random.net(), |net| net.trunc());
+            let net = IpNet::new(random_v6.net().addr(), len)
+                .map_or_else(|_| random_v6.net(), |net| net.trunc());
             Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
         }
     }
@@ -137,6 +138,7 @@ fn range(subnet: Subnet, req: &RequestPool) -> Range {
     }
 }
 
+/// Returns the network from `--ipam-opt weft.network`, if set. Fails on any other IPAM option.
 fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Refusal> {
     let mut name = None;
     for (key, value) in options {
@@ -153,7 +155,10 @@ fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Re
     Ok(name)
 }
 
-/// Returns the subnet of the network `name`, or of the only one that Docker lacks, or else a free one.
+/// Chooses a subnet when the user has specified none.
+///
+/// If the weft network `name` exists, this is its subnet. Without a name, if exactly one weft
+/// network is missing from Docker, the user probably means that one. Otherwise it is a free subnet.
 fn pick(
     known: &RegistryState,
     cluster: &Cluster,
@@ -162,13 +167,13 @@ fn pick(
     len: Option<u8>,
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
-    let subnet = |network: &Network| {
+    let matching_subnet = |network: &Network| {
         let subnet = network.pool(family).map(|pool| pool.subnet);
         subnet.filter(|subnet| len.is_none_or(|len| len == subnet.prefix_len()))
     };
 
     if let Some(network) = name.and_then(|name| by_name(cluster, name)) {
-        return subnet(network).ok_or_else(|| {
+        return matching_subnet(network).ok_or_else(|| {
             let name = &network.name;
             let size = len.map(|len| format!(" of size /{len}")).unwrap_or_default();
             Refusal::field(
@@ -182,14 +187,14 @@ fn pick(
     // A pool with a user-specified subnet counts as taken only once its network exists.
     let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
     let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect_tree();
-    let mut open = cluster
+    let mut candidates = cluster
         .networks()
         .filter(|network| network.driver == Driver::Overlay && !bound.contains(&network.id))
         .filter(|network| cluster.conflict(network.id).is_none())
-        .filter_map(|network| subnet(network))
+        .filter_map(|network| matching_subnet(network))
         .filter(|subnet| !pooled.contains(subnet));
 
-    match (open.next(), open.next()) {
+    match (candidates.next(), candidates.next()) {
         (Some(only), None) if name.is_none() => Ok(only),
         _ => fresh(known, cluster, family, len, random),
     }

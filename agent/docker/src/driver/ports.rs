@@ -46,18 +46,27 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
 /// Fails if a mapping is malformed or uses an unsupported protocol.
 pub(super) fn configured(container: &ContainerInspect) -> Result<Vec<PortRequest>, Refusal> {
     let host = &container.host_config;
-    let bound = host.port_bindings.iter().map(|(port, bindings)| (port, bindings.as_deref()));
-    // `--publish-all` adds the other exposed ports.
-    let exposed = container.config.exposed_ports.iter().flat_map(BTreeMap::keys);
-    let exposed =
-        exposed.filter(|port| host.publish_all_ports && !host.port_bindings.contains_key(*port));
-
     let any_host_port = [HostBinding::default()];
+
     let mut requests = Vec::new();
-    for (port, bindings) in bound.chain(exposed.map(|port| (port, None))) {
-        for binding in bindings.filter(|bindings| !bindings.is_empty()).unwrap_or(&any_host_port) {
+    let mut publish = |port: &str, bindings: &[HostBinding]| -> Result<(), Refusal> {
+        for binding in bindings {
             let invalid = |why| Refusal::field("ports", format!("cannot publish {port}: {why}"));
             requests.push(configured_request(port, binding).map_err(invalid)?);
+        }
+        Ok(())
+    };
+
+    for (port, bindings) in &host.port_bindings {
+        match bindings {
+            Some(bindings) if !bindings.is_empty() => publish(port, bindings)?,
+            _ => publish(port, &any_host_port)?,
+        }
+    }
+    // `--publish-all` adds the other exposed ports.
+    for port in container.config.exposed_ports.iter().flat_map(BTreeMap::keys) {
+        if host.publish_all_ports && !host.port_bindings.contains_key(port) {
+            publish(port, &any_host_port)?;
         }
     }
 
@@ -99,8 +108,8 @@ pub(super) fn is_split(options: &BTreeMap<String, Value>) -> bool {
     options.get(SPLIT_GATEWAYS) == Some(&Value::Bool(true))
 }
 
-/// Leaves the other IP family's host ports to the container's other gateway, if it has one. Docker
-/// passes all mappings to both gateways.
+/// Restricts `requests` to the host addresses of `family`. If a container has a gateway for each IP
+/// family, Docker passes all mappings to both, and each must publish only those of its own family.
 pub(super) fn limit_to_family(requests: &mut Vec<PortRequest>, family: Family) {
     let any = match family {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),

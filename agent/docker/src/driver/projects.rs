@@ -28,7 +28,7 @@ type Aliases = BTreeMap<String, BTreeSet<Label>>;
 /// Updates the driver's list whenever the watcher reports that it may be outdated.
 pub(super) async fn follow(cx: Context) {
     let mut aliases = Aliases::new();
-    let mut has_failed = false;
+    let mut failed_last_time = false;
 
     loop {
         cx.until(|state| state.watch.needs_project_list).await;
@@ -37,10 +37,13 @@ pub(super) async fn follow(cx: Context) {
 
         // Report only a repeated failure, because one is normal while Docker restarts. Leave a
         // stopped daemon to the watcher's finding.
-        let error =
-            listed.as_ref().err().filter(|error| !matches!(error, ClientError::Unreachable { .. }));
-        cx.report(Topic::Projects, error.filter(|_| has_failed).map(failure));
-        has_failed = error.is_some();
+        let error = match &listed {
+            Ok(_) | Err(ClientError::Unreachable { .. }) => None,
+            Err(error) => Some(error),
+        };
+        let finding = if failed_last_time { error.map(failure) } else { None };
+        cx.report(Topic::Projects, finding);
+        failed_last_time = error.is_some();
 
         match listed {
             Ok(containers) => {
@@ -104,7 +107,8 @@ async fn aliases_of(cx: &Context, container: &Container) -> Option<BTreeSet<Labe
     Some(lasting_names(&container.project, container.names.first(), names))
 }
 
-/// Lists the projects' containers. The same two responses show stranded and disconnected ones.
+/// Lists the projects' containers. Also updates the findings for stranded and disconnected
+/// containers, which need the same two API responses.
 async fn list(cx: &Context) -> Result<Vec<Container>, ClientError> {
     if cx.registry().networks.is_empty() && !lost_networks::needs_lists(cx) {
         lost_networks::update(cx, &[], &[]);
@@ -121,16 +125,17 @@ async fn list(cx: &Context) -> Result<Vec<Container>, ClientError> {
     Ok(of_projects(&containers, &of_weft.map(|network| network.name).collect_tree()))
 }
 
-/// Selects the containers of the projects that have one on any of `networks`.
+/// Returns all containers of each project that has at least one container on any of `networks`.
 fn of_projects(listed: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Container> {
     let mut containers = Vec::new();
     let mut connected_projects = BTreeSet::new();
 
     for summary in listed {
         let Some(labels) = &summary.labels else { continue };
-        let Some(project) = project_of(labels).filter(|_| !has_inherited_labels(labels)) else {
+        let Some(project) = project_of(labels) else { continue };
+        if has_inherited_labels(labels) {
             continue;
-        };
+        }
 
         if summary.networks().any(|(name, _)| networks.contains(name)) {
             connected_projects.insert(project.clone());

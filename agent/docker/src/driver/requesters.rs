@@ -36,7 +36,7 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const REPLICA_LABELS: [&str; 2] =
     ["com.docker.compose.container-number", "com.docker.compose.replace"];
 
-/// The containers of which one is requesting an address.
+/// The containers that may be behind an address request.
 #[derive(Default)]
 pub(super) struct Requesters {
     /// Empty if the container is unknown or has no previous address.
@@ -54,6 +54,8 @@ pub(super) async fn identify(
     name: Option<&str>,
 ) -> Requesters {
     let snapshot = cx.snapshot();
+    // The identity only serves to give a container its previous address, so skip the search if none
+    // is remembered.
     let space = snapshot.state.spaces.get(&network).filter(|space| space.has_predecessors());
     let Some(space) = space else { return Requesters::default() };
     let selected = labels::selected(&snapshot.cluster, network);
@@ -86,8 +88,8 @@ pub(super) async fn identify(
     Requesters { possible: Vec::from_iter(requester), guess: Guess::default() }
 }
 
-/// Refuses a joining container that has another container's previous address because of a wrong
-/// guess. The address loses its predecessor, so that the next attempt cannot get it again.
+/// Refuses a `Join` if a wrong guess gave the container another container's previous address. Also
+/// forgets who last had that address, so that the next attempt cannot repeat the mistake.
 pub(super) async fn check_guess(
     cx: &Context,
     network: NetworkId,
@@ -112,11 +114,13 @@ pub(super) async fn check_guess(
     outcome
 }
 
-/// Returns the containers that are starting on the network and have no endpoint there yet.
+/// Returns the containers that are starting on the network and have no endpoint there yet. Returns
+/// `None` if the search fails, if no candidate has a previous address, or if the candidates are not
+/// interchangeable.
 ///
-/// The container list does not show that a container is starting, but Docker locks such a
-/// container, which blocks its inspection. This excludes those that are merely stopped, and all
-/// of them if the request is for `docker network connect`.
+/// The container list does not show that a container is starting. But Docker locks a starting
+/// container, which blocks its inspection, so a container whose inspection returns is merely
+/// stopped. For `docker network connect`, every inspection returns.
 async fn starting(
     cx: &Context,
     docker: &EngineId,
@@ -131,30 +135,25 @@ async fn starting(
     let stopped = stopped.ok()?;
     let network_name = network.ok()?.name;
 
-    let mut candidates = BTreeMap::new();
-    for container in
-        stopped.iter().filter(|container| container.uses(docker.as_str(), &network_name))
-    {
-        let requester = requester(container, selected)?;
-        let is_remembered = requester.is_remembered(space, family);
-        candidates.insert(container.id.clone(), Candidate { container, requester, is_remembered });
-    }
+    let on_network =
+        stopped.iter().filter(|container| container.uses(docker.as_str(), &network_name));
+    let mut candidates = candidates_by_id(on_network, space, family, selected)?;
     if candidates.len() > MAX_CANDIDATES || !any_is_remembered(&candidates) {
         return None;
     }
 
-    // Rule out each container whose inspection returns, until no more do.
+    // Rule out each container whose inspection returns. Stop after a quiet period without any.
     let mut inspections = Inspections::start(cx, candidates.keys());
-    let limit = MIN_BLOCKED.max(2 * round_trip);
-    while let Some(id) = cx.timeout(limit, poll_fn(|_| inspections.take_done())).await {
+    let quiet_period = MIN_BLOCKED.max(2 * round_trip);
+    while let Some(id) = cx.timeout(quiet_period, poll_fn(|_| inspections.take_done())).await {
         candidates.remove(&id);
         if !any_is_remembered(&candidates) {
             return None;
         }
     }
 
-    // Also rule out those that a slow daemon has inspected during this request, and those that
-    // have an endpoint already.
+    // Fetch the network's members to rule out the containers that already have an endpoint. A slow
+    // daemon may finish more inspections meanwhile, so rule those containers out too.
     let members = cx.network(docker.as_str()).await.ok()?.containers;
     while let Poll::Ready(id) = inspections.take_done() {
         candidates.remove(&id);
@@ -178,8 +177,24 @@ async fn starting(
 struct Candidate<'a> {
     container: &'a ContainerSummary,
     requester: Requester,
-    /// Whether it has a previous address. If none has, the search is pointless.
+    /// Whether the container has a previous address. The search ends once no candidate has one.
     is_remembered: bool,
+}
+
+/// Builds a candidate for each container. Returns `None` if one has an invalid ID.
+fn candidates_by_id<'a>(
+    containers: impl Iterator<Item = &'a ContainerSummary>,
+    space: &State,
+    family: Family,
+    selected: &Selected,
+) -> Option<BTreeMap<String, Candidate<'a>>> {
+    let mut candidates = BTreeMap::new();
+    for container in containers {
+        let requester = requester(container, selected)?;
+        let is_remembered = requester.is_remembered(space, family);
+        candidates.insert(container.id.clone(), Candidate { container, requester, is_remembered });
+    }
+    Some(candidates)
 }
 
 fn any_is_remembered(candidates: &BTreeMap<String, Candidate<'_>>) -> bool {

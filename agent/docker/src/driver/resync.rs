@@ -33,7 +33,9 @@ struct Failed {
     refused: Refused,
 }
 
-/// Runs each resync that becomes due while the event stream is open.
+/// Resyncs with Docker while the event stream is open. Every pass syncs the networks. A full pass,
+/// which runs after each reconnection and every `RESYNC`, also checks the ports, containers and
+/// endpoints.
 pub(super) async fn follow(cx: Context) {
     undo_interrupted_joins(&cx).await;
 
@@ -54,7 +56,9 @@ pub(super) async fn follow(cx: Context) {
             next_full = cx.now().uptime + RESYNC;
             cx.edit(|state| state.watch.needs_project_list = true);
         } else if needs_list {
-            // List and retry, because the change may have taken or freed a weft network's name.
+            // A Docker network was created or removed, which may have taken or freed a weft
+            // network's name. Reset the state, so that the networks are listed again and refused
+            // operations are retried.
             failed.refused = Refused::default();
         }
 
@@ -110,6 +114,8 @@ async fn resync_ports(cx: &Context) {
     connectivity::open_deferred(cx).await;
 }
 
+/// Lists Docker's containers, and queues an inspection for each one whose recorded state is
+/// outdated.
 async fn resync_containers(cx: &Context) {
     let listed: Vec<ContainerSummary> = match cx.get(ApiRequest::Containers).await {
         Ok(listed) => listed,
@@ -149,20 +155,22 @@ fn outdated_containers(state: &State, listed: &[ContainerSummary]) -> BTreeSet<S
     outdated
 }
 
-/// Removes the network, or those of its endpoints, that Docker has lost. Inspects its containers.
+/// Compares one network with Docker. Removes the endpoints that Docker no longer lists, or the
+/// whole network if it is gone, and queues an inspection of each of its containers.
 async fn resync_network(cx: &Context, id: &EngineId) {
-    // Read the registry before the request, whose response proves nothing about newer endpoints.
+    // Read the registry before the request. An endpoint that is created later may be missing from
+    // the response without being lost.
     let known = cx.registry();
     let now = cx.now().unix;
     let age = |since: u64| Duration::from_secs(now.saturating_sub(since));
 
     match cx.network(id.as_str()).await {
         Ok(listed) => {
-            for (id, endpoint) in known.endpoints_of(id) {
+            for (endpoint_id, endpoint) in known.endpoints_of(id) {
                 let grace = if endpoint.joined.is_some() { JOINED_GRACE } else { ABANDONED_AFTER };
-                if !listed.has(id) && age(endpoint.since) > grace {
-                    tracing::info!(endpoint = %id, "removing endpoint that Docker no longer lists");
-                    report(endpoints::forget_endpoint(cx, id).await);
+                if !listed.has(endpoint_id) && age(endpoint.since) > grace {
+                    tracing::info!(endpoint = %endpoint_id, "removing endpoint that Docker no longer lists");
+                    report(endpoints::forget_endpoint(cx, endpoint_id).await);
                 }
             }
 
@@ -205,11 +213,11 @@ async fn release_abandoned(cx: &Context) {
     report(reservations::release(cx, &old).await);
 }
 
-/// Returns the weft endpoints that have no Docker endpoint, and detaches those that had none `before`
-/// either. An interrupted plugin call can leave such an orphan.
-async fn detach_orphans(cx: &Context, before: &BTreeSet<EndpointId>) -> BTreeSet<EndpointId> {
+/// Detaches the weft endpoints that are orphans now and were also orphans in the `previous` pass.
+/// Returns the current orphans, for the next pass.
+async fn detach_orphans(cx: &Context, previous: &BTreeSet<EndpointId>) -> BTreeSet<EndpointId> {
     let orphans = orphans(cx);
-    for id in orphans.intersection(before) {
+    for id in orphans.intersection(previous) {
         report(endpoints::detach(cx, *id).await);
     }
     orphans
@@ -233,6 +241,8 @@ async fn undo_interrupted_joins(cx: &Context) {
     }
 }
 
+/// Returns the weft endpoints in Docker sandboxes that no Docker endpoint refers to. An interrupted
+/// plugin call can leave one behind.
 fn orphans(cx: &Context) -> BTreeSet<EndpointId> {
     let known = cx.registry();
     let attachments = known.endpoints.values().filter_map(|endpoint| endpoint.joined.as_ref());

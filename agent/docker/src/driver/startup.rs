@@ -30,10 +30,12 @@ const MAX_STARTUP: Duration = Duration::from_secs(120);
 /// Stands for an endpoint ID or a gateway until the container is inspected.
 const UNKNOWN: &str = "unknown";
 
-/// Records the process that has made a plugin call.
+/// Records the PID behind a plugin call. A different PID means that the daemon has restarted, so
+/// everything known about the previous one is dropped.
 pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
     let known = cx.read(|state| state.daemon.pid);
-    // The first caller is no new daemon if the driver is already watching one.
+    // If the event stream is already open at the first call, the caller is the daemon being
+    // watched.
     let is_watched_daemon = known.is_none() && cx.is_watching();
     if caller.is_some() && caller != known && !is_watched_daemon {
         forget_daemon(cx);
@@ -64,11 +66,14 @@ pub(super) fn finish(cx: &Context) {
     cx.edit(|state| state.daemon.examination = Progress::NotStarted);
 }
 
-/// Returns whether a request to the API would block. Only a daemon's first calls wait for this.
+/// Returns whether a request to the API would block. The result is cached, so only a daemon's first
+/// plugin calls wait for the check.
 pub(super) async fn is_api_blocked(cx: &Context) -> bool {
     examination(cx).await.is_blocked
 }
 
+/// Returns the details of the daemon's process, or `None` if its PID is unknown or it cannot be
+/// read.
 pub(super) async fn process(cx: &Context) -> Option<DaemonProcess> {
     match &examination(cx).await.process {
         Some(process) => Some(process.clone()),
@@ -102,7 +107,8 @@ pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
         && cx.read_stored(&process.root, Selection::Id(container.into())).await.is_empty()
 }
 
-/// Returns the daemon's condition. It is empty while the event stream is open.
+/// Returns the result of examining the daemon, and starts the examination if necessary. While the
+/// event stream is open, the API is known to work, so the result is the empty default.
 pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
     while !cx.is_watching() {
         match cx.read(|state| state.daemon.examination.clone()) {
@@ -117,7 +123,9 @@ pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
     Arc::default()
 }
 
-/// Examines the daemon. If it is starting, makes lookups wait for the containers that it will start.
+/// Checks whether the daemon's API blocks, and if so reads its containers from its files. If the
+/// daemon is starting, DNS lookups for the containers that it will start are held until they join,
+/// for at most `MAX_STARTUP`.
 async fn examine(cx: Context) {
     let run = cx.read(|state| state.daemon.run);
     let is_current = || cx.read(|state| state.daemon.run == run && !state.watch.is_open);
@@ -156,7 +164,8 @@ async fn examine(cx: Context) {
     }
 }
 
-/// Records the facts about a container that affect others, until an inspection replaces them.
+/// Records a container from Docker's files in the inventory or the lookup order, because other
+/// containers' labels and DNS answers depend on it. A later inspection replaces the entry.
 fn note_stored(cx: &Context, stored: &StoredContainer) {
     let inspect = &stored.inspect;
     if inspect.host_config.owner().is_some() {
@@ -182,8 +191,9 @@ fn note_stored(cx: &Context, stored: &StoredContainer) {
     }
 }
 
-/// Gives a stored container its endpoints on other drivers' networks, which Docker records only later.
-/// The lookup order needs just their names, and counts their gateways.
+/// Fills in placeholder IDs and gateways for a stored container's endpoints on other drivers'
+/// networks, which Docker has not recorded yet. That suffices for the lookup order, which only
+/// checks whether these fields are set.
 pub(super) fn assume_other_endpoints(cx: &Context, container: &mut ContainerInspect) {
     for settings in other_endpoints(cx, container) {
         settings.endpoint_id = UNKNOWN.into();
@@ -217,7 +227,7 @@ fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {
     }
 }
 
-/// Ends the lookups' wait for a container that has joined `network`.
+/// Releases the DNS lookups that were waiting for `container` to join `network`.
 pub(super) fn note_joined(cx: &Context, container: &str, network: &EngineId) {
     let key = (container.to_owned(), network.clone());
     if cx.edit(|state| state.daemon.expected.remove(&key)).is_some() {

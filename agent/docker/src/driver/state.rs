@@ -111,7 +111,7 @@ pub(super) enum ProbeFailure {
     Refused,
 }
 
-/// The event stream, and the work that its events have made due.
+/// The state of the event stream, and the work that its events have scheduled.
 #[derive(Default)]
 pub(super) struct Watch {
     pub(super) is_open: bool,
@@ -152,7 +152,8 @@ pub(super) struct Containers {
     pub(super) inventory: Arc<Inventory>,
     pub(super) lookup_order: LookupOrder,
     pub(super) connections: Connections,
-    /// The selectors for which the labels of each oversized endpoint were last fitted.
+    /// For each endpoint whose labels do not all fit in its record, the labels that policies
+    /// selected when the record was last built.
     pub(super) oversized: BTreeMap<EndpointId, Selected>,
     /// The containers that wait for an inspection.
     pub(super) queued: BTreeSet<String>,
@@ -161,7 +162,8 @@ pub(super) struct Containers {
     pub(super) failed: BTreeSet<String>,
     /// The containers whose inspection is repeated after a delay.
     pub(super) retrying: BTreeSet<String>,
-    /// The containers whose health can change without an event, after a pause.
+    /// The unpaused containers that Docker still reports as unhealthy. They are polled, because a
+    /// failing health check would cause no event.
     pub(super) unprobed: BTreeSet<String>,
 }
 
@@ -179,6 +181,7 @@ pub(super) struct Reserved {
 pub(super) struct Guess(pub(super) Vec<String>);
 
 impl Guess {
+    /// Returns whether the driver made a guess that did not include `container`.
     pub(super) fn excludes(&self, container: &str) -> bool {
         !self.0.is_empty() && self.0.iter().all(|name| name != container)
     }

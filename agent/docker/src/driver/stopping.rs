@@ -24,13 +24,7 @@ const RTMIN: i32 = 34;
 /// Drains a container if `signal` is SIGTERM, SIGKILL or its stop signal. The drain ends if the
 /// container is still running after its stop timeout.
 pub(super) async fn drain_stopping(cx: &Context, container: &str, signal: &str) {
-    // Skip the inspection for these signals, because a server may exit within milliseconds.
-    let usual = ["TERM", "KILL"].map(number_of);
-    let is_final = usual.contains(&number_of(signal))
-        || inspected(cx, container)
-            .await
-            .is_some_and(|container| is_ended_by(&container.config, signal));
-    if !is_final {
+    if !is_stop_signal(cx, container, signal).await {
         return;
     }
 
@@ -50,6 +44,15 @@ pub(super) async fn drain_stopping(cx: &Context, container: &str, signal: &str) 
     if let Some(timeout) = configured.and_then(|seconds| seconds.try_into().ok()) {
         drain_for(cx, endpoints, timeout).await;
     }
+}
+
+/// Returns whether `signal` is meant to stop the container.
+async fn is_stop_signal(cx: &Context, container: &str, signal: &str) -> bool {
+    // Skip the inspection for these signals, because a server may exit within milliseconds.
+    if ["TERM", "KILL"].map(number_of).contains(&number_of(signal)) {
+        return true;
+    }
+    inspected(cx, container).await.is_some_and(|details| is_ended_by(&details.config, signal))
 }
 
 async fn drain_for(cx: &Context, endpoints: BTreeSet<EndpointId>, stop_timeout: u64) {

@@ -23,7 +23,7 @@ pub(super) async fn change<T>(
     written(cx).await.map(|()| result)
 }
 
-/// Applies an `edit` that a crash may undo.
+/// Applies `edit` without waiting for the write, so a crash may lose it.
 pub(super) fn change_later<T>(cx: &Context, edit: impl FnOnce(&mut RegistryState) -> T) -> T {
     let mut next = RegistryState::clone(&cx.registry());
     let result = edit(&mut next);
@@ -40,6 +40,7 @@ fn replace(cx: &Context, next: RegistryState) {
     }
 }
 
+/// Waits until all changes so far are on disk, or returns the error that undid them.
 async fn written(cx: &Context) -> Result<(), Refusal> {
     let (changes, settled) = cx.read(|state| (state.store.changes, state.store.settled));
     if changes == settled {
@@ -49,6 +50,8 @@ async fn written(cx: &Context) -> Result<(), Refusal> {
     cx.read(|state| state.store.failure.clone()).map_or(Ok(()), Err)
 }
 
+/// Writes the registry whenever it has changed. If a write fails, reverts the registry to the
+/// version on disk.
 pub(super) async fn write_changes(cx: Context) {
     let mut on_disk = cx.registry();
     loop {

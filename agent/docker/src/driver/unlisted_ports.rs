@@ -38,7 +38,9 @@ pub(super) fn finding(
     ))
 }
 
-/// Returns whether the container has Traefik labels that leave its port to Docker's own API.
+/// Returns whether Traefik would look up the container's port in Docker's own API. That is so if it
+/// has Traefik labels, unless they disable Traefik, specify the port, or are served by weft's
+/// Docker API.
 fn needs_listed_port(container: &ContainerInspect, prefixes: Option<&BTreeSet<String>>) -> bool {
     let mut has_labels = false;
     for (key, value) in container.config.labels.iter().flatten() {

@@ -1,4 +1,4 @@
-//! Follows Docker's events, and makes the work due that each one calls for.
+//! Watches Docker's events, and schedules the inspections and resyncs that each one requires.
 //!
 //! That work runs outside plugin calls, because a Docker API request can block until the current
 //! plugin call returns.
@@ -23,9 +23,11 @@ use crate::{
 /// The initial delay before reconnecting to Docker. It doubles after each failure, up to a maximum.
 const MIN_RETRY_DELAY: Duration = Duration::from_secs(2);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(8);
-/// The time without an event stream that is a finding. A restart of Docker takes a few seconds.
+/// The time for which the event stream may stay closed before a finding is reported. A restart of
+/// Docker takes a few seconds.
 const OUTAGE: Duration = Duration::from_secs(6);
-/// The same time for a daemon that accepts connections, as it does while it starts its containers.
+/// The longer limit for a daemon that accepts connections but does not respond, as it does while it
+/// starts its containers.
 const SLOW_START: Duration = Duration::from_secs(30);
 
 /// Keeps the event stream open, and reconnects when the daemon restarts.
@@ -34,7 +36,7 @@ pub(super) async fn stay_connected(cx: Context) {
     let mut pause = MIN_RETRY_DELAY;
 
     loop {
-        let calls = cx.read(|state| state.watch.calls);
+        let calls_before = cx.read(|state| state.watch.calls);
         let error = match cx.watch().await {
             Ok(()) => {
                 let error = follow(&cx).await;
@@ -46,7 +48,8 @@ pub(super) async fn stay_connected(cx: Context) {
         };
 
         // Log once and at debug level, because many hosts do not run Docker.
-        if pause == MIN_RETRY_DELAY {
+        let is_first_failure = pause == MIN_RETRY_DELAY;
+        if is_first_failure {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
         let is_listening = matches!(error, ClientError::TimedOut { .. });
@@ -55,7 +58,8 @@ pub(super) async fn stay_connected(cx: Context) {
             cx.report(Topic::Unreachable, unreachable_daemon(&cx.snapshot(), &error));
         }
 
-        // Use the API without the stream, because an authorisation plugin may refuse only that.
+        // Treat the API as available, because an authorisation plugin may refuse only the event
+        // stream.
         if matches!(error, ClientError::Refused { .. }) {
             startup::finish(&cx);
             connectivity::open_deferred(&cx).await;
@@ -63,13 +67,14 @@ pub(super) async fn stay_connected(cx: Context) {
 
         if !is_listening {
             // End the pause at the next plugin call, which shows that the daemon is back.
-            cx.timeout(pause, cx.until(|state| state.watch.calls != calls)).await;
+            cx.timeout(pause, cx.until(|state| state.watch.calls != calls_before)).await;
         }
         pause = MAX_RETRY_DELAY.min(pause * 2);
     }
 }
 
-/// Waits for the end of a stream that has just opened.
+/// Schedules a resync for a newly opened stream, then waits until the stream ends and returns the
+/// reason.
 async fn follow(cx: &Context) -> ClientError {
     tracing::info!("watching Docker events");
     cx.report(Topic::Unreachable, None);
@@ -157,6 +162,8 @@ fn on_network_event(cx: &Context, event: &Event) {
     }
 }
 
+/// Drains a container that is being stopped, and queues an inspection if the event may change its
+/// names or state.
 fn on_container_event(cx: &Context, event: &Event) {
     let id = &event.actor.id;
     let is_ours = is_ours(cx, id);
@@ -196,6 +203,8 @@ fn is_ours(cx: &Context, container: &str) -> bool {
     cx.read(|state| state.containers.ours.contains(container))
 }
 
+/// Schedules the work that a change in the cluster requires. Does nothing while the event stream is
+/// closed.
 pub(super) fn on_snapshot(cx: &Context) {
     if !cx.is_watching() {
         return;

@@ -51,22 +51,28 @@ impl FromStr for AdvertiseOption {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let not_address = match text.parse() {
+        let address_error = match text.parse() {
             Ok(Advertise { ip, port }) => {
                 return Ok(Self { selector: Selector::Address(ip), port });
             }
             Err(error) => error,
         };
 
-        let split = text.rsplit_once(':').and_then(|(name, port)| Some((name, port.parse().ok()?)));
-        let (name, port) = split.map_or((text, None), |(name, port)| (name, Some(port)));
+        let (name, port) = if let Some((name, suffix)) = text.rsplit_once(':')
+            && let Ok(port) = suffix.parse::<NonZeroU16>()
+        {
+            (name, Some(port))
+        } else {
+            (text, None)
+        };
 
-        // If the text is an address after all, it is an unusable one, so report the first error.
+        // An address that gets this far was rejected above, for example as a loopback address, so
+        // report that reason.
         match name.parse() {
-            Ok(Selector::Address(_)) => Err(not_address),
+            Ok(Selector::Address(_)) => Err(address_error),
             Ok(selector) => Ok(Self { selector, port: port.map(NonZeroU16::get) }),
             Err(_) if text.parse::<Selector>().is_ok() || text.parse::<SocketAddr>().is_ok() => {
-                Err(not_address)
+                Err(address_error)
             }
             Err(error) => Err(format!("{error}, with an optional :PORT")),
         }

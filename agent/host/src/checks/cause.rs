@@ -12,11 +12,16 @@ pub struct Cause {
 }
 
 impl Cause {
-    /// Describes the effect of `hosts` without IPv4 egress on `network`, unless it is not affected.
+    /// Explains that an IPv4-only `network` has no egress on `hosts`, which route only IPv6.
+    /// Returns `None` if the network has IPv6, or does not route through its hosts.
     pub fn ipv6_only(hosts: &str, network: &Network) -> Option<Self> {
         let is_routed = !network.internal && network.driver != Driver::Macvlan;
         let has_ipv6 = network.pools.iter().any(|pool| pool.subnet.family() == Family::V6);
-        (is_routed && !has_ipv6).then(|| Self {
+        if !is_routed || has_ipv6 {
+            return None;
+        }
+
+        Some(Self {
             evidence: format!(
                 "{hosts} has a default route only for IPv6, and network {} has only IPv4, so its \
                  containers cannot reach the Internet, and IPv6 clients cannot reach their ports",
@@ -44,8 +49,8 @@ impl Cause {
         }
     }
 
-    /// Describes the policy routing of `packets`, if `route` has any. `selector` matches them in an
-    /// `ip rule` command.
+    /// Explains how policy routing diverts or rejects `packets`. Returns `None` if `route` follows
+    /// the main table. `selector` matches the packets in an `ip rule` command.
     pub fn detour(packets: &str, route: &HostRoute, selector: &str, is_ipv6: bool) -> Option<Self> {
         let Detour { table, usual, priority } = route.detour.as_ref()?;
         let effect = match table.zip(route.interface.as_ref()) {

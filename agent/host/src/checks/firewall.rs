@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use tokio::task::spawn_blocking;
 use weft_api::types::Outcome;
-use weft_model::CollectTree as _;
 use weft_vxlan::{Namespace, PortDenial, PortFilter, Underlay};
 
 use super::{Cause, Steps};
@@ -27,13 +26,15 @@ const MAX_DEFAULT_QUEUES: u8 = 4;
 
 impl ClusterPorts {
     pub fn of(config: &AgentConfig) -> Self {
-        let listen = config.listen.map(|listen| listen.port());
-        let advertised = || AdvertiseOption::load(&config.state_dir).ok()??.port;
-        let agent = listen.or_else(advertised).unwrap_or(AGENT_PORT);
+        let agent = agent_port(config);
         let with_queues = |queues: u8| {
-            let sealed = (config.sealed_port..=u16::MAX).take(queues.into());
-            sealed.filter(|_| config.encryption).chain([agent, config.vxlan_port]).collect_tree()
+            let mut ports = BTreeSet::from([agent, config.vxlan_port]);
+            if config.encryption {
+                ports.extend((config.sealed_port..=u16::MAX).take(queues.into()));
+            }
+            ports
         };
+
         let reserved = with_queues(config.sealed_queues.unwrap_or(MAX_DEFAULT_QUEUES));
         Self { agent, used: with_queues(config.queues()), reserved }
     }
@@ -59,8 +60,19 @@ impl ClusterPorts {
     }
 }
 
-/// Names each firewall that filters the host's traffic. If it blocks a cluster port, the remedy is
-/// the shell command that opens it.
+/// Returns the agent's port: from `listen`, or else from the stored `--advertise`, or the default.
+fn agent_port(config: &AgentConfig) -> u16 {
+    if let Some(listen) = config.listen {
+        return listen.port();
+    }
+    match AdvertiseOption::load(&config.state_dir) {
+        Ok(Some(AdvertiseOption { port: Some(port), .. })) => port,
+        _ => AGENT_PORT,
+    }
+}
+
+/// Records a step for each firewall that filters the host's traffic. If one blocks a cluster port,
+/// the step's remedy is the shell command that opens the port.
 pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPorts) {
     let filters = match ports.filters_with_denials(config) {
         Ok(filters) => filters,
@@ -73,50 +85,86 @@ pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPort
     }
 
     for (filter, denial) in filters {
-        let firewall = &filter.firewall;
-        let closed = ports.closed(&filter);
-        let direction = if filter.outbound { "outbound" } else { "inbound" };
-        if closed.is_empty() {
-            let used = list(&ports.used);
-            steps.passed("firewall", format!("{firewall} allows {direction} UDP ports {used}"));
-            continue;
+        check_filter(steps, ports, &filter, denial);
+    }
+}
+
+/// Records the step for one firewall in one direction. `denial` is set if an explicit rule, rather
+/// than the firewall's default policy, closes the ports.
+fn check_filter(
+    steps: &mut Steps,
+    ports: &ClusterPorts,
+    filter: &PortFilter,
+    denial: Option<PortDenial>,
+) {
+    let firewall = &filter.firewall;
+    let direction = if filter.outbound { "outbound" } else { "inbound" };
+    let closed = ports.closed(filter);
+    if closed.is_empty() {
+        let used = list(&ports.used);
+        steps.passed("firewall", format!("{firewall} allows {direction} UDP ports {used}"));
+        return;
+    }
+
+    // Fail only if the agent's port is certainly blocked. The other ports serve either plain or
+    // encrypted networks, and a cluster may not use both kinds.
+    let blocks_agent = closed.contains(&ports.agent) && !filter.uncertain.contains(&ports.agent);
+    let outcome = if blocks_agent { Outcome::Failed } else { Outcome::Unknown };
+
+    let is_uncertain = closed.is_subset(&filter.uncertain);
+    let verb = if is_uncertain { "may block" } else { "blocks" };
+    let Remedy { advice, command } = Remedy::choose(filter, denial, is_uncertain);
+    let save = if filter.persistent { "" } else { ", then save the rules" };
+
+    let evidence =
+        format!("{firewall} {verb} {direction} UDP ports {}; {advice}{save}", list(&closed));
+    steps.note("firewall", outcome, evidence, command);
+}
+
+/// The instructions for opening blocked ports.
+struct Remedy {
+    advice: &'static str,
+    /// The shell command that `advice` refers to.
+    command: Option<String>,
+}
+
+impl Remedy {
+    /// Chooses how to open the ports. The usual commands are not enough if a rule denies the ports,
+    /// because that rule would match first.
+    fn choose(filter: &PortFilter, denial: Option<PortDenial>, is_uncertain: bool) -> Self {
+        let commands: Vec<_> = filter.commands.iter().map(|(open, _)| open.as_str()).collect();
+        let open_command = commands.join(" && ");
+
+        let Some(denial) = denial else {
+            let advice = "run `weft up --open-firewall` or the command below";
+            return Self { advice, command: Some(open_command) };
+        };
+        if is_uncertain {
+            // The rule may apply only to some sources, so do not offer to override it for all.
+            let advice = "accept all other hosts before the rule that denies them";
+            return Self { advice, command: None };
         }
 
-        // Fail only for the agent's port, because a cluster can do without plain or encrypted
-        // networks.
-        let is_fatal = closed.contains(&ports.agent) && !filter.uncertain.contains(&ports.agent);
-        let outcome = if is_fatal { Outcome::Failed } else { Outcome::Unknown };
-        let is_uncertain = closed.is_subset(&filter.uncertain);
-        let verb = if is_uncertain { "may block" } else { "blocks" };
-
-        let save = if filter.persistent { "" } else { ", then save the rules" };
-        let commands: Vec<_> = filter.commands.iter().map(|(open, _)| open.as_str()).collect();
-        let open_command = Some(commands.join(" && "));
-        let (advice, command) = match denial.map(|denial| denial.command) {
-            None => ("run `weft up --open-firewall` or the command below", open_command),
-            Some(_) if is_uncertain => {
-                ("accept all other hosts before the rule that denies them", None)
-            }
-            Some(None) => {
-                ("remove the rule that denies them, and run the command below", open_command)
-            }
-            Some(command) => (
-                "to override the rule that denies them for any source, run the command below",
-                command,
-            ),
-        };
-
-        let evidence =
-            format!("{firewall} {verb} {direction} UDP ports {}; {advice}{save}", list(&closed));
-        steps.note("firewall", outcome, evidence, command);
+        match denial.command {
+            Some(override_command) => Self {
+                advice: "to override the rule that denies them for any source, run the command \
+                         below",
+                command: Some(override_command),
+            },
+            None => Self {
+                advice: "remove the rule that denies them, and run the command below",
+                command: Some(open_command),
+            },
+        }
     }
 }
 
 /// Returns the firewall on this host that certainly blocks the cluster's UDP `port`.
 pub async fn blocking(config: AgentConfig, port: u16) -> Option<Cause> {
-    let filters = spawn_blocking(move || ClusterPorts::of(&config).filters(&config));
-    let mut filters = filters.await.ok()?.ok()?.into_iter();
+    let evaluation = spawn_blocking(move || ClusterPorts::of(&config).filters(&config));
+    let Ok(Ok(filters)) = evaluation.await else { return None };
     let PortFilter { firewall, outbound, .. } = filters
+        .into_iter()
         .find(|filter| filter.closed.contains(&port) && !filter.uncertain.contains(&port))?;
 
     let direction = if outbound { "outbound" } else { "inbound" };

@@ -57,9 +57,13 @@ pub fn check(steps: &mut Steps, config: &AgentConfig, running: bool) {
 
 /// Checks that no other process is using the UDP ports.
 fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
-    let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
-    let taken: Vec<String> =
-        ports.iter().filter_map(|port| Some(format!("{port} ({})", bound(port).err()?))).collect();
+    let mut taken = Vec::new();
+    for &port in ports {
+        if let Err(error) = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port)) {
+            taken.push(format!("{port} ({error})"));
+        }
+    }
+
     if taken.is_empty() {
         steps.passed("ports", format!("UDP ports {} are free", list(ports)))
     } else {

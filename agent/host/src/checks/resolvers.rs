@@ -35,6 +35,7 @@ pub(super) fn check(steps: &mut Steps, config: &AgentConfig) {
     }
 }
 
+/// Probes one DNS server. `source` names the file or setting that lists it.
 fn check_server(steps: &mut Steps, resolvers: &Resolvers, server: SocketAddr, source: &str) {
     let name = if server.port() == 53 { server.ip().to_string() } else { server.to_string() };
     let probed = if resolvers.needs_tcp(server) {

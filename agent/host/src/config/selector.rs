@@ -30,10 +30,13 @@ impl FromStr for Selector {
 
         // Require a letter, or a mistyped IPv4 address would pass as an interface name.
         let has_letter = text.contains(|c: char| c.is_ascii_alphabetic());
-        text.parse().ok().filter(|_| has_letter).map(Self::Interface).ok_or_else(|| {
-            "expected an address, an interface or a subnet, such as 192.0.2.11, wg0 or 192.0.2.0/24"
-                .into()
-        })
+        if has_letter && let Ok(name) = text.parse() {
+            return Ok(Self::Interface(name));
+        }
+
+        let expected = "expected an address, an interface or a subnet, such as 192.0.2.11, wg0 or \
+                        192.0.2.0/24";
+        Err(expected.into())
     }
 }
 

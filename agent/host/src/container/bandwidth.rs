@@ -11,7 +11,8 @@ use weft_storage::off_worker;
 use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
 /// Bandwidth limits from the endpoint's point of view. At least one direction is set.
-// The released method `apply` needs the kernel, so this cannot be the pure crate's type.
+// This duplicates the type in `weft-container`, because the released API includes `apply`, which
+// performs I/O and so cannot be defined there.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Bandwidth {
@@ -95,6 +96,7 @@ impl From<Bandwidth> for String {
     }
 }
 
+/// Converts a rate from bits to bytes. The default burst is 10 ms of traffic.
 fn bucket(rate: Rate) -> TokenBucket {
     let burst = rate.burst.unwrap_or(rate.bits_per_second / 100) / 8;
     TokenBucket {

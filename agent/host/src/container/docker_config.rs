@@ -47,18 +47,22 @@ impl DockerConfig {
     ///
     /// Fails if the configuration file exists but is unreadable or invalid.
     pub fn read() -> Result<Self, String> {
-        let command = process::command().or_else(|| {
-            let is_snap = !Path::new(DEFAULT_CONFIG).exists() && Path::new(SNAP_CONFIG).exists();
-            is_snap.then(|| format!("--config-file={SNAP_CONFIG}\0"))
-        });
-        Self::of(&command.unwrap_or_default(), |path| fs::read(path))
+        let is_snap = || !Path::new(DEFAULT_CONFIG).exists() && Path::new(SNAP_CONFIG).exists();
+        let command = match process::command() {
+            Some(command) => command,
+            // The daemon is stopped, so assume the arguments with which it would start.
+            None if is_snap() => format!("--config-file={SNAP_CONFIG}\0"),
+            None => String::new(),
+        };
+        Self::of(&command, |path| fs::read(path))
     }
 
     /// Reads the settings with which the daemon `pid` has started. Blocks.
     ///
     /// # Errors
     ///
-    /// Also fails if the configuration file has changed since then.
+    /// Fails if the process or its configuration file is unreadable, or if the file is invalid or
+    /// has changed since the daemon started.
     pub fn as_started(pid: u32) -> Result<Self, String> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let command =
@@ -66,8 +70,8 @@ impl DockerConfig {
         let started = start_time(&process).ok_or("cannot read the daemon's start time")?;
 
         Self::of(&command, |path| {
-            let base = if path.starts_with('/') { "root" } else { "cwd" };
-            let base = process.join(base);
+            // Resolve the path as the daemon would, from its root or its working directory.
+            let base = process.join(if path.starts_with('/') { "root" } else { "cwd" });
             let path = base.join(path.trim_start_matches('/'));
 
             // Do not trust a missing file behind a symlink: the link may resolve for the daemon.
@@ -107,25 +111,29 @@ impl DockerConfig {
         };
         let mut config: Self = config.map_err(|why| format!("cannot read {path}: {why}"))?;
 
-        config.dns.extend(values(command, "--dns").map(str::to_owned));
+        config.add_arguments(command);
+        Ok(config)
+    }
+
+    /// Adds the DNS servers, address pools and network options on the daemon's command line.
+    fn add_arguments(&mut self, command: &str) {
+        self.dns.extend(values(command, "--dns").map(str::to_owned));
         let fields = values(command, "--default-address-pool").flat_map(|pool| pool.split(','));
         let bases = fields.filter_map(|field| field.strip_prefix("base=")?.parse().ok());
-        config.pools.extend(bases.map(|base| Pool { base }));
+        self.pools.extend(bases.map(|base| Pool { base }));
 
         for option in values(command, "--default-network-opt") {
             if let [driver, key, value] = option.splitn(3, '=').collect::<Vec<_>>()[..] {
-                config
-                    .network_options
+                self.network_options
                     .entry(driver.into())
                     .or_default()
                     .insert(key.into(), value.into());
             }
         }
-        Ok(config)
     }
 }
 
-/// Reads a file that has been neither changed nor removed after `since`.
+/// Reads a file, but fails if it was changed or removed after `since`.
 fn read_unchanged(path: &Path, since: SystemTime) -> io::Result<Vec<u8>> {
     let content = fs::read(path);
 
@@ -146,13 +154,10 @@ pub fn start_time(process: &Path) -> Option<SystemTime> {
     let stat = fs::read(process.join("stat")).ok()?;
     // Field 22 of proc_pid_stat(5), in units of 10 ms. Count from the end of field 2, a name that
     // may contain spaces.
-    let ticks: u64 = String::from_utf8_lossy(&stat)
-        .rsplit_once(')')?
-        .1
-        .split_whitespace()
-        .nth(19)?
-        .parse()
-        .ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let ticks: u64 = after_name.split_whitespace().nth(19)?.parse().ok()?;
+
     let boot = SystemTime::now() - Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
     Some(boot + Duration::from_millis((ticks + 1) * 10))
 }

@@ -1,8 +1,9 @@
 //! The file from which Compose learns the identity of its host.
 //!
-//! The override of `weft compose check --place` names its path and variables, so they are stored data.
-//! It is outside the state directory, because every user of Docker must read it, and because it must
-//! outlive the host's membership.
+//! The override file that `weft compose check --place` writes refers to this file's path and
+//! variables, so they must never change. The file is outside the state directory, because every
+//! user of Docker must be able to read it, and because it must remain after the host leaves the
+//! cluster.
 
 use std::{
     fs::{self, Permissions},
@@ -25,8 +26,8 @@ pub fn node_variable(node: NodeId) -> String {
     format!("WEFT_NODE_{node}")
 }
 
-/// Returns the variable that is set on the members that have never had another node ID. No placement
-/// can mean such a host without naming it.
+/// Returns the variable that is set on each member that has never had another node ID. If a
+/// placement does not name such a host's ID, it certainly does not mean that host.
 pub fn first_id_variable(cluster: ClusterId) -> String {
     format!("WEFT_FIRST_ID_IN_{cluster}")
 }

@@ -18,11 +18,14 @@ const SHARED: [&str; 12] = [
 
 /// Returns whether several hosts can mount a file system of this type.
 pub fn is_shared_file_system(kind: &str) -> bool {
-    SHARED.contains(&kind) || kind.starts_with("fuse.") && kind != "fuse.mergerfs"
+    // Assume that a FUSE file system is remote, except for mergerfs, which pools local disks.
+    let is_remote_fuse = kind.starts_with("fuse.") && kind != "fuse.mergerfs";
+    SHARED.contains(&kind) || is_remote_fuse
 }
 
-/// Returns whether `path`, as the process with the directory `process` in `/proc` sees it, is a
-/// directory on this host's own storage. A missing path counts, because Docker creates one. Blocks.
+/// Returns whether `path` is a directory on this host's own storage. It is resolved in the root of
+/// `process`, a directory in `/proc`. A missing path counts too, because Docker would create a
+/// directory there. Blocks.
 pub fn is_local_directory(process: &Path, path: &Path) -> bool {
     let inside = process.join("root").join(path.strip_prefix("/").unwrap_or(path));
     // Test the file system first, because a request to an unreachable file server would hang.
@@ -37,7 +40,8 @@ pub fn is_on_shared_storage(process: &Path, path: &Path) -> bool {
     file_system(&table, path).is_some_and(is_shared_file_system)
 }
 
-/// Returns whether `path` exists and is no empty directory, or `None` if it is unreadable. Blocks.
+/// Returns whether `path` is a file or a non-empty directory, or `None` if it is unreadable.
+/// Blocks.
 #[doc(hidden)]
 pub fn has_content(path: &Path) -> Option<bool> {
     match fs::read_dir(path) {
@@ -57,6 +61,7 @@ fn file_system<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
         let kind = line.split_once(" - ")?.1.split(' ').next()?;
         path.starts_with(&point).then_some((point.len(), kind))
     });
+    // The longest mount point that contains the path is the one that applies.
     mounts.max_by_key(|(length, _)| *length).map(|(_, kind)| kind)
 }
 

@@ -86,6 +86,7 @@ impl PrivateFile {
     /// Mounts the file's current content again if the mount is gone.
     fn restore(&mut self) -> io::Result<()> {
         let directory = self.target.parent().unwrap_or(&self.target);
+        // Without its own mount, the file belongs to the same mount as its directory.
         if mount_id(&open_path(&self.target)?)? == mount_id(&File::open(directory)?)? {
             *self = Self::mount(&self.target, &fs::read(path_of(self.file.as_raw_fd()))?)?;
         }
@@ -114,9 +115,12 @@ pub fn run_watcher() -> ExitCode {
     if watch().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
+/// Detaches into the background, and restores the mounts until no other process is left in the
+/// mount namespace.
 fn watch() -> io::Result<()> {
     let mut arguments = env::args().skip(1);
-    let mut user = Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
+    let mut occupant =
+        Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
 
     // Close the inherited descriptors, because the caller of `weft run` may be waiting for the
     // command to close a pipe or release a lock. Reopen the private files before that.
@@ -130,23 +134,31 @@ fn watch() -> io::Result<()> {
     // Detach, because the command must not find a child process that it did not start.
     unistd::daemon(false, true)?;
 
-    let own = Path::new("/proc").join(std::process::id().to_string());
-    let is_user = |process: &Path| process != own && mount_namespace(process) == Some(namespace);
+    let watcher = Path::new("/proc").join(std::process::id().to_string());
+    let is_occupant =
+        |process: &Path| process != watcher && mount_namespace(process) == Some(namespace);
     loop {
-        let failures = files.iter_mut().filter_map(|file| file.restore().err()).count();
-        let timeout = if failures == 0 { CHECK_INTERVAL_MS } else { RETRY_INTERVAL_MS };
+        let mut timeout = CHECK_INTERVAL_MS;
+        for file in &mut files {
+            if file.restore().is_err() {
+                timeout = RETRY_INTERVAL_MS;
+            }
+        }
+
+        // The kernel signals `POLLPRI` when the mount table changes.
         match poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
         }
 
-        // Exit with the namespace's last process, which is not the command if that has daemonised.
-        if !is_user(&user) {
+        // If the watched process has gone, watch another one in the namespace, because the command
+        // may have daemonised. Exit if there is none.
+        if !is_occupant(&occupant) {
             let processes = fs::read_dir("/proc")?.flatten().filter(|entry| {
                 entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok())
             });
-            match processes.map(|entry| entry.path()).find(|process| is_user(process)) {
-                Some(other) => user = other,
+            match processes.map(|entry| entry.path()).find(|process| is_occupant(process)) {
+                Some(other) => occupant = other,
                 None => return Ok(()),
             }
         }

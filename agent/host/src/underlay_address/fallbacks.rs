@@ -1,5 +1,8 @@
-//! Steers the selection towards a lasting address: a stable one, and the one that the host had before
-//! a fallback. The fallback may be a floating address, which will move to another host.
+//! Keeps the underlay on an address that will stay with this host.
+//!
+//! When the underlay address disappears, the agent falls back to another. That may be a floating
+//! address, which will later move to another host. Each fallback is therefore recorded, and the
+//! agent returns to the original address once it is back.
 
 use std::{net::IpAddr, path::Path};
 
@@ -45,8 +48,8 @@ impl Fallback {
 }
 
 /// Returns the last detected address instead of `detected` if both are on the same interface and
-/// subnet. The kernel's order is no guide, because an address that returns goes behind a floating
-/// one.
+/// subnet. The kernel's order is unreliable here, because an address that is added again is listed
+/// after any floating address.
 fn prefer_last(detected: IpAddr, last: Option<&LastAddress>, addresses: &[HostAddress]) -> IpAddr {
     if let Some(last) = last
         && last.origin == Some(Origin::Detected)
@@ -60,6 +63,14 @@ fn prefer_last(detected: IpAddr, last: Option<&LastAddress>, addresses: &[HostAd
     detected
 }
 
+/// Returns whether `new` has replaced the only address of an interface for good, as after a new
+/// DHCP lease. A /32 in place of a shorter prefix is more likely a floating address.
+fn is_renumbering(last: &LastAddress, new: &HostAddress) -> bool {
+    let looks_floating = is_single(new.subnet) && !is_single(last.subnet);
+    last.sole && new.interface == last.interface && !looks_floating
+}
+
+/// Returns whether `subnet` is a /32 or a /128.
 fn is_single(subnet: IpNet) -> bool {
     subnet.prefix_len() == subnet.max_prefix_len()
 }
@@ -75,7 +86,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Leaves out the superseded addresses, unless `selector` matches no other.
+    /// Takes the host's addresses without the superseded ones. Keeps those too if they are the only
+    /// ones that `selector` matches.
     pub fn new(
         selector: Option<Selector>,
         all: Vec<HostAddress>,
@@ -106,7 +118,8 @@ impl Fallbacks {
         StateFile::new(state_dir.join("underlay-fallbacks.json"))
     }
 
-    /// Selects as [`Selection::new`] does, but prefers the address that the result once replaced.
+    /// Selects as [`Selection::new`] does. If the result is a recorded fallback and the address
+    /// that it replaced is back, selects that address instead.
     pub fn select(
         &self,
         last: Option<&LastAddress>,
@@ -118,41 +131,39 @@ impl Fallbacks {
 
         let is_allowed = |address: &HostAddress| match *selector {
             None => true,
+            // Never move away from the exact address that the operator chose.
             Some(Selector::Address(ip)) => ip != selection.ip,
             Some(selector) => matching(selector, None, std::slice::from_ref(address)).is_some(),
         };
 
         // Return to the earliest lost address that the host has again.
-        let earlier = self.predecessors(selection.ip, selection.origin);
-        let restored = earlier.filter(|fallback| {
-            !tentative.contains(&fallback.from)
-                && find(fallback.from, addresses)
-                    .is_some_and(|address| is_allowed(address) && fallback.is_restored_as(address))
-        });
-        let ip = restored.last().map_or(selection.ip, |fallback| fallback.from);
+        let mut ip = selection.ip;
+        for fallback in self.predecessors(selection.ip, selection.origin) {
+            let Some(address) = find(fallback.from, addresses) else { continue };
+            let is_back = !tentative.contains(&fallback.from) && fallback.is_restored_as(address);
+            if is_back && is_allowed(address) {
+                ip = fallback.from;
+            }
+        }
         Ok(Selection { ip, ..selection })
     }
 
-    /// Records `selection` if it replaces `last` because that address is lost. Returns whether it does.
+    /// Records the move from `last` to `selection` if it is a fallback, which the agent should undo
+    /// when the old address returns. Returns whether it was recorded.
     pub fn record(&mut self, last: &LastAddress, selection: Selection, now: &Candidates) -> bool {
         let from = last.ip;
         let to = selection.ip;
         let origin = selection.origin;
 
-        let is_return = self.predecessors(from, origin).any(|fallback| fallback.from == to);
-        // A new address in place of the interface's only one is the host's own, unless only the
-        // new one is a /32.
-        let is_renumbered = last.sole
-            && find(to, &now.addresses).is_some_and(|address| {
-                address.interface == last.interface
-                    && (is_single(last.subnet) || !is_single(address.subnet))
-            });
-        if from == to
-            || is_return
-            || is_renumbered
-            || now.contains(from)
-            || last.origin != Some(origin)
-        {
+        let is_lost = from != to && !now.contains(from);
+        let is_same_choice = last.origin == Some(origin);
+        if !is_lost || !is_same_choice {
+            return false;
+        }
+
+        let undoes_fallback = self.predecessors(from, origin).any(|fallback| fallback.from == to);
+        let is_renumbered = find(to, &now.addresses).is_some_and(|new| is_renumbering(last, new));
+        if undoes_fallback || is_renumbered {
             return false;
         }
 

@@ -48,34 +48,42 @@ impl Selection {
         let Some(choice) = selector else { return Ok(detected(detect()?, None)) };
 
         let chosen = |ip| Self { selector, ip, origin: Origin::Chosen(choice), public: None };
-        let previous = last.filter(|last| stood_for(last, choice));
-        if let Some(found) = matching(choice, previous, addresses) {
+        let last_match = last.filter(|last| stood_for(last, choice));
+        if let Some(found) = matching(choice, last_match, addresses) {
             return Ok(chosen(found.ip));
         }
 
         // Nothing matches now. Stay with the address that once did, or with its replacement.
         let Selector::Address(requested) = choice else {
             let missing = || UnderlayError::NoMatch(choice.to_string());
-            return previous.map(|last| chosen(last.ip)).ok_or_else(missing);
+            return last_match.map(|last| chosen(last.ip)).ok_or_else(missing);
         };
-        if let Some(last) = previous {
+        if let Some(last) = last_match {
             return Ok(chosen(replacement(last, addresses).unwrap_or(last.ip)));
         }
 
-        // The host never had the requested address, so it may be the public side of a NAT.
-        let kept = last.filter(|last| {
-            !matches!(last.origin, Some(Origin::Chosen(_))) && find(last.ip, addresses).is_some()
+        // The host never had the requested address, so it may be the public side of a NAT. The
+        // local side is then the previously detected address, or else a newly detected one.
+        let last_detected = last.filter(|last| {
+            let was_chosen = matches!(last.origin, Some(Origin::Chosen(_)));
+            !was_chosen && find(last.ip, addresses).is_some()
         });
-        let local = kept.map(|last| last.ip).or_else(|| detect().ok());
-        match (local.filter(|local| may_translate(requested, *local, addresses)), kept) {
-            (Some(local), _) => Ok(detected(local, Some(requested))),
-            // Version 0.1 had replaced the requested address. Keep the host reachable.
-            (None, Some(last)) if last.origin.is_none() => Ok(chosen(last.ip)),
-            (None, _) => Err(UnderlayError::NoSuchAddress { vtep: requested.into() }),
+        if let Some(local) = last_detected.map(|last| last.ip).or_else(|| detect().ok())
+            && may_translate(requested, local, addresses)
+        {
+            return Ok(detected(local, Some(requested)));
+        }
+
+        match last_detected {
+            // Version 0.1, which stored no origin, had replaced the requested address with this
+            // one. Keep it, so that the host stays reachable.
+            Some(last) if last.origin.is_none() => Ok(chosen(last.ip)),
+            _ => Err(UnderlayError::NoSuchAddress { vtep: requested.into() }),
         }
     }
 
-    /// Returns the interface that VXLAN packets must not leave: one chosen by name or a VPN.
+    /// Returns the interface to which VXLAN traffic must be confined, if any. That applies if the
+    /// operator chose the interface by name, or chose an address on a VPN tunnel.
     #[doc(hidden)]
     pub fn pinned_interface(&self, address: &HostAddress) -> Option<InterfaceName> {
         let is_pinned = match (self.origin, address.kind) {
@@ -85,7 +93,7 @@ impl Selection {
                 matches!(choice, Selector::Interface(_))
             }
         };
-        address.interface.parse().ok().filter(|_| is_pinned)
+        if is_pinned { address.interface.parse().ok() } else { None }
     }
 }
 
@@ -110,19 +118,25 @@ pub(super) fn matching<'a>(
 
 /// Returns whether `last` is the host's most recent address for `selector`.
 fn stood_for(last: &LastAddress, selector: Selector) -> bool {
-    last.origin == Some(Origin::Chosen(selector))
-        || match selector {
-            Selector::Address(ip) => {
-                last.ip == ip || last.origin.is_none() && last.subnet.contains(&ip)
-            }
-            Selector::Interface(name) => last.interface == name.as_str(),
-            Selector::Subnet(subnet) => subnet.contains(&last.ip),
+    if last.origin == Some(Origin::Chosen(selector)) {
+        return true;
+    }
+
+    match selector {
+        Selector::Address(ip) => {
+            // Version 0.1 stored no origin, so take an address in the same subnet as its
+            // replacement.
+            let is_old_replacement = last.origin.is_none() && last.subnet.contains(&ip);
+            last.ip == ip || is_old_replacement
         }
+        Selector::Interface(name) => last.interface == name.as_str(),
+        Selector::Subnet(subnet) => subnet.contains(&last.ip),
+    }
 }
 
-/// Returns `last` if the host still has it, else an address in its subnet, else the new address of
-/// its interface. The last applies only if the interface had no other address, which might belong
-/// to another network.
+/// Finds the address to use in place of `last`. In order of preference, that is `last` itself,
+/// another address in its subnet, or a new address on its interface. The interface counts only if
+/// `last` was its sole address, because a second address might belong to another network.
 fn replacement(last: &LastAddress, addresses: &[HostAddress]) -> Option<IpAddr> {
     let usable = || {
         addresses

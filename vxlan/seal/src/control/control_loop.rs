@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use socket2::SockAddr;
 use tokio::sync::mpsc;
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::NodeId;
 
 use super::{keyring::Keyring, observed::Observed, path_log::PathLog, report};
 use crate::{
@@ -105,7 +105,8 @@ impl ControlLoop {
             Event::PeerSeen { peer, socket, from } => {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
-                // Probe the sender often, because it tolerates lost probes only while it receives ours.
+                // Mark the path as used, so that the peer is probed more often. The peer tolerates
+                // the loss of its own probes only while it keeps receiving this node's.
                 self.path_table.used(now, peer);
             }
             Event::PeerUsed { peer } => self.path_table.used(now, peer),
@@ -187,12 +188,15 @@ impl ControlLoop {
 
     /// Returns the key epochs of this node's data queues, which the peer passes to
     /// [`Opener::catch_up`](crate::key::Opener::catch_up).
-    fn epochs(&self, now: Instant, peer: NodeId, root: Option<RootId>) -> Vec<u16> {
-        let sessions = self.keys.sessions().by_tag.values().flatten();
-        let of_probe = root.and_then(|root| sessions.map(|s| &s.root).find(|r| r.id() == root));
-        let root = of_probe.or_else(|| self.keys.sending_root(now, peer).ok());
+    fn epochs(&self, now: Instant, peer: NodeId, root_id: Option<RootId>) -> Vec<u16> {
+        let mut roots = self.keys.sessions().by_tag.values().flatten().map(|session| &session.root);
+        let requested = root_id.and_then(|id| roots.find(|root| root.id() == id));
+        let Some(root) = requested.or_else(|| self.keys.sending_root(now, peer).ok()) else {
+            return Vec::new();
+        };
+
         let queues = QueueId::all().take(self.shared.sockets.len());
-        root.map(|root| queues.map(|queue| root.sending_epoch(queue)).collect()).unwrap_or_default()
+        queues.map(|queue| root.sending_epoch(queue)).collect()
     }
 
     /// Decrypts and dispatches a control packet that arrived over `via`.
@@ -207,19 +211,14 @@ impl ControlLoop {
         };
         self.opened_counters().carried(1, body.len() as u64);
 
+        // The first authentic packet under a session root confirms that root.
         let peer = session.peer;
         let unconfirmed = self.unconfirmed.get(&peer);
         self.roots_changed |= unconfirmed.is_some_and(|roots| roots.contains(&session.root.id()));
 
         let valid = match meta.content {
             Content::Probe => self.reply_to_probe(now, &session, via, body, packet.len()),
-            Content::ProbeReply => Reply::decode(body).is_ok_and(|reply| {
-                self.path_table.heard(now, peer, via);
-                if self.path_table.replied(now, peer, reply.id) {
-                    self.note_observed(peer, via, &reply);
-                }
-                true
-            }),
+            Content::ProbeReply => self.take_reply(now, peer, via, body),
             Content::Relayed => self.take_relayed(now, peer, via, &meta, body),
             Content::RelayThis => match Relayed::decode(&meta, body).map(|relayed| relayed.node) {
                 Ok(to) => {
@@ -240,6 +239,16 @@ impl ControlLoop {
         if !valid {
             self.opened_counters().dropped(DropReason::Malformed, 1);
         }
+    }
+
+    /// Passes a probe reply to the path table. Returns `false` if the body is not a valid reply.
+    fn take_reply(&mut self, now: Instant, peer: NodeId, via: Via, body: &[u8]) -> bool {
+        let Ok(reply) = Reply::decode(body) else { return false };
+        self.path_table.heard(now, peer, via);
+        if self.path_table.replied(now, peer, reply.id) {
+            self.note_observed(peer, via, &reply);
+        }
+        true
     }
 
     /// Records the address at which `peer` sees queue 0, if `via` is the path in use.
@@ -420,6 +429,7 @@ impl ControlLoop {
         }
     }
 
+    /// Passes any changes in the unconfirmed session roots to the path table, which probes them.
     fn update_unconfirmed(&mut self, now: Instant) {
         for &peer in self.members.peers.keys() {
             let roots = self.keys.unconfirmed(now, peer);
@@ -433,17 +443,17 @@ impl ControlLoop {
         self.unconfirmed.retain(|peer, _| self.members.peers.contains_key(peer));
     }
 
+    /// Publishes the routes to the workers, and the status to the agent.
     fn publish(&mut self, now: Instant) {
         let routes = report::routes(now, &self.members, &self.keys, &self.path_table);
-        self.destinations = self
-            .members
-            .peers
-            .keys()
-            .filter_map(|&peer| Some((peer, self.path_table.route(peer)?)))
-            .flat_map(|(peer, route)| {
-                route.paths.iter().map(move |path| ((usize::from(path.socket), path.remote), peer))
-            })
-            .collect_tree();
+        self.destinations.clear();
+        for &peer in self.members.peers.keys() {
+            let Some(route) = self.path_table.route(peer) else { continue };
+            for path in &route.paths {
+                self.destinations.insert((usize::from(path.socket), path.remote), peer);
+            }
+        }
+
         self.shared.routes.store(Arc::new(routes));
         if std::mem::take(&mut self.members_changed) {
             // Wake idle workers so that they drop revoked keys.

@@ -46,19 +46,20 @@ impl Keyring {
     /// Loads the session roots of `members`, and releases the sealers and openers of all other
     /// roots.
     pub(super) fn update(&mut self, members: &Members) {
-        let ring = |peer: &Peer| PeerKeys {
+        let keys_of = |peer: &Peer| PeerKeys {
             suite: peer.offer.as_ref().and_then(|offer| choose(&self.suites, &offer.suites)),
             roots: peer.roots.clone(),
         };
-        self.peers = members.peers.iter().map(|(&id, peer)| (id, ring(peer))).collect_tree();
+        self.peers = members.peers.iter().map(|(&id, peer)| (id, keys_of(peer))).collect_tree();
 
+        // Index the sessions by tag, and reuse the existing ones whose root is unchanged.
         let mut known = BTreeMap::new();
         for session in self.sessions.by_tag.values().flatten() {
             known.insert(session.root.id(), Arc::clone(session));
         }
         let mut sessions = Sessions::default();
-        for (&peer, ring) in &self.peers {
-            for root in &ring.roots {
+        for (&peer, keys) in &self.peers {
+            for root in &keys.roots {
                 let session = match known.get(&root.id()) {
                     // Two `Root` objects with the same secret have separate counters, so only one
                     // may stay in use.
@@ -71,7 +72,7 @@ impl Keyring {
         self.sessions = Arc::new(sessions);
 
         let live: BTreeSet<_> =
-            self.peers.values().flat_map(|ring| &ring.roots).map(|root| root.id()).collect_tree();
+            self.peers.values().flat_map(|keys| &keys.roots).map(|root| root.id()).collect_tree();
         self.sealers.retain(|root, _| live.contains(root));
         self.openers.retain(|root, _| live.contains(root));
     }
@@ -95,22 +96,21 @@ impl Keyring {
         now: Instant,
         peer: NodeId,
     ) -> Result<&Arc<Root>, DropReason> {
-        let roots = self.peers.get(&peer).map(|ring| ring.roots.as_slice()).unwrap_or_default();
-        let valid = |root: &&Arc<Root>| now < root.expires();
-        match roots.iter().rev().filter(valid).find(|root| root.is_confirmed()) {
-            Some(root) => Ok(root),
-            None if !roots.is_empty() && !roots.iter().any(|root| valid(&root)) => {
-                Err(DropReason::Expired)
-            }
-            None => Err(DropReason::NoKey),
+        let roots = self.peers.get(&peer).map(|keys| keys.roots.as_slice()).unwrap_or_default();
+        let is_expired = |root: &Arc<Root>| now >= root.expires();
+        if !roots.is_empty() && roots.iter().all(is_expired) {
+            return Err(DropReason::Expired);
         }
+
+        let mut newest_first = roots.iter().rev();
+        newest_first.find(|&root| !is_expired(root) && root.is_confirmed()).ok_or(DropReason::NoKey)
     }
 
     /// Returns the unexpired session roots that `peer` has not confirmed.
     pub(super) fn unconfirmed(&self, now: Instant, peer: NodeId) -> BTreeSet<RootId> {
-        let roots = self.peers.get(&peer).map(|ring| ring.roots.as_slice()).unwrap_or_default();
-        let open = |root: &&Arc<Root>| !root.is_confirmed() && now < root.expires();
-        roots.iter().filter(open).map(|root| root.id()).collect_tree()
+        let roots = self.peers.get(&peer).map(|keys| keys.roots.as_slice()).unwrap_or_default();
+        let is_pending = |root: &&Arc<Root>| !root.is_confirmed() && now < root.expires();
+        roots.iter().filter(is_pending).map(|root| root.id()).collect_tree()
     }
 
     /// Seals a control packet for `peer` under `root`. Without `root`, uses the newest confirmed
@@ -126,13 +126,13 @@ impl Keyring {
         root: Option<RootId>,
         packet: &mut [u8],
     ) -> Result<(), DropReason> {
-        let ring = self.peers.get(&peer).ok_or(DropReason::UnknownPeer)?;
-        let suite = ring.suite.ok_or(DropReason::NoOffer)?;
+        let keys = self.peers.get(&peer).ok_or(DropReason::UnknownPeer)?;
+        let suite = keys.suite.ok_or(DropReason::NoOffer)?;
         let root = match root {
-            Some(id) => ring.roots.iter().find(|root| root.id() == id).ok_or(DropReason::NoKey)?,
+            Some(id) => keys.roots.iter().find(|root| root.id() == id).ok_or(DropReason::NoKey)?,
             None => match self.sending_root(now, peer) {
                 Ok(root) => root,
-                Err(_) => ring.roots.last().ok_or(DropReason::NoKey)?,
+                Err(_) => keys.roots.last().ok_or(DropReason::NoKey)?,
             },
         };
         let root = Arc::clone(root);

@@ -46,6 +46,8 @@ pub(crate) fn spawn(
     })
 }
 
+/// The control thread's event loop. Waits for an input or a timer, applies it, and then executes
+/// the resulting actions.
 async fn run(
     shared: &Arc<Shared>,
     inbox: &mut ControlInbox,
@@ -53,14 +55,15 @@ async fn run(
     stop: &CancellationToken,
 ) {
     let mut control = ControlLoop::new(Arc::clone(shared), inbox.inbound.clone());
-    let mut refreshed = time::Instant::now();
-    control.set_members(refreshed.into(), members.borrow_and_update().clone());
-    control.run_due(refreshed.into());
+    let mut last_refresh = time::Instant::now();
+    control.set_members(last_refresh.into(), members.borrow_and_update().clone());
+    control.run_due(last_refresh.into());
     let mut members_live = true;
 
     loop {
         let is_idle = shared.networks.snapshot().load().all.is_empty();
-        let refresh = refreshed + if is_idle { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
+        let next_refresh =
+            last_refresh + if is_idle { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
         let due = control.deadline().map(time::Instant::from);
         let sleep = async {
             match due {
@@ -80,7 +83,7 @@ async fn run(
             Some((to, datagram)) = inbox.outbound.recv() => Wake::Datagram(to, datagram),
             () = sleep => Wake::Due,
             () = shared.networks.changed.notified() => Wake::Report,
-            () = time::sleep_until(refresh) => Wake::Report,
+            () = time::sleep_until(next_refresh) => Wake::Report,
         };
 
         let now = time::Instant::now().into();
@@ -98,7 +101,7 @@ async fn run(
             Wake::Datagram(to, datagram) => control.relay_datagram(now, to, &datagram),
             Wake::Due => {}
             Wake::Report => {
-                refreshed = now.into();
+                last_refresh = now.into();
                 control.refresh(now);
             }
         }

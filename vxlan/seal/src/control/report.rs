@@ -24,6 +24,7 @@ pub(super) fn routes(
     }
 }
 
+/// Returns the route to one peer, or the reason for dropping frames to it.
 fn route(
     now: Instant,
     id: NodeId,
@@ -31,21 +32,23 @@ fn route(
     keys: &Keyring,
     path_table: &PathTable,
 ) -> Result<Route, DropReason> {
-    peer.offer.as_ref().ok_or(DropReason::NoOffer)?;
+    if peer.offer.is_none() {
+        return Err(DropReason::NoOffer);
+    }
     let suite = keys.suite(id).ok_or(DropReason::NoOffer)?;
     let root = keys.sending_root(now, id)?;
-    let found = path_table.route(id).ok_or(DropReason::NoPath)?;
-    let safe_packet = path_table.safe_packet(id).unwrap_or(found.packet);
+    let path_route = path_table.route(id).ok_or(DropReason::NoPath)?;
+    let safe_packet = path_table.safe_packet(id).unwrap_or(path_route.packet);
 
     Ok(Route {
         root: Arc::clone(root),
         suite,
-        next_hop: match found.relay {
+        next_hop: match path_route.relay {
             Some(_) => NextHop::Relay,
-            None => NextHop::Direct(hops(found)),
+            None => NextHop::Direct(hops(path_route)),
         },
         inner_mtu: usize::from(safe_packet).saturating_sub(ENCAP_OVERHEAD),
-        estimated_mtu: usize::from(found.packet).saturating_sub(ENCAP_OVERHEAD),
+        estimated_mtu: usize::from(path_route.packet).saturating_sub(ENCAP_OVERHEAD),
     })
 }
 

@@ -98,6 +98,7 @@ impl<K: Copy + Eq> Coalescer<K> {
             return Err(Malformed::TooLong { len: bytes.len(), most: MAX_FRAME });
         }
 
+        // Anything other than plain TCP or UDP passes through unchanged.
         let Some(l4) = headers.l4() else {
             if part.partial || part.segment {
                 return Err(Malformed::Unusual);
@@ -114,21 +115,22 @@ impl<K: Copy + Eq> Coalescer<K> {
         };
 
         let candidate = Candidate { key, counter, part, l4, frame: bytes, start };
-        let fit = self.wants(&candidate);
-        let slot = self.slots.iter_mut().find(|slot| slot.is_flow(key, &l4, bytes));
-        if let Some(slot) = slot {
-            let taken = fit && slot.append(&candidate);
-            if (!taken || slot.is_complete())
-                && let Some(built) = slot.take(arena)
-            {
+        let is_eligible = self.wants(&candidate);
+        if let Some(slot) = self.slots.iter_mut().find(|slot| slot.is_flow(key, &l4, bytes)) {
+            let is_appended = is_eligible && slot.append(&candidate);
+            // If the packet does not continue its flow's pending frame, emit that frame first to
+            // keep the flow in order.
+            let is_finished = !is_appended || slot.is_complete();
+            if is_finished && let Some(built) = slot.take(arena) {
                 emit(built);
             }
-            if taken {
+            if is_appended {
                 return Ok(());
             }
         }
 
-        if fit && candidate.may_begin() && !part.last {
+        // Hold the packet back only if later ones could be appended to it.
+        if is_eligible && candidate.may_begin() && !part.last {
             self.begin(arena, &candidate, &mut emit);
         } else {
             emit_alone(arena, &candidate, emit);
@@ -156,6 +158,8 @@ impl<K: Copy + Eq> Coalescer<K> {
         accepted && candidate.payload_len() > 0 && candidate.checksums_valid()
     }
 
+    /// Starts a new pending frame with `first`. If no slot is free, emits the oldest frame to make
+    /// room.
     fn begin(
         &mut self,
         arena: &[u8],
@@ -185,7 +189,7 @@ fn emit_alone<K: Copy>(
 ) {
     let Candidate { key, part, l4, frame, start, .. } = *packet;
     let mut head = [0; VNET_LEN + MAX_HEADERS];
-    let (vnet, headers) = if part.partial {
+    let (vnet, copied_len) = if part.partial {
         head[VNET_LEN..][..l4.payload].copy_from_slice(&frame[..l4.payload]);
         write_pseudo_header(&mut head[VNET_LEN..][..l4.payload], &l4, packet.payload_len());
         (partial(&l4, None), l4.payload)
@@ -197,9 +201,9 @@ fn emit_alone<K: Copy>(
         key,
         vnet,
         packets: 1,
-        head: &head[..VNET_LEN + headers],
+        head: &head[..VNET_LEN + copied_len],
         arena,
-        pieces: &[Piece::from(start + headers..start + frame.len())],
+        pieces: &[Piece::from(start + copied_len..start + frame.len())],
     });
 }
 

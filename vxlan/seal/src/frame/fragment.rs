@@ -102,9 +102,13 @@ impl<'a> Fragments<'a> {
         if index > 0 {
             clear_uncopied_options(&mut headers[ETHERNET_LEN + IPV4_LEN..]);
         }
+
+        // The original may itself be a fragment, so add its offset and end with its MF flag.
         let offset = (self.position & OFFSET_MASK) + (index * self.size / 8) as u16;
         let more =
             if index + 1 < self.count() { MORE_FRAGMENTS } else { self.position & MORE_FRAGMENTS };
+
+        // Rewrite the total length, the flags and fragment offset, and the header checksum.
         put(headers, ETHERNET_LEN + 2, (len - ETHERNET_LEN) as u16);
         put(headers, ETHERNET_LEN + 6, more | (offset & OFFSET_MASK));
         put(headers, ETHERNET_LEN + 10, 0);

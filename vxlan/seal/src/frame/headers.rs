@@ -115,6 +115,7 @@ impl Headers {
             IPV4 => Network::Ip(Ip::parse_v4(frame, offset)?),
             IPV6 => Network::Ip(Ip::parse_v6(frame, offset)?),
             ARP => match at::<ARP_LEN>(frame, offset, "ARP")? {
+                // Ethernet and IPv4, with addresses of 6 and 4 bytes.
                 [0, 1, 8, 0, 6, 4, ..] => Network::Arp { offset },
                 _ => Network::Other(ARP),
             },
@@ -135,10 +136,13 @@ impl Headers {
     /// Only such frames cross the tunnel as segments or with a partial checksum.
     pub fn l4(&self) -> Option<L4> {
         let Network::Ip(ip) = self.network else { return None };
-        let usual =
-            self.tags == 0 && !ip.extended && ip.fragment == Fragment::Whole && ip.end == self.len;
+        let has_extra_headers = self.tags != 0 || ip.extended;
+        let is_padded = ip.end != self.len;
+        if has_extra_headers || is_padded || ip.fragment != Fragment::Whole {
+            return None;
+        }
+
         let (header_len, tcp) = match ip.transport {
-            _ if !usual => return None,
             Transport::Tcp(tcp) => (tcp.header_len, Some(tcp)),
             Transport::Udp => (UDP_LEN, None),
             Transport::Other => return None,
@@ -220,7 +224,7 @@ impl Ip {
     fn skip_extensions(&mut self, frame: &[u8]) -> Result<(), Malformed> {
         let packet = &frame[..self.end];
         for _ in 0..MAX_EXTENSIONS {
-            let units = match self.protocol {
+            let unit_bytes = match self.protocol {
                 HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS | FRAGMENT => 8,
                 AUTHENTICATION => 4,
                 _ => return Ok(()),
@@ -228,19 +232,22 @@ impl Ip {
 
             let extension = at::<8>(packet, self.payload, "IPv6 extension")?;
             let next = extension[0];
-            let more = usize::from(extension[1]);
+            // The length field leaves out the first eight bytes.
+            let len_field = usize::from(extension[1]);
             let len = match self.protocol {
                 FRAGMENT => {
                     let position = u16::from_be_bytes([extension[2], extension[3]]);
-                    self.fragment = match (position >> 3, position & 1) {
-                        (0, 0) => self.fragment,
-                        (0, _) => Fragment::First,
+                    let offset = position >> 3;
+                    let has_more_fragments = position & 1 == 1;
+                    self.fragment = match (offset, has_more_fragments) {
+                        (0, false) => self.fragment,
+                        (0, true) => Fragment::First,
                         _ => Fragment::Later,
                     };
                     8
                 }
-                AUTHENTICATION => (more + 2) * units,
-                _ => (more + 1) * units,
+                AUTHENTICATION => (len_field + 2) * unit_bytes,
+                _ => (len_field + 1) * unit_bytes,
             };
             if self.payload + len > self.end {
                 return Err(Malformed::Truncated { header: "IPv6 extension", len: frame.len() });
@@ -256,6 +263,8 @@ impl Ip {
         Err(Malformed::Extensions)
     }
 
+    /// Parses the TCP or UDP header. Returns `Other` if it is missing, or if its length field does
+    /// not fit the packet.
     fn parse_transport(&self, frame: &[u8]) -> Transport {
         let rest = match self.fragment {
             Fragment::Later => return Transport::Other,
@@ -335,6 +344,7 @@ pub enum Malformed {
     TooLong { len: usize, most: usize },
 }
 
+/// Returns the `N` bytes at `offset`, or an error that names the truncated `header`.
 fn at<'a, const N: usize>(
     frame: &'a [u8],
     offset: usize,

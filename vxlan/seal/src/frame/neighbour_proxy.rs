@@ -55,6 +55,7 @@ pub fn answer(
     }
 }
 
+/// Answers an ARP request with the MAC address of the remote endpoint that has the target address.
 fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacAddr>) -> Answer {
     let request = ArpPacket::from_slice(message).ok().and_then(|arp| arp.try_eth_ipv4().ok());
     let Some(request) = request else { return Answer::Quiet };
@@ -87,6 +88,8 @@ fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacA
     written.map_or(Answer::Quiet, |()| Answer::Reply(frame))
 }
 
+/// Answers a neighbour solicitation with an advertisement for the remote endpoint that has the
+/// target address.
 fn solicitation(
     message: &[u8],
     headers: &Headers,
@@ -168,16 +171,23 @@ fn valid_target(message: &[u8], ip: &Ip, requester: Ipv6Addr) -> Option<Ipv6Addr
         return None;
     };
     let target = solicitation.target_address();
-    let allowed = |option| match option {
-        Ok(NdpOptionSlice::SourceLinkLayerAddress(_)) => !requester.is_unspecified(),
+    let is_intact = message.is_checksum_valid(requester.octets(), destination.octets());
+    if !is_intact || target.is_multicast() || ip.extended {
+        return None;
+    }
+
+    // A duplicate address probe must go to a solicited-node group, and must not carry the sender's
+    // MAC address.
+    let is_probe = requester.is_unspecified();
+    if is_probe && destination.octets()[..13] != SOLICITED_NODE {
+        return None;
+    }
+    let is_allowed = |option| match option {
+        Ok(NdpOptionSlice::SourceLinkLayerAddress(_)) => !is_probe,
         option => option.is_ok(),
     };
-    let valid = message.is_checksum_valid(requester.octets(), destination.octets())
-        && !target.is_multicast()
-        && !ip.extended
-        && solicitation.options_iterator().all(allowed)
-        && (destination.octets()[..13] == SOLICITED_NODE || !requester.is_unspecified());
-    valid.then_some(target)
+    let has_valid_options = solicitation.options_iterator().all(is_allowed);
+    has_valid_options.then_some(target)
 }
 
 const TARGET_ADDRESS_OPTION: u8 = 2;

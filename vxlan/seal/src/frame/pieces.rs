@@ -1,7 +1,7 @@
 //! Carries a frame that exceeds the path MTU as several tunnel packets.
 //!
 //! The sender cuts the frame's bytes into *pieces*, and the receiving tunnel joins them. Unlike IP
-//! fragments, pieces are invisible to containers and visitors, and each one is authenticated.
+//! fragments, pieces are invisible to containers and clients, and each one is authenticated.
 //!
 //! A frame's pieces have consecutive packet counters, so the first piece's counter identifies the
 //! frame: piece 2 with counter 41 belongs to frame 39. Pieces may arrive in any order.
@@ -41,7 +41,7 @@ pub fn cut(frame: &[u8], max_len: usize) -> Option<impl Iterator<Item = Piece<'_
     }))
 }
 
-/// The values that all pieces of a frame share, and that tell it from the peer's other frames.
+/// Identifies a frame among those of one peer. All of its pieces have the same ID.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct FrameId {
     pub session: u32,
@@ -204,7 +204,8 @@ const MAX_PIECES: usize = 64;
 /// The memory for one peer's incomplete frames: about 200 frames of an ordinary size.
 pub const PEER_BUDGET_BYTES: usize = 256 << 10;
 
-/// The charge for a piece's bookkeeping, which also limits the number of empty pieces.
+/// The bytes charged to the budget for each piece's bookkeeping. This also limits the number of
+/// empty pieces that a peer can have buffered.
 const PIECE_OVERHEAD_BYTES: usize = 512;
 
 /// The longest wait for a frame's next piece.

@@ -98,8 +98,8 @@ impl<K> Candidate<'_, K> {
     /// Returns whether the packet's TCP flags allow it to start a GSO frame. Always true for UDP.
     pub(super) fn may_begin(&self) -> bool {
         let Some(tcp) = self.l4.tcp else { return true };
-        let besides = if self.part.segment { ECE | CWR } else { 0 };
-        tcp.flags & ACK != 0 && tcp.flags & !(ACK | besides) == 0
+        let optional_flags = if self.part.segment { ECE | CWR } else { 0 };
+        tcp.flags & !optional_flags == ACK
     }
 
     /// Returns whether the packet's checksums are present and valid, ignoring a partial transport
@@ -204,18 +204,23 @@ impl<K: Copy + Eq> Slot<K> {
         short || self.part.last || self.closing != 0 || self.packets == MAX_PIECES
     }
 
+    /// Returns whether the metadata of `next` is compatible with the last packet. Segments of a GSO
+    /// frame must also be consecutive.
     fn follows(&self, next: &Candidate<'_, K>) -> bool {
         if self.part.segment != next.part.segment || self.part.partial != next.part.partial {
             return false;
         }
-        !next.part.segment
-            || (next.counter == self.counter.wrapping_add(1)
-                && next.part.index == self.part.index.wrapping_add(1))
+        if !next.part.segment {
+            return true;
+        }
+        next.counter == self.counter.wrapping_add(1)
+            && next.part.index == self.part.index.wrapping_add(1)
     }
 
+    /// Returns whether `next` fits both the frame's segment size and the maximum IP packet length.
     fn has_room(&self, next: &Candidate<'_, K>) -> bool {
-        let network = self.l4.payload - ETHERNET_LEN + self.payload + next.payload_len();
-        !self.is_complete() && next.payload_len() <= self.size && network <= MAX_PACKET
+        let ip_len = self.l4.payload - ETHERNET_LEN + self.payload + next.payload_len();
+        !self.is_complete() && next.payload_len() <= self.size && ip_len <= MAX_PACKET
     }
 
     /// Returns whether the headers of `next` match the first packet's, apart from per-segment
@@ -228,33 +233,49 @@ impl<K: Copy + Eq> Slot<K> {
         let next_headers = &next.frame[..next.l4.payload];
         let same = |range: Range<usize>| first[range.clone()] == next_headers[range];
 
-        let network = if self.l4.v6 {
+        let is_same_ip = if self.l4.v6 {
+            // Compare everything except the payload length.
             same(0..ETHERNET_LEN + 4) && same(ETHERNET_LEN + 6..ETHERNET_LEN + IPV6_LEN)
         } else {
             let at = |offset| ETHERNET_LEN + offset;
-            let nth = word(first, at(4)).wrapping_add(self.packets as u16);
-            let fixed = first[at(6)] & 0x40 != 0;
-            same(0..at(2))
-                && same(at(6)..at(10))
-                && same(at(12)..self.l4.offset)
-                // The IPv4 identification is meaningless when DF is set (RFC 6864).
-                && (fixed || word(next_headers, at(4)) == nth)
+            // The identification must count up, unless DF makes it meaningless (RFC 6864).
+            let expected_id = word(first, at(4)).wrapping_add(self.packets as u16);
+            let dont_fragment = first[at(6)] & 0x40 != 0;
+            let is_id_valid = dont_fragment || word(next_headers, at(4)) == expected_id;
+
+            // Compare everything except the total length, the identification and the checksum.
+            is_id_valid && same(0..at(2)) && same(at(6)..at(10)) && same(at(12)..self.l4.offset)
         };
-        network && same(self.l4.offset..self.l4.offset + 4) && self.same_transport(next, same)
+        let ports = self.l4.offset..self.l4.offset + 4;
+        is_same_ip && same(ports) && self.same_transport(next, same)
     }
 
+    /// Returns whether the TCP header of `next` continues the frame. Always true for UDP. `same`
+    /// compares a byte range of `next` with the first packet.
     fn same_transport(&self, next: &Candidate<'_, K>, same: impl Fn(Range<usize>) -> bool) -> bool {
         let (Some(first), Some(tcp)) = (self.l4.tcp, next.l4.tcp) else {
             return true;
         };
+        if tcp.sequence != first.sequence.wrapping_add(self.payload as u32) {
+            return false;
+        }
+
+        // The flags must match, except that only the first packet may have CWR, and that a packet
+        // may add the flags that end the frame.
+        let closing_flags = match next.part {
+            Part { segment: true, last: true, .. } => FIN | PSH,
+            Part { segment: true, last: false, .. } => 0,
+            Part { segment: false, .. } => PSH,
+        };
+        if tcp.flags & !closing_flags != first.flags & !CWR {
+            return false;
+        }
+
         let offset = self.l4.offset;
-        let ending = if next.part.segment && !next.part.last { 0 } else { FIN | PSH };
-        let ending = if next.part.segment { ending } else { ending & PSH };
-        tcp.sequence == first.sequence.wrapping_add(self.payload as u32)
-            && tcp.flags & !ending == first.flags & !CWR
-            && same(offset + 8..offset + 13)
-            && same(offset + 14..offset + 16)
-            && same(offset + 18..self.l4.payload)
+        let ack_and_header_len = offset + 8..offset + 13;
+        let window = offset + 14..offset + 16;
+        let urgent_and_options = offset + 18..self.l4.payload;
+        same(ack_and_header_len) && same(window) && same(urgent_and_options)
     }
 
     /// Finalises the headers, frees the slot and returns the coalesced frame.

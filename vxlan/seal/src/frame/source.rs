@@ -31,28 +31,33 @@ pub fn check_source(
     remotes: &impl RemoteEndpoints,
 ) -> Result<(), Spoofed> {
     let source = headers.source.ok_or(Spoofed::NotAStation)?;
-    let forwards = remotes.forwards(source);
-    let may = |ip: IpAddr| match ip {
-        ip if ip.is_unspecified() || ip == IpAddr::V6(link_local(source)) => Ok(()),
-        ip if forwards && !remotes.is_elsewhere(ip) => Ok(()),
-        ip if !forwards && remotes.holds(source, Some(ip)) => Ok(()),
-        ip => Err(Spoofed::Address { mac: source, ip }),
-    };
-    if !forwards && !remotes.holds(source, None) {
+    let is_router = remotes.forwards(source);
+    if !is_router && !remotes.holds(source, None) {
         return Err(Spoofed::Mac { mac: source });
     }
+
+    let check_ip = |ip: IpAddr| {
+        if ip.is_unspecified() || ip == IpAddr::V6(link_local(source)) {
+            return Ok(());
+        }
+        let is_allowed =
+            if is_router { !remotes.is_elsewhere(ip) } else { remotes.holds(source, Some(ip)) };
+        if is_allowed { Ok(()) } else { Err(Spoofed::Address { mac: source, ip }) }
+    };
+
     match headers.network {
         Network::Ip(ip) => {
-            may(ip.source)?;
-            announced(frame, &ip).map_or(Ok(()), may)
+            check_ip(ip.source)?;
+            announced(frame, &ip).map_or(Ok(()), check_ip)
         }
         Network::Arp { offset } => {
             let message = &frame[offset..offset + ARP_LEN];
-            if message[8..14] != source.octets() {
+            let sender_mac = &message[8..14];
+            if *sender_mac != source.octets() {
                 return Err(Spoofed::Arp { mac: source });
             }
             let sender: [u8; 4] = message[14..18].try_into().expect("the slice has four bytes");
-            may(sender.into())
+            check_ip(sender.into())
         }
         Network::Other(_) => Ok(()),
     }

@@ -171,6 +171,8 @@ impl Splitter {
 }
 
 impl Form {
+    /// Plans a frame that is sent as one packet. A partial checksum stays partial only if it is
+    /// where the receiver will look for it.
     fn single(frame: &[u8], headers: &Headers, checksum: Checksum) -> Result<Self, Malformed> {
         let Checksum::Partial { start, offset } = checksum else {
             return Ok(Self::Whole { partial: false });
@@ -192,6 +194,7 @@ impl Form {
         }
     }
 
+    /// Plans a GSO frame. One whose payload fits a single segment is sent like an ordinary frame.
     fn super_frame(
         frame: &[u8],
         headers: &Headers,
@@ -230,6 +233,8 @@ impl Form {
 }
 
 impl Sums {
+    /// Chooses how to checksum the segments. Frames with the standard layout keep a partial
+    /// checksum, and all others get a complete one.
     fn of(
         frame: &[u8],
         headers: &Headers,
@@ -240,8 +245,9 @@ impl Sums {
         let (protocol, offset) = if tcp { (TCP, 16) } else { (UDP, 6) };
         let field = word(frame, ip.payload + offset);
         if let Some(l4) = headers.l4() {
-            let absent =
-                !tcp && !l4.v6 && field == 0 && !matches!(checksum, Checksum::Partial { .. });
+            let is_partial = matches!(checksum, Checksum::Partial { .. });
+            let is_udp_v4 = !tcp && !l4.v6;
+            let absent = is_udp_v4 && field == 0 && !is_partial;
             let pseudo = pseudo_header(&frame[l4.addresses()], protocol, 0);
             return Ok(if absent { Self::Absent } else { Self::Partial { pseudo } });
         }
@@ -265,6 +271,7 @@ impl Run {
         assert!(index < self.segments, "segment {index} of {}", self.segments);
         let start = index * self.size;
         let end = frame.len().min(start + self.payload + self.size);
+        // Copy the headers forward from the previous segment, then patch the fields that differ.
         if let Some(previous) = start.checked_sub(self.size) {
             frame.copy_within(previous..previous + self.payload, start);
         }

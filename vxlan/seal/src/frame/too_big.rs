@@ -71,15 +71,28 @@ pub fn too_big(
     if ip.source.is_ipv6() && longest <= MIN_MTU_V6 {
         return Remedy::Carry;
     }
+
     let (Some(source), Some(_)) = (headers.source, headers.destination) else {
         return Remedy::Drop;
     };
     if headers.tags != 0 || !may_send_icmp_error(&ip, packet, ip.payload - ip.offset) {
         return Remedy::Drop;
     }
-    let ethernet = PacketBuilder::ethernet2(gateway.mac.octets(), source.octets());
+    icmp_error(packet, source, ip.source, mtu, gateway).map_or(Remedy::Drop, Remedy::Report)
+}
+
+/// Builds the frame that reports `mtu` to the sender of `packet`. Returns `None` if the gateway has
+/// no address in the sender's family.
+fn icmp_error(
+    packet: &[u8],
+    sender_mac: MacAddr,
+    sender_ip: IpAddr,
+    mtu: usize,
+    gateway: &Gateway,
+) -> Option<Vec<u8>> {
+    let ethernet = PacketBuilder::ethernet2(gateway.mac.octets(), sender_mac.octets());
     let mut report = Vec::new();
-    let written = match (ip.source, gateway.v4, gateway.v6) {
+    let written = match (sender_ip, gateway.v4, gateway.v6) {
         (IpAddr::V4(to), Some(from), _) => {
             let next_hop_mtu = mtu.min(usize::from(u16::MAX)) as u16;
             let header = Ipv4Header {
@@ -100,9 +113,9 @@ pub fn too_big(
             .ipv6(from.octets(), to.octets(), TTL)
             .icmpv6(Icmpv6Type::PacketTooBig { mtu: mtu.max(MIN_MTU_V6) as u32 })
             .write_to_vec(&mut report, &packet[..packet.len().min(MAX_QUOTE_V6)]),
-        _ => return Remedy::Drop,
+        _ => return None,
     };
-    written.map_or(Remedy::Drop, |()| Remedy::Report(report))
+    written.ok().map(|()| report)
 }
 
 /// A rate limiter for ICMP errors. It allows a burst, then one error per interval.
@@ -128,14 +141,18 @@ impl TokenBucket {
         let added =
             (elapsed.as_nanos() / self.interval.as_nanos()).min(u128::from(u32::MAX)) as u32;
         self.tokens = self.tokens.saturating_add(added).min(self.burst);
+        // Keep the progress towards the next token, unless the bucket is full.
         self.filled = if self.tokens == self.burst {
             self.filled.max(now)
         } else {
             self.filled + self.interval * added
         };
-        let had = self.tokens > 0;
-        self.tokens -= u32::from(had);
-        had
+
+        if self.tokens == 0 {
+            return false;
+        }
+        self.tokens -= 1;
+        true
     }
 }
 
@@ -148,14 +165,17 @@ fn may_send_icmp_error(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
         }
         IpAddr::V6(ip) => !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()),
     };
-    let error = match (ip.protocol, packet.get(header_len)) {
+    let is_icmp_error = match (ip.protocol, packet.get(header_len)) {
         // Treat every ICMP type except the known queries and replies as an error.
         (ICMP, Some(0 | 8 | 9 | 10 | 13..=18)) => false,
         (ICMP, _) => true,
         (ICMPV6, kind) => kind.is_none_or(|&kind| kind < 128 || kind == REDIRECT),
         _ => false,
     };
-    is_unicast(ip.source) && is_unicast(ip.destination) && !error && ip.fragment != Fragment::Later
+    is_unicast(ip.source)
+        && is_unicast(ip.destination)
+        && !is_icmp_error
+        && ip.fragment != Fragment::Later
 }
 
 const REDIRECT: u8 = 137;

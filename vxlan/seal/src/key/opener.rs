@@ -240,6 +240,7 @@ impl ReceiveState {
         Some(generation.keys[suite_index(suite)].get_or_insert_with(|| generation.chain.key(suite)))
     }
 
+    /// Derives the generations up to `epoch`. Returns `None` if that is too far ahead.
     #[cold]
     fn derive_to(&mut self, epoch: u16) -> Option<()> {
         if epoch > self.current.saturating_add(Opener::AHEAD) {

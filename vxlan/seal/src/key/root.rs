@@ -208,6 +208,7 @@ fn slots<T>(make: impl Fn(QueueId) -> T) -> [Option<Box<T>>; SLOTS] {
     slots
 }
 
+/// Returns a queue's index in the per-queue arrays. The control queue, number 255, comes last.
 fn slot(queue: QueueId) -> usize {
     usize::from(queue.number().min(QUEUES))
 }

@@ -77,9 +77,9 @@ pub struct Sealer {
     /// The header template, whose `counter` is that of the next packet.
     header: Header,
     key: Option<Key>,
-    packets: u64,
-    bytes: u64,
-    until: Option<Instant>,
+    packets_left: u64,
+    bytes_left: u64,
+    key_expires: Option<Instant>,
     rekeys: u64,
 }
 
@@ -105,9 +105,9 @@ impl Sealer {
             state: Some(state),
             header,
             key: None,
-            packets: 0,
-            bytes: 0,
-            until: None,
+            packets_left: 0,
+            bytes_left: 0,
+            key_expires: None,
             rekeys: 0,
         }
     }
@@ -155,9 +155,9 @@ impl Sealer {
         if !(OVERHEAD..=usize::from(u16::MAX)).contains(&len) {
             return Err(Unsealed::Size { len });
         }
-        let spent = self.packets == 0
-            || self.bytes < len as u64
-            || self.until.is_none_or(|until| now >= until);
+        let spent = self.packets_left == 0
+            || self.bytes_left < len as u64
+            || self.key_expires.is_none_or(|until| now >= until);
         if spent {
             self.renew(now, len as u64)?;
         }
@@ -166,8 +166,8 @@ impl Sealer {
         let counter = self.header.counter;
         self.header.encode(packet.first_chunk_mut().expect("the packet length was checked"));
         self.header.counter += 1;
-        self.packets -= 1;
-        self.bytes = self.bytes.saturating_sub(len as u64);
+        self.packets_left -= 1;
+        self.bytes_left = self.bytes_left.saturating_sub(len as u64);
         Ok((key, counter))
     }
 
@@ -203,22 +203,25 @@ impl Sealer {
     fn renew(&mut self, now: Instant, len: u64) -> Result<(), Unsealed> {
         if now >= self.root.expires() {
             self.key = None;
-            self.packets = 0;
+            self.packets_left = 0;
             return Err(Unsealed::Expired);
         }
-        let next = self.state.as_mut().and_then(|state| state.step(self.header.suite));
-        let Some((epoch, key)) = next.filter(|_| self.header.counter < MAX_COUNTER) else {
-            self.key = None;
-            self.packets = 0;
-            return Err(Unsealed::Exhausted);
+        let (epoch, key) = match self.state.as_mut().and_then(|state| state.step(self.header.suite))
+        {
+            Some(next) if self.header.counter < MAX_COUNTER => next,
+            _ => {
+                self.key = None;
+                self.packets_left = 0;
+                return Err(Unsealed::Exhausted);
+            }
         };
 
         self.rekeys += u64::from(self.key.is_some());
         self.key = Some(key);
         self.header.epoch = epoch;
-        self.packets = self.limits.packets;
-        self.bytes = self.limits.bytes.max(len);
-        self.until = Some(match now.checked_add(self.limits.age) {
+        self.packets_left = self.limits.packets;
+        self.bytes_left = self.limits.bytes.max(len);
+        self.key_expires = Some(match now.checked_add(self.limits.age) {
             Some(until) => until.min(self.root.expires()),
             None => self.root.expires(),
         });

@@ -19,10 +19,10 @@ pub fn offer(aes: bool) -> Vec<Suite> {
 /// either node prefers it and both offer it. Otherwise the sender's order decides.
 pub fn choose(own: &[Suite], peer: &[Suite]) -> Option<Suite> {
     let chacha = Suite::Chacha20Poly1305;
-    let weak = [own, peer].iter().any(|offer| offer.first() == Some(&chacha));
+    let either_lacks_aes = [own, peer].iter().any(|offer| offer.first() == Some(&chacha));
     let mut shared = own.iter().copied().filter(|suite| peer.contains(suite));
 
-    if weak && own.contains(&chacha) && peer.contains(&chacha) {
+    if either_lacks_aes && own.contains(&chacha) && peer.contains(&chacha) {
         Some(chacha)
     } else {
         shared.next()

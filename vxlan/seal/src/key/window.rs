@@ -50,7 +50,8 @@ impl Window {
     /// Advances the window so that `counter` is the newest entry.
     #[inline]
     fn slide(&mut self, counter: u64) {
-        // The first word that lies entirely ahead of the current window.
+        // Clear the words that enter the window, from the first that lies entirely ahead of it to
+        // the one for `counter`. The bitmap is a ring, so at most `WORDS` need clearing.
         let first = self.next.div_ceil(64);
         let last = counter / 64;
         if first <= last {

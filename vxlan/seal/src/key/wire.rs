@@ -93,9 +93,9 @@ impl Header {
     /// queue.
     #[inline]
     pub fn decode(packet: &[u8]) -> Result<Self, Malformed> {
-        let Some(header) = packet.first_chunk::<HEADER>().filter(|_| packet.len() >= OVERHEAD)
-        else {
-            return Err(Malformed::Short { len: packet.len() });
+        let header = match packet.first_chunk::<HEADER>() {
+            Some(header) if packet.len() >= OVERHEAD => header,
+            _ => return Err(Malformed::Short { len: packet.len() }),
         };
         let [kind, queue, e0, e1, t0, t1, t2, t3, counter @ ..] = *header;
         if kind >> 4 != VERSION {

@@ -33,8 +33,8 @@ const SILENT_AFTER: Duration = Duration::from_secs(3);
 /// The minimum interval between unscheduled probes.
 const MIN_REPROBE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The number of recent probes for which replies are accepted. It covers the probes that a new path
-/// gets during a round trip of several seconds.
+/// The number of recent probes for which replies are accepted. A new path is probed rapidly, so
+/// this must cover all probes that are sent during a round trip of several seconds.
 const MAX_TRACKED_PROBES: usize = 32;
 
 /// The liveness and round-trip time of one candidate path to a peer.
@@ -159,13 +159,10 @@ impl PathCandidate {
         }
         if self.waiting {
             self.lost += 1;
-            let silent = self
-                .last_seen
-                .is_none_or(|last_seen| now.duration_since(last_seen) >= SILENT_AFTER);
-            if self.live
-                && (self.lost >= MAX_LOST_PROBES && silent
-                    || self.lost >= MAX_LOST_PROBES_WITH_TRAFFIC)
-            {
+            let has_traffic =
+                self.last_seen.is_some_and(|at| now.duration_since(at) < SILENT_AFTER);
+            let max_lost = if has_traffic { MAX_LOST_PROBES_WITH_TRAFFIC } else { MAX_LOST_PROBES };
+            if self.live && self.lost >= max_lost {
                 self.fail(now);
             }
         }
@@ -177,14 +174,14 @@ impl PathCandidate {
     pub(super) fn sent(&mut self, now: Instant, id: u32, max_interval: Duration) {
         self.track_probe(now, id);
         self.waiting = true;
-        self.next = now
-            + if self.live {
-                self.rtt.as_ref().map_or(PROBE_TIMEOUT, Rtt::timeout)
-            } else {
-                let doubled = FIRST_PROBE_TIMEOUT.saturating_mul(1 << self.tries.min(20));
-                self.tries += 1;
-                doubled.min(max_interval)
-            };
+        let timeout = if self.live {
+            self.rtt.as_ref().map_or(PROBE_TIMEOUT, Rtt::timeout)
+        } else {
+            let doubled = FIRST_PROBE_TIMEOUT.saturating_mul(1 << self.tries.min(20));
+            self.tries += 1;
+            doubled.min(max_interval)
+        };
+        self.next = now + timeout;
     }
 
     /// Records probe `id`, so that its reply also validates this path if the probe had another
@@ -201,11 +198,13 @@ impl PathCandidate {
         let Some(at) = self.probes.iter().position(|sent| sent.id == id) else { return false };
         let sent = self.probes.remove(at).expect("the index was just found in the probe list").at;
         let sample = now.saturating_duration_since(sent);
+
         self.fastest_rtt = Some(self.fastest_rtt.map_or(sample, |fastest| fastest.min(sample)));
         match &mut self.rtt {
             Some(rtt) => rtt.add(sample),
             None => self.rtt = Some(Rtt { smooth: sample, deviation: sample / 2 }),
         }
+
         if !self.live {
             self.live = true;
             self.since = now;
@@ -235,7 +234,8 @@ impl PathCandidate {
     /// Schedules an immediate probe and resets the backoff, subject to a rate limit.
     pub(super) fn reprobe(&mut self, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < MIN_REPROBE_INTERVAL;
-        if self.reprobed.is_some_and(is_recent) || self.waiting && self.live {
+        let expects_reply = self.waiting && self.live;
+        if expects_reply || self.reprobed.is_some_and(is_recent) {
             return;
         }
         self.reprobed = Some(now);

@@ -39,12 +39,16 @@ impl LossMeter {
         self.probes.truncate(self.decided());
     }
 
-    /// Returns `None` before the first reply.
+    /// Returns the loss over the last `RECENT` probes, or `None` before the first reply.
     pub fn loss(&self) -> Option<PathLoss> {
         let decided = self.decided();
+        if decided == 0 {
+            return None;
+        }
+
         let recent = self.probes.range(decided.saturating_sub(RECENT)..decided);
         let recently_lost = recent.filter(|probe| !probe.is_answered).count();
-        let percent = (100 * recently_lost).checked_div(decided.min(RECENT))? as u8;
+        let percent = (100 * recently_lost / decided.min(RECENT)) as u8;
 
         // Count consecutive losses once, so that a short outage weighs no more than one lost probe.
         let pairs = self.probes.iter().zip(self.probes.iter().skip(1));

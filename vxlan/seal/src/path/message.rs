@@ -34,9 +34,9 @@ pub struct Probe {
 impl Probe {
     /// Encodes the probe as a packet ready for sealing, with space for the header and the tag.
     pub fn packet(&self) -> Vec<u8> {
-        let body = usize::from(self.size.max(SMALL)) - OVERHEAD;
-        let (mut packet, body) = blank(Content::Probe, 0, body);
-        let body = &mut packet[body..];
+        let body_len = usize::from(self.size.max(SMALL)) - OVERHEAD;
+        let (mut packet, body_start) = blank(Content::Probe, 0, body_len);
+        let body = &mut packet[body_start..];
         body[0..4].copy_from_slice(&self.id.to_le_bytes());
         body[4..6].copy_from_slice(&self.size.to_le_bytes());
         let queues = self.epochs.len().min(usize::from(QUEUES));
@@ -90,8 +90,8 @@ pub struct Reply {
 impl Reply {
     /// Encodes the reply as a packet ready for sealing.
     pub fn packet(&self) -> Vec<u8> {
-        let (mut packet, body) = blank(Content::ProbeReply, 0, REPLY);
-        let body = &mut packet[body..];
+        let (mut packet, body_start) = blank(Content::ProbeReply, 0, REPLY);
+        let body = &mut packet[body_start..];
         let (address, port) = match self.observed {
             Some(observed) => (mapped(observed.ip()), observed.port()),
             None => (Ipv6Addr::UNSPECIFIED, 0),
@@ -153,9 +153,9 @@ pub enum Payload {
 impl<'a> Relayed<'a> {
     /// Encodes the payload as a packet ready to be sealed for the relay.
     pub fn packet(&self) -> Vec<u8> {
-        let (mut packet, body) =
+        let (mut packet, body_start) =
             blank(Content::RelayThis, self.kind as u8, NODE + self.payload.len());
-        let body = &mut packet[body..];
+        let body = &mut packet[body_start..];
         body[..NODE].copy_from_slice(self.node.as_bytes());
         body[NODE..][..self.payload.len()].copy_from_slice(self.payload);
         packet
@@ -202,8 +202,8 @@ impl<'a> Relayed<'a> {
 /// Builds the packet with which a relay reports that it cannot reach `node`, ready for sealing. The
 /// body is the 16-byte node id.
 pub fn unrelayable(node: NodeId) -> Vec<u8> {
-    let (mut packet, body) = blank(Content::CannotRelay, 0, NODE);
-    packet[body..][..NODE].copy_from_slice(node.as_bytes());
+    let (mut packet, body_start) = blank(Content::CannotRelay, 0, NODE);
+    packet[body_start..][..NODE].copy_from_slice(node.as_bytes());
     packet
 }
 

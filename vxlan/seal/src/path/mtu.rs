@@ -1,4 +1,4 @@
-//! Path MTU discovery that tells a size limit from packet loss.
+//! Path MTU discovery that distinguishes a size limit from packet loss.
 //!
 //! A lost probe proves little: a policer counts bytes, so it drops large packets and passes small
 //! ones, as a narrow link does. Probes therefore go out in rounds, back to back:
@@ -23,7 +23,8 @@ const BLACK_HOLE_LOSSES: u32 = 8;
 /// The number of consecutive rounds without a reply at the current size that put it in doubt.
 const DOUBT_AFTER: u32 = 3;
 
-/// The number of rounds without a reply at the current size that random loss hardly explains.
+/// The number of rounds without a reply at the current size after which random loss is an unlikely
+/// cause. From then on, a round has more spare control probes.
 const PERSISTENT_ROUNDS: u32 = 12;
 
 /// The precision in bytes at which an MTU search ends.
@@ -49,20 +50,24 @@ pub struct Mtu {
     /// The initial upper bound, before any local `EMSGSIZE` error lowered it.
     initial_ceiling: u16,
     overhead: u16,
+    /// The current maximum packet size.
     packet: u16,
     /// The number of rounds that have timed out since a probe of `packet` bytes got a reply, or
     /// `None` if none has.
     rounds_since_proof: Option<u32>,
-    /// The number of those rounds, or of all before the first proof, in which the path was up.
+    /// The number of rounds that have timed out while the path was up, since a probe of `packet`
+    /// bytes last got a reply.
     failed_rounds: u32,
     search: Option<Search>,
     /// Whether the current search started because packets of the current size are being lost.
     black_hole: bool,
     probe: Option<PendingProbe>,
     overtaken: Vec<OvertakenProbe>,
-    /// The losses that count against the probed size.
-    lost: u32,
+    /// The number of lost probes that suggest that the probed size is too large.
+    size_losses: u32,
+    /// The time at which the next round is due.
     next: Instant,
+    /// The time at which to search for a larger size again.
     next_raise: Instant,
     /// The delay between the end of one search and the start of the next.
     pause: Duration,
@@ -74,7 +79,7 @@ struct Search {
     low: u16,
     high: u16,
     /// Whether to probe `high` before any other size.
-    top: bool,
+    high_first: bool,
 }
 
 /// An MTU probe that awaits a reply.
@@ -90,6 +95,30 @@ struct PendingProbe {
     controls: Vec<u32>,
     /// The number of control probes that may stay unanswered in a conclusive round.
     spare_controls: usize,
+}
+
+impl PendingProbe {
+    /// Infers why the probe got no reply. `last_reply` is the time of the last reply on the path.
+    fn loss_cause(&self, last_reply: Option<Instant>) -> LossCause {
+        let is_path_up = last_reply.is_some_and(|at| at >= self.sent);
+        if !is_path_up {
+            LossCause::PathDown
+        } else if self.controls.len() > self.spare_controls {
+            LossCause::Congestion
+        } else {
+            LossCause::Size
+        }
+    }
+}
+
+/// The likely reason why an MTU probe got no reply.
+enum LossCause {
+    /// Not even a small probe has been answered since it was sent.
+    PathDown,
+    /// Too many control probes were lost as well, although they fit the path.
+    Congestion,
+    /// Smaller packets got through, so the probe may be too large.
+    Size,
 }
 
 /// A probe of the current size whose round ended early, because a smaller probe was answered first.
@@ -114,11 +143,11 @@ impl Mtu {
             packet: ceiling,
             rounds_since_proof: None,
             failed_rounds: 0,
-            search: Some(Search { low: floor, high: ceiling, top: true }),
+            search: Some(Search { low: floor, high: ceiling, high_first: true }),
             black_hole: false,
             probe: None,
             overtaken: Vec::new(),
-            lost: 0,
+            size_losses: 0,
             next: now,
             next_raise: now + MAX_RAISE_INTERVAL,
             pause: MIN_RAISE_INTERVAL,
@@ -159,7 +188,7 @@ impl Mtu {
         self.probe.as_ref().map_or(self.next, |probe| probe.until)
     }
 
-    /// Expires the pending probe if it has timed out.
+    /// Ends the round if its probe has timed out, and schedules the next one.
     ///
     /// `answered` is the time of the last reply on the path. The loss counts against the probed
     /// size only if a reply arrived after the probe was sent. Otherwise the whole path may be down.
@@ -167,31 +196,38 @@ impl Mtu {
         let Some(probe) = self.probe.take_if(|probe| now >= probe.until) else { return };
         self.rounds_since_proof = self.rounds_since_proof.map(|rounds| rounds.saturating_add(1));
 
-        if answered.is_none_or(|at| at < probe.sent) {
-            self.next = now + TIMEOUT;
-            return;
-        }
-
-        self.failed_rounds = self.failed_rounds.saturating_add(1);
-        if probe.controls.len() > probe.spare_controls {
-            // The path also drops packets that fit, which weakens the earlier evidence. Keep the
-            // first loss, so that the next round has control probes too.
-            self.lost = self.lost.saturating_sub(1).max(1);
-            self.next = now + TIMEOUT;
-            return;
-        }
-
-        self.lost += 1;
-        self.next = now;
-        match &self.search {
-            Some(_) if self.lost >= TRIES => self.refuse(now, probe.size),
-            None if self.lost >= BLACK_HOLE_LOSSES => {
-                self.begin(now, self.floor, self.ceiling.min(self.packet));
-                self.black_hole = true;
-                self.refuse(now, probe.size);
+        match probe.loss_cause(answered) {
+            LossCause::PathDown => self.next = now + TIMEOUT,
+            LossCause::Congestion => {
+                self.failed_rounds = self.failed_rounds.saturating_add(1);
+                // Congestion may also explain the earlier losses, so discount one. Stay above zero,
+                // because only a round that follows a loss has control probes.
+                self.size_losses = self.size_losses.saturating_sub(1).max(1);
+                self.next = now + TIMEOUT;
             }
-            Some(_) | None => {}
+            LossCause::Size => {
+                self.failed_rounds = self.failed_rounds.saturating_add(1);
+                self.next = now;
+                self.count_size_loss(now, probe.size);
+            }
         }
+    }
+
+    /// Counts a loss against `size`, and rules that size out after enough losses.
+    fn count_size_loss(&mut self, now: Instant, size: u16) {
+        self.size_losses += 1;
+        let is_searching = self.search.is_some();
+        let limit = if is_searching { TRIES } else { BLACK_HOLE_LOSSES };
+        if self.size_losses < limit {
+            return;
+        }
+
+        if !is_searching {
+            // The size in use no longer fits, so search below it.
+            self.begin_search(now, self.floor, self.ceiling.min(self.packet));
+            self.black_hole = true;
+        }
+        self.rule_out(now, size);
     }
 
     /// Returns the size of the probe to send now, if one is due. `cadence` is the monitoring
@@ -205,7 +241,7 @@ impl Mtu {
             // The local link's MTU may have grown. If it has not, the next send fails immediately.
             self.ceiling = self.initial_ceiling;
             if self.packet < self.ceiling {
-                self.begin(now, self.packet, self.ceiling);
+                self.begin_search(now, self.packet, self.ceiling);
             }
         }
         self.next = now + if self.is_narrow() { cadence.min(MAX_RAISE_INTERVAL) } else { cadence };
@@ -241,10 +277,11 @@ impl Mtu {
         rtt: Option<Duration>,
         mut send: impl FnMut(u16) -> u32,
     ) {
-        let current_size_id = (size != self.packet).then(|| send(self.packet));
+        let current_size_id = if size == self.packet { None } else { Some(send(self.packet)) };
         self.sent(now, send(size), size, rtt);
 
-        let may_decrease = self.lost > 0 && self.floor < size && size <= self.packet;
+        // If another loss could lower the MTU, add enough control probes to carry `size` bytes.
+        let may_decrease = self.size_losses > 0 && self.floor < size && size <= self.packet;
         let needed = if may_decrease { usize::from(size.div_ceil(self.floor.max(1))) } else { 0 };
         let probe = self.probe.as_mut().expect("the probe was just recorded");
         probe.current_size_id = current_size_id;
@@ -266,6 +303,8 @@ impl Mtu {
 
         let Some(probe) = &mut self.probe else { return false };
         if probe.id == id {
+            // The probed size fits. If it is below the current size, a late reply to the probe of
+            // the current size must still be able to cancel the decrease.
             let size = probe.size;
             if size < self.packet
                 && let Some(id) = probe.current_size_id
@@ -274,6 +313,7 @@ impl Mtu {
             }
             self.accept(now, size);
         } else if probe.current_size_id == Some(id) {
+            // The current size still fits, so a search for a smaller one is unnecessary.
             self.rounds_since_proof = Some(0);
             self.failed_rounds = 0;
             if probe.size < self.packet {
@@ -287,7 +327,8 @@ impl Mtu {
         true
     }
 
-    /// Records that a local send of `size` bytes failed with `EMSGSIZE`.
+    /// Records that a local send of `size` bytes failed with `EMSGSIZE`. That is conclusive, so the
+    /// upper bound drops at once, and so does the current size if it is too large.
     pub fn too_big(&mut self, now: Instant, size: u16) {
         if size > self.ceiling {
             return;
@@ -296,8 +337,8 @@ impl Mtu {
         self.probe = None;
         self.overtaken.clear();
         match &self.search {
-            Some(_) => self.refuse(now, size),
-            None if size <= self.packet => self.begin(now, self.floor, self.ceiling),
+            Some(_) => self.rule_out(now, size),
+            None if size <= self.packet => self.begin_search(now, self.floor, self.ceiling),
             None => {}
         }
         if self.packet >= size {
@@ -307,10 +348,10 @@ impl Mtu {
         self.next = now;
     }
 
-    fn begin(&mut self, now: Instant, low: u16, high: u16) {
-        self.search = Some(Search { low, high, top: true });
+    fn begin_search(&mut self, now: Instant, low: u16, high: u16) {
+        self.search = Some(Search { low, high, high_first: true });
         self.probe = None;
-        self.lost = 0;
+        self.size_losses = 0;
         self.next = now;
     }
 
@@ -318,14 +359,14 @@ impl Mtu {
     fn cancel_decrease(&mut self, now: Instant, size: u16) {
         self.overtaken.clear();
         self.packet = size;
-        self.begin(now, size, size);
+        self.begin_search(now, size, size);
         self.accept(now, size);
     }
 
     /// Ends the round with the result that `size` fits, even if the search had ruled it out.
     fn accept(&mut self, now: Instant, size: u16) {
         self.probe = None;
-        self.lost = 0;
+        self.size_losses = 0;
         if size >= self.packet {
             self.rounds_since_proof = Some(0);
             self.failed_rounds = 0;
@@ -334,24 +375,25 @@ impl Mtu {
         if let Some(search) = &mut self.search {
             search.low = search.low.max(size);
             search.high = search.high.max(size);
-            search.top = false;
+            search.high_first = false;
             self.next = now;
             self.settle(now);
         }
     }
 
-    fn refuse(&mut self, now: Instant, size: u16) {
-        self.lost = 0;
+    /// Lowers the search's upper bound to just below `size`.
+    fn rule_out(&mut self, now: Instant, size: u16) {
+        self.size_losses = 0;
         if let Some(search) = &mut self.search {
             search.high = search.high.min(size.saturating_sub(1)).max(search.low);
-            search.top = false;
+            search.high_first = false;
         }
         self.settle(now);
     }
 
     /// Ends the search once its bounds have converged.
     fn settle(&mut self, now: Instant) {
-        if let Some(Search { low, high, top: false }) = self.search
+        if let Some(Search { low, high, high_first: false }) = self.search
             && high - low < PRECISION
         {
             self.pause = if low < self.packet {
@@ -374,20 +416,24 @@ impl Mtu {
     fn next_size(&self) -> u16 {
         match self.search {
             None => self.packet,
-            Some(Search { high, top: true, .. }) => high,
-            Some(Search { low, high, top: false }) => {
-                let middle = low + (high - low).div_ceil(2);
-                let common =
-                    || COMMON_MTUS.into_iter().map(|mtu| mtu.saturating_sub(self.overhead));
-                let likely = common()
-                    .filter(|size| (low + 1..=high).contains(size))
-                    .min_by_key(|size| size.abs_diff(middle));
-                // If a common MTU fits and the next does not, the lower value is probably exact, so
-                // probe just above it.
-                let beyond = common().any(|size| size == low).then_some(low + PRECISION);
-                likely.or(beyond).map_or(middle, |size| size.min(high))
-            }
+            Some(Search { high, high_first: true, .. }) => high,
+            Some(Search { low, high, high_first: false }) => self.size_between(low, high),
         }
+    }
+
+    /// Picks a size above `low` and up to `high`: a common MTU if there is one, or else the middle.
+    fn size_between(&self, low: u16, high: u16) -> u16 {
+        let middle = low + (high - low).div_ceil(2);
+        let common_sizes = COMMON_MTUS.map(|mtu| mtu.saturating_sub(self.overhead));
+
+        let in_range = common_sizes.into_iter().filter(|size| (low + 1..=high).contains(size));
+        if let Some(size) = in_range.min_by_key(|size| size.abs_diff(middle)) {
+            return size;
+        }
+
+        // If a common MTU fits and the next does not, the lower value is probably exact, so probe
+        // just above it.
+        if common_sizes.contains(&low) { (low + PRECISION).min(high) } else { middle }
     }
 }
 
@@ -582,7 +628,7 @@ mod tests {
     /// probe. A probe's id is its size.
     fn with_overtaken_probe(now: Instant, high: u16) -> Mtu {
         let mut mtu = Mtu::new(now, 1252, 1472, 28);
-        mtu.refuse(now, high + 1);
+        mtu.rule_out(now, high + 1);
 
         let size = mtu.due(now, TIMEOUT).unwrap();
         mtu.send_round(now, size, None, u32::from);

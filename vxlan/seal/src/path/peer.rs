@@ -108,7 +108,8 @@ pub(super) struct Peer {
     mtu: Option<(MtuScope, Mtu)>,
     /// The packet size that was known to fit at the last step.
     safe_packet: Option<u16>,
-    /// The small probes on the path in use. Their loss is reported, but selects no route.
+    /// The loss of small probes on the path in use. It is only reported, and does not affect route
+    /// selection.
     loss: LossMeter,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
@@ -171,7 +172,8 @@ impl Peer {
 
     /// Returns the loss on the route, if it is up.
     pub(super) fn loss(&self) -> Option<PathLoss> {
-        self.route.as_ref().filter(|route| route.up).and_then(|_| self.loss.loss())
+        let is_up = self.route.as_ref().is_some_and(|route| route.up);
+        if is_up { self.loss.loss() } else { None }
     }
 
     pub(super) fn relays(&self) -> &RelaySelector {
@@ -212,7 +214,8 @@ impl Peer {
 
         if record.busy && !before.busy {
             self.limit_intervals(now, ACTIVE_PROBE_INTERVAL);
-            // Frames are cut at the minimum until a probe proves the size again.
+            // Probe the MTU now, because frames are cut to the minimum size until a probe proves a
+            // larger one.
             if let Some((_, mtu)) = &mut self.mtu {
                 mtu.limit_interval(now, Duration::ZERO);
             }
@@ -270,15 +273,17 @@ impl Peer {
     /// Applies a probe reply. Returns whether `id` matches a recent probe to this peer.
     pub(super) fn replied(&mut self, now: Instant, id: u32) -> bool {
         let cadence = self.cadence();
-        let slowdown = self.slowdown.small;
-        let mut known = false;
+        let mut is_path_probe = false;
         for candidate in &mut self.candidates {
-            // Any other path may cross a NAT, whose mapping the probes keep open.
-            let is_routed = candidate.source == Source::Record;
-            let slowdown = if is_routed { slowdown } else { slowdown.min(IDLE_PROBE_INTERVAL) };
-            let cadence = cadence.max(slowdown);
-            if candidate.reply(now, id, cadence) {
-                known = true;
+            // Any address but the peer's local one may be behind a NAT, so probe it often enough to
+            // keep the mapping open.
+            let min_interval = if candidate.source == Source::Record {
+                self.slowdown.small
+            } else {
+                self.slowdown.small.min(IDLE_PROBE_INTERVAL)
+            };
+            if candidate.reply(now, id, cadence.max(min_interval)) {
+                is_path_probe = true;
                 if let Via::Relay(relay) = candidate.via {
                     self.relays.works(relay);
                 }
@@ -286,15 +291,15 @@ impl Peer {
         }
         self.loss.replied(id);
 
-        let sized = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
+        let is_mtu_probe = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
         let in_use = self.route.as_ref().and_then(Route::via);
-        if sized
+        if is_mtu_probe
             && let Some(candidate) =
                 self.candidates.iter_mut().find(|candidate| Some(candidate.via) == in_use)
         {
             candidate.clear_losses();
         }
-        known || sized || self.trials.reply(now, id)
+        is_path_probe || is_mtu_probe || self.trials.reply(now, id)
     }
 
     pub(super) fn unreachable(&mut self, now: Instant, via: Via) {
@@ -311,7 +316,7 @@ impl Peer {
 
     /// Records that `relay` reported the peer as unreachable.
     pub(super) fn refused(&mut self, now: Instant, relay: NodeId) {
-        // The relay refuses every packet in flight, which counts as one failure.
+        // Penalise the relay only once, although it sends a refusal for every packet in flight.
         if !self.relays.is_penalised(now, relay) {
             self.relays.penalise(now, relay);
         }
@@ -323,17 +328,19 @@ impl Peer {
     pub(super) fn step(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) -> bool {
         let is_active = self.used.is_some_and(|at| context.now < at + ACTIVE_WINDOW);
         let slowdown = if is_active { Rotation::NONE } else { context.rotation };
-        if slowdown == Rotation::NONE && self.slowdown != slowdown {
+        let was_slowed = self.slowdown != Rotation::NONE;
+        if was_slowed && slowdown == Rotation::NONE {
             // Probe at once, because an idle peer's paths were last checked long ago.
             self.limit_intervals(context.now, Duration::ZERO);
         }
         self.slowdown = slowdown;
+
         self.prune_observed(context.now);
         self.probe(context.now, out);
         self.try_relay(context, out);
         self.try_faster_relay(context, out);
-        let route = self.choose(context);
-        let route = self.size(context, route, out);
+
+        let route = self.choose(context).map(|route| self.discover_mtu(context, route, out));
         self.confirm(context.now, route.as_ref(), out);
 
         let before = std::mem::replace(&mut self.route, route);
@@ -347,6 +354,8 @@ impl Peer {
         without_rtt(before) != without_rtt(self.route.clone())
     }
 
+    /// Adds a candidate path from each local socket to each address in the peer's record. The
+    /// sockets are spread over the peer's queues.
     fn add_record(&mut self, now: Instant, sockets: u8) {
         let PeerRecord { address, public, queues, .. } = self.record;
         let public = public.into_iter().flatten().map(|ip| (ip, Source::Public));
@@ -383,6 +392,8 @@ impl Peer {
             .filter(|candidate| candidate.is_live())
             .for_each(|candidate| candidate.reprobe(now));
 
+        // At the limit, evict the address that has been down the longest. If all are live, ignore
+        // the new one.
         let observed = on_socket.iter().filter(|candidate| candidate.source == Source::Observed);
         if observed.clone().count() >= MAX_OBSERVED {
             let silent = observed.filter(|candidate| !candidate.is_live());
@@ -446,12 +457,13 @@ impl Peer {
         let now = context.now;
         self.no_direct_since =
             if self.has_direct() { None } else { self.no_direct_since.or(Some(now)) };
-        let wanted = self.no_direct_since.is_some_and(|since| now - since >= RELAY_AFTER);
+        let needs_relay = self.no_direct_since.is_some_and(|since| now - since >= RELAY_AFTER);
 
+        // Drop the current relay if it is no longer needed or offered, or if it has timed out.
         let relays = &mut self.relays;
         self.candidates.retain(|candidate| {
             let Via::Relay(relay) = candidate.via else { return true };
-            if !wanted || !context.offers.contains_key(&relay) {
+            if !needs_relay || !context.offers.contains_key(&relay) {
                 return false;
             }
             let timeout = if relays.has_failed(relay) { SLOW_RELAY_TIMEOUT } else { RELAY_TIMEOUT };
@@ -462,7 +474,7 @@ impl Peer {
             !failed
         });
 
-        if !wanted || self.candidates.iter().any(|candidate| !Self::is_direct(candidate)) {
+        if !needs_relay || self.candidates.iter().any(|candidate| !Self::is_direct(candidate)) {
             return;
         }
         if let Some(relay) = self.relays.best(now, context.offers) {
@@ -473,7 +485,8 @@ impl Peer {
         }
     }
 
-    /// Compares a working relay with the others. An idle peer is not worth the probes.
+    /// Probes other relays to find a faster one than the working relay. Skips idle peers, to save
+    /// probes.
     fn try_faster_relay(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) {
         if !self.record.busy || self.slowdown != Rotation::NONE {
             return;
@@ -490,21 +503,33 @@ impl Peer {
             .filter_map(|socket| Some((socket, self.choose_path(socket)?.via)))
             .collect_tree();
         self.chosen = chosen;
-        let live = |candidate: &&PathCandidate| match candidate.via {
+
+        let direct = self.candidates.iter().filter(|candidate| match candidate.via {
             Via::Udp(path) => self.chosen.get(&path.socket) == Some(&candidate.via),
             Via::Relay(_) => false,
-        };
-        let unvalidated = |candidate: &&PathCandidate| {
-            let is_recent = |at| context.now.saturating_duration_since(at) < UNVALIDATED_LIFETIME;
-            Self::is_direct(candidate) && candidate.last_seen().is_some_and(is_recent)
-        };
-        let relay = |candidate: &&PathCandidate| !Self::is_direct(candidate) && candidate.is_live();
+        });
+        if let Some(route) = Self::assemble(direct) {
+            return Some(route);
+        }
 
-        let direct = Self::assemble(self.candidates.iter().filter(live), true);
-        direct
-            .or_else(|| Self::assemble(self.candidates.iter().filter(relay), true))
-            .or_else(|| Self::assemble(self.candidates.iter().filter(unvalidated), false))
-            .or_else(|| self.stale_route(context))
+        let relayed = self
+            .candidates
+            .iter()
+            .filter(|candidate| !Self::is_direct(candidate) && candidate.is_live());
+        if let Some(route) = Self::assemble(relayed) {
+            return Some(route);
+        }
+
+        // No path is validated. Try the addresses from which the peer's packets have just arrived.
+        let is_recent =
+            |at: Instant| context.now.saturating_duration_since(at) < UNVALIDATED_LIFETIME;
+        let unvalidated = self.candidates.iter().filter(|candidate| {
+            Self::is_direct(candidate) && candidate.last_seen().is_some_and(is_recent)
+        });
+        match Self::assemble(unvalidated) {
+            Some(route) => Some(Route { up: false, ..route }),
+            None => self.stale_route(context),
+        }
     }
 
     /// Selects a live path for `socket`. Prefers the peer's local address, then a public one, then
@@ -526,10 +551,9 @@ impl Peer {
         })
     }
 
-    fn assemble<'a>(
-        candidates: impl Iterator<Item = &'a PathCandidate>,
-        up: bool,
-    ) -> Option<Route> {
+    /// Builds a working route from either direct paths or one relay. Returns `None` if there are no
+    /// candidates.
+    fn assemble<'a>(candidates: impl Iterator<Item = &'a PathCandidate>) -> Option<Route> {
         let mut candidates: Vec<_> = candidates.collect();
         candidates.sort_by_key(|candidate| candidate.via);
         let first = candidates.first()?;
@@ -550,31 +574,29 @@ impl Peer {
             None => Kind::Observed,
         };
         let paths = candidates.iter().filter_map(path).collect();
-        Some(Route { paths, relay, kind, up, packet: 0, rtt: first.rtt() })
+        Some(Route { paths, relay, kind, up: true, packet: 0, rtt: first.rtt() })
     }
 
     /// Returns the last working route for a limited time, so that traffic resumes immediately after
     /// a peer restart or a link flap.
     fn stale_route(&self, context: &Context<'_>) -> Option<Route> {
-        let (route, until) = self.last_working.as_ref()?;
-        let gone = route.relay.is_some_and(|relay| !context.offers.contains_key(&relay));
-        let over = context.now.saturating_duration_since(*until) >= STALE_ROUTE_LIFETIME;
-        (!gone && !over).then(|| Route { up: false, ..route.clone() })
+        let (route, worked_at) = self.last_working.as_ref()?;
+        let is_relay_gone = route.relay.is_some_and(|relay| !context.offers.contains_key(&relay));
+        let is_expired = context.now.saturating_duration_since(*worked_at) >= STALE_ROUTE_LIFETIME;
+        if is_relay_gone || is_expired {
+            return None;
+        }
+        Some(Route { up: false, ..route.clone() })
     }
 
-    /// Drives path MTU discovery for `route`, and returns the route with its packet size set.
-    fn size(
-        &mut self,
-        context: &Context<'_>,
-        route: Option<Route>,
-        out: &mut ProbeRequests<'_>,
-    ) -> Option<Route> {
-        let route = route?;
+    /// Returns the initial MTU discovery state for `route`, and the scope in which it stays valid.
+    fn initial_mtu(context: &Context<'_>, route: &Route) -> (MtuScope, Mtu) {
         let now = context.now;
         let overhead = datagram_overhead(context.config.underlay);
         let ceiling = context.config.underlay_mtu.saturating_sub(overhead);
         let floor = MIN_MTU.saturating_sub(overhead);
-        let fresh = match route.relay {
+
+        match route.relay {
             None => (MtuScope::Direct, Mtu::new(now, floor, ceiling, overhead)),
             Some(relay) => {
                 let packet = context.offers.get(&relay).map_or(floor, |offer| offer.packet);
@@ -583,11 +605,22 @@ impl Peer {
                 let mtu = Mtu::new(now, floor, ceiling, overhead + RELAY_OVERHEAD);
                 (MtuScope::Relay(relay, ceiling), mtu)
             }
-        };
-        let (_, mtu) = match &mut self.mtu {
-            Some(known) if known.0 == fresh.0 => known,
-            other => other.insert(fresh),
-        };
+        }
+    }
+
+    /// Drives path MTU discovery for `route`, and returns the route with its packet size set.
+    fn discover_mtu(
+        &mut self,
+        context: &Context<'_>,
+        route: Route,
+        out: &mut ProbeRequests<'_>,
+    ) -> Route {
+        let now = context.now;
+
+        // Start again if the scope has changed, for example from a direct path to a relay.
+        let (scope, initial) = Self::initial_mtu(context, &route);
+        self.mtu.take_if(|(measured_scope, _)| *measured_scope != scope);
+        let (_, mtu) = self.mtu.get_or_insert((scope, initial));
 
         if !route.up || self.route.as_ref().and_then(Route::via) != route.via() {
             mtu.path_changed(now);
@@ -595,13 +628,16 @@ impl Peer {
         let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
         let cadence = cadence.max(self.slowdown.full_size);
         if cadence > ACTIVE_PROBE_INTERVAL {
-            // An idle path may shrink long before its next probe, and its first frames must arrive.
+            // The MTU may shrink unnoticed between such rare probes. Treat it as unproved, so that
+            // the first frames after an idle period are cut to the minimum size and still arrive.
             mtu.doubt();
         }
 
-        let candidate =
-            route.via().and_then(|via| self.candidates.iter_mut().find(|t| t.via == via));
-        if let Some(candidate) = candidate.filter(|_| route.up) {
+        if route.up
+            && let Some(via) = route.via()
+            && let Some(candidate) =
+                self.candidates.iter_mut().find(|candidate| candidate.via == via)
+        {
             mtu.expire(now, candidate.answered());
             if let Some(size) = mtu.due(now, cadence) {
                 // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
@@ -615,7 +651,7 @@ impl Peer {
             }
         }
         self.safe_packet = Some(mtu.safe_packet());
-        Some(Route { packet: mtu.packet(), ..route })
+        Route { packet: mtu.packet(), ..route }
     }
 
     /// Sends probes under each unconfirmed session root. A probe confirms the root at the peer, and
@@ -643,15 +679,19 @@ impl Peer {
         }
     }
 
+    /// Returns the earliest time at which a probe is due or times out.
     fn next_wake(&self, now: Instant) -> Instant {
         let up = self.route.as_ref().is_some_and(|route| route.up);
         let candidates = self.candidates.iter().map(PathCandidate::next);
         let roots = self.confirming.values().map(|backoff| backoff.next);
-        let mtu = self.mtu.as_ref().filter(|_| up).map(|(_, mtu)| mtu.deadline());
-        // While the route is down, poll instead of computing when each relay, penalty and timeout
-        // expires.
-        let recheck = (!up).then_some(now + RELAY_AFTER / 4);
-        let first = candidates.chain(roots).chain(mtu).chain(recheck).min();
+        let route_deadline = if up {
+            self.mtu.as_ref().map(|(_, mtu)| mtu.deadline())
+        } else {
+            // Poll instead of computing when each relay, penalty and timeout expires.
+            Some(now + RELAY_AFTER / 4)
+        };
+        let first = candidates.chain(roots).chain(route_deadline).min();
+
         // Always wait at least 1 ms, because the current step has done all work that was due.
         first.unwrap_or(now + IDLE_PROBE_INTERVAL).max(now + Duration::from_millis(1))
     }

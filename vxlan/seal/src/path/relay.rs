@@ -33,6 +33,16 @@ struct Penalty {
     length: Duration,
 }
 
+/// The sort key of a relay, most significant field first. The lowest is the best.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Rank {
+    is_penalised: bool,
+    is_unused_by_peer: bool,
+    /// The round-trip time, or the maximum if it is unknown.
+    rtt: Duration,
+    relay: NodeId,
+}
+
 impl RelaySelector {
     /// Records that `relay` cannot reach the peer, and backs off from it.
     pub(super) fn penalise(&mut self, now: Instant, relay: NodeId) {
@@ -72,13 +82,15 @@ impl RelaySelector {
             .map(|(relay, _)| relay);
         let mut relays: Vec<_> = offers
             .iter()
-            .map(|(&relay, offer)| {
-                let failed = self.is_penalised(now, relay);
-                (failed, Some(relay) != hint, offer.rtt.is_none(), offer.rtt, relay)
+            .map(|(&relay, offer)| Rank {
+                is_penalised: self.is_penalised(now, relay),
+                is_unused_by_peer: Some(relay) != hint,
+                rtt: offer.rtt.unwrap_or(Duration::MAX),
+                relay,
             })
             .collect();
         relays.sort_unstable();
-        relays.into_iter().map(|(.., relay)| relay).collect()
+        relays.into_iter().map(|rank| rank.relay).collect()
     }
 
     /// Returns whether `relay` has failed since it last worked.

@@ -1,8 +1,8 @@
 //! The search for a faster relay while the current one works.
 //!
-//! The distance to a relay says nothing about its distance to the peer, so one alternative at a time
-//! gets a few probes end to end. Both relays are judged by their fastest round trip, because the
-//! traffic itself fills the queues of the relay in use.
+//! A relay that is close to this node may be far from the peer, so one alternative at a time is
+//! probed end to end. Relays are compared by their fastest round trip, because the traffic itself
+//! adds queueing delay at the relay in use.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
@@ -48,21 +48,26 @@ impl RelayTrials {
         offers: &BTreeMap<NodeId, Offer>,
         send: impl FnOnce(Via) -> u32,
     ) {
+        // If the caller has switched relays, the previous one has failed, so start afresh.
         if self.current != Some(current.via) {
             self.failed = self.current.replace(current.via);
             self.trial = None;
             self.recent_rtts.clear();
         }
-        if now >= *self.next.get_or_insert(now + INTERVAL) {
+
+        let next_trial = *self.next.get_or_insert(now + INTERVAL);
+        if now >= next_trial {
             self.next = Some(now + INTERVAL);
             self.trial = self.start(now, current, offers);
         }
 
+        // Conclude a complete trial, or else send its next probe once the last one is answered.
         if let Some(mut trial) = self.trial.take_if(|trial| trial.answered == PROBES) {
-            let rtt = trial.candidate.take_fastest_rtt();
-            if rtt.is_some_and(|rtt| is_clearly_faster(rtt, trial.rtt_to_beat)) {
+            if let Some(rtt) = trial.candidate.take_fastest_rtt()
+                && is_clearly_faster(rtt, trial.rtt_to_beat)
+            {
                 self.current = Some(trial.candidate.via);
-                self.recent_rtts = rtt.into_iter().collect();
+                self.recent_rtts = VecDeque::from([rtt]);
                 *current = trial.candidate;
             }
         } else if let Some(trial) = &mut self.trial
@@ -81,8 +86,11 @@ impl RelayTrials {
         is_known
     }
 
-    /// Chooses the next alternative. Relays take turns, nearest first, unless the first leg alone
-    /// is too slow.
+    /// Starts the trial of the next relay. A failed relay that is on offer again goes first, and
+    /// the others take turns, nearest first. A relay is skipped if just the round trip to it is too
+    /// slow.
+    ///
+    /// Returns `None` if no relay qualifies, or if the current one has no new measurement.
     fn start(
         &mut self,
         now: Instant,
@@ -103,12 +111,14 @@ impl RelayTrials {
             self.tried.clear();
         }
 
-        let returned = promising.iter().find(|&&relay| self.failed == Some(Via::Relay(relay)));
-        let untried = promising.iter().filter(|relay| !self.tried.contains(relay));
-        let relay = *returned.or_else(|| untried.min_by_key(|relay| offers[relay].rtt))?;
-        if returned.is_some() {
+        let recovered = promising.iter().find(|&&relay| self.failed == Some(Via::Relay(relay)));
+        let relay = if let Some(&relay) = recovered {
             self.failed = None;
-        }
+            relay
+        } else {
+            let untried = promising.iter().filter(|relay| !self.tried.contains(relay));
+            *untried.min_by_key(|relay| offers[relay].rtt)?
+        };
         self.tried.insert(relay);
 
         let candidate = PathCandidate::new(now, Via::Relay(relay), Source::Relay);
@@ -122,7 +132,8 @@ fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
 }
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// A long transfer keeps the queues full for more than one interval.
+/// The number of intervals over which the current relay's fastest round trip is kept. One is not
+/// enough, because a long transfer keeps the queues full throughout.
 const REMEMBERED_INTERVALS: usize = 10;
 const PROBES: u32 = 3;
 const MIN_GAIN: Duration = Duration::from_millis(10);

@@ -21,14 +21,16 @@ impl Rotation {
             return Self::NONE;
         }
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
-        let small = PATH_TURN * u32::from(config.sockets);
-        // Only this host's probes reopen the mapping of a NAT or firewall in front of it.
-        let longest = IDLE_PROBE_INTERVAL.max(LARGE_CLUSTER_TURN.saturating_mul(peers));
-        let full_size =
+        let small_per_peer = PATH_TURN * u32::from(config.sockets);
+        let full_size_per_peer =
             Duration::from_secs(config.underlay_mtu.into()) / FULL_SIZE_BYTES_PER_SECOND;
+
+        // Cap the interval of small probes, because only this host's own packets keep the mappings
+        // open in a NAT or firewall in front of it.
+        let max_small = IDLE_PROBE_INTERVAL.max(LARGE_CLUSTER_TURN.saturating_mul(peers));
         Self {
-            small: small.saturating_mul(peers).min(longest),
-            full_size: full_size.saturating_mul(peers),
+            small: small_per_peer.saturating_mul(peers).min(max_small),
+            full_size: full_size_per_peer.saturating_mul(peers),
         }
     }
 }
@@ -36,6 +38,7 @@ impl Rotation {
 const MAX_FULL_RATE_PEERS: usize = 4;
 /// The average interval between small probes, across all peers and sockets.
 const PATH_TURN: Duration = Duration::from_millis(400);
-/// The average interval between peers, once [`IDLE_PROBE_INTERVAL`] would need a shorter one.
+/// The minimum average time between probing one peer and the next. In a large cluster, it stretches
+/// the probe interval beyond [`IDLE_PROBE_INTERVAL`].
 const LARGE_CLUSTER_TURN: Duration = Duration::from_millis(100);
 const FULL_SIZE_BYTES_PER_SECOND: u32 = 400;

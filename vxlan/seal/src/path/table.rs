@@ -216,6 +216,8 @@ impl PathTable {
         }
     }
 
+    /// Runs one peer's timers and route selection, then reschedules it and records what has
+    /// changed.
     fn step(&mut self, now: Instant, id: NodeId) {
         let rotation = Rotation::of(self.peers.len(), &self.config);
         let Some(peer) = self.peers.get_mut(&id) else { return };

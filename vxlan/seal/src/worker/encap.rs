@@ -291,7 +291,8 @@ impl Packets<'_> {
     }
 }
 
-/// Returns whether a frame's longest packet exceeds `inner_mtu`, which leaves no room for VLAN tags.
+/// Returns whether a frame's longest packet exceeds `inner_mtu`. VLAN tags count towards the
+/// packet, because that MTU assumes an untagged frame.
 #[inline]
 fn exceeds_mtu(headers: &Headers, splitter: &Splitter, inner_mtu: usize) -> bool {
     let vlan_len = 4 * usize::from(headers.tags);

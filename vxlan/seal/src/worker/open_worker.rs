@@ -28,7 +28,7 @@ use crate::{
     inbox::{Event, SteeredPackets},
     key::{Content, Flags, HEADER, Header, META, Meta, Opener, QueueId, Refused, RootId, TAG},
     mmsg::{BufferLayout, ReceiveBatch, Received},
-    routes::Sessions,
+    routes::{Session, Sessions},
     shared::Shared,
 };
 
@@ -336,6 +336,19 @@ struct OpenerEntry {
     last_reported: Option<Instant>,
 }
 
+impl OpenerEntry {
+    /// Returns whether the peer is due to be reported as seen, and if so restarts the interval.
+    #[inline]
+    fn take_report(&mut self, now: Instant) -> bool {
+        let is_due =
+            self.last_reported.is_none_or(|at| now.duration_since(at) >= SEEN_REPORT_INTERVAL);
+        if is_due {
+            self.last_reported = Some(now);
+        }
+        is_due
+    }
+}
+
 /// The origin of a decrypted packet.
 struct Opened {
     /// An identifier for the session, valid until the session snapshot changes.
@@ -366,19 +379,11 @@ impl Openers {
             if let Some(copy) = &copy {
                 packet.copy_from_slice(copy);
             }
-            let key = (session.root.id(), header.queue);
-            let OpenerEntry { opener, last_reported } = match self.by_root.entry(key) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    match session.root.opener(header.queue, &shared.config.suites) {
-                        Ok(opener) => entry.insert(OpenerEntry { opener, last_reported: None }),
-                        Err(_) => {
-                            refused = DropReason::NoKey;
-                            continue;
-                        }
-                    }
-                }
+            let Some(entry) = self.entry(session, header.queue, shared) else {
+                refused = DropReason::NoKey;
+                continue;
             };
+            let opener = &mut entry.opener;
 
             let mut result = opener.open(now, packet).map(drop);
             if result == Err(Refused::Epoch) {
@@ -390,12 +395,8 @@ impl Openers {
 
             match result {
                 Ok(()) => {
-                    let report_seen = last_reported.is_none_or(|last_reported| {
-                        now.duration_since(last_reported) >= SEEN_REPORT_INTERVAL
-                    });
-                    if report_seen {
-                        *last_reported = Some(now);
-                    }
+                    let report_seen = entry.take_report(now);
+                    // Add the index to distinguish sessions whose tags collide.
                     let number = header.tag.wrapping_add(index as u32);
                     return Ok(Opened { session: number, peer: session.peer, report_seen });
                 }
@@ -403,6 +404,24 @@ impl Openers {
             }
         }
         Err(refused)
+    }
+
+    /// Returns the opener for one queue of a session, and checks it out on first use. Returns
+    /// `None` if it is checked out elsewhere.
+    #[inline]
+    fn entry(
+        &mut self,
+        session: &Session,
+        queue: QueueId,
+        shared: &Shared,
+    ) -> Option<&mut OpenerEntry> {
+        match self.by_root.entry((session.root.id(), queue)) {
+            Entry::Occupied(entry) => Some(entry.into_mut()),
+            Entry::Vacant(entry) => {
+                let opener = session.root.opener(queue, &shared.config.suites).ok()?;
+                Some(entry.insert(OpenerEntry { opener, last_reported: None }))
+            }
+        }
     }
 
     /// Releases the openers of session roots that have been removed.

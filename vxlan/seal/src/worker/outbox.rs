@@ -78,14 +78,14 @@ impl Outbox {
         {
             return;
         }
-        let hop = match self.hops.last() {
-            Some(last) if same_hop(last, hop) => self.hops.len() - 1,
-            _ => {
-                self.hops.push(hop.clone());
-                self.hops.len() - 1
-            }
-        };
-        self.runs.push(Pending { run: Run { bytes, size: len }, hop, closed: false });
+
+        // Start a new run. Consecutive runs to the same hop share one entry in `hops`.
+        let is_same_hop = self.hops.last().is_some_and(|last| same_hop(last, hop));
+        if !is_same_hop {
+            self.hops.push(hop.clone());
+        }
+        let hop_index = self.hops.len() - 1;
+        self.runs.push(Pending { run: Run { bytes, size: len }, hop: hop_index, closed: false });
     }
 
     /// Returns whether enough data is queued to justify a system call.
@@ -157,9 +157,9 @@ impl Outbox {
         syscalls: &WorkerCounter,
     ) {
         let run = &self.runs[index].run;
-        let suspect = run.packets() > 1
+        let may_be_gso_fault = run.packets() > 1
             && matches!(errno, Errno::EIO | Errno::EINVAL | Errno::EMSGSIZE | Errno::EOPNOTSUPP);
-        if !suspect {
+        if !may_be_gso_fault {
             return self.record_drop(index, errno, run.packets() as u64);
         }
         let all_sent = self.send_singly(index, socket, syscalls);
@@ -219,17 +219,16 @@ impl Pending {
     /// Appends the packet at `bytes` to the run if the UDP GSO limits allow it, and returns whether
     /// they did.
     fn take(&mut self, bytes: &Range<usize>) -> bool {
-        let Run { bytes: own, size } = &mut self.run;
-        let fits = !self.closed
-            && own.end == bytes.start
-            && bytes.len() <= *size
-            && own.len() < *size * MAX_SEGMENTS
-            && own.len() + bytes.len() <= MAX_PAYLOAD;
-        if fits {
-            self.closed = bytes.len() < *size;
-            own.end = bytes.end;
+        let Run { bytes: run, size } = &mut self.run;
+        let continues_run = !self.closed && run.end == bytes.start && bytes.len() <= *size;
+        let has_room = run.len() < *size * MAX_SEGMENTS && run.len() + bytes.len() <= MAX_PAYLOAD;
+        if !continues_run || !has_room {
+            return false;
         }
-        fits
+
+        self.closed = bytes.len() < *size;
+        run.end = bytes.end;
+        true
     }
 }
 

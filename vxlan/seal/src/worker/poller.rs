@@ -17,6 +17,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
+    /// Creates the set for worker `queue` out of `queues`. TAP queue N belongs to worker N modulo
+    /// `queues`.
     pub(super) fn new(
         queue: usize,
         queues: usize,

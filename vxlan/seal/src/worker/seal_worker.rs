@@ -57,6 +57,7 @@ impl SealWorker {
             self.waker().clear();
             ready.retain(|token| *token != WAKER);
         }
+
         let newest = self.shared.networks.snapshot().load();
         if Arc::ptr_eq(&newest, &self.poller.snapshot) {
             return;
@@ -66,6 +67,8 @@ impl SealWorker {
             self.poller.snapshot = newest;
             return;
         }
+
+        // Discard the ready tokens, because they refer to the old epoll set.
         ready.clear();
         match Poller::new(self.queue, self.shared.sockets.len(), newest, self.waker()) {
             Ok(poller) => self.poller = poller,

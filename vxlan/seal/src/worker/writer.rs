@@ -45,20 +45,20 @@ impl Writer {
         }
     }
 
+    /// Writes a frame to its network's TAP. Falls back to single segments if the kernel rejects a
+    /// GSO frame.
     pub(super) fn write(&self, built: &Built<'_, Key>) {
         let (number, _) = built.key;
         let Some(network) = self.networks.by_number.get(&number) else { return };
-        let Err(error) = built.with_slices(|slices| self.put(network, slices)) else {
-            if let Some(gso) = built.vnet.gso {
-                self.shared.used(gso.kind.into()).opening[self.queue].add(1);
-            }
-            return;
-        };
-        match (error.raw_os_error(), built.vnet.gso) {
-            (Some(libc::EINVAL), Some(gso)) => {
+
+        let written = built.with_slices(|slices| self.put(network, slices));
+        match (written, built.vnet.gso) {
+            (Ok(_), None) => {}
+            (Ok(_), Some(gso)) => self.shared.used(gso.kind.into()).opening[self.queue].add(1),
+            (Err(error), Some(gso)) if error.raw_os_error() == Some(libc::EINVAL) => {
                 self.write_singly(network, built, gso.kind);
             }
-            _ => self.record_drop(network, built.packets as u64, &error),
+            (Err(error), _) => self.record_drop(network, built.packets as u64, &error),
         }
     }
 

@@ -20,21 +20,28 @@ impl Format {
     pub(super) fn accepted(accept: Option<&HeaderValue>) -> Self {
         let text = accept.and_then(|value| value.to_str().ok()).unwrap_or_default();
 
-        let mut open = 0.0;
-        let mut classic = 0.0_f32;
+        let mut open_metrics_weight = 0.0;
+        let mut classic_weight = 0.0_f32;
         for range in text.split(',') {
             let mut parts = range.split(';').map(str::trim);
-            let kind = parts.next().unwrap_or_default();
-            let weight = parts.find_map(|part| part.strip_prefix("q="));
-            let weight = weight.map_or(1.0, |weight| weight.parse().unwrap_or(0.0));
-            match kind {
-                "application/openmetrics-text" => open = weight,
-                "text/plain" | "text/*" | "*/*" => classic = classic.max(weight),
+            let media_type = parts.next().unwrap_or_default();
+            let weight = match parts.find_map(|part| part.strip_prefix("q=")) {
+                Some(number) => number.parse::<f32>().unwrap_or(0.0),
+                None => 1.0,
+            };
+            match media_type {
+                "application/openmetrics-text" => open_metrics_weight = weight,
+                "text/plain" | "text/*" | "*/*" => classic_weight = classic_weight.max(weight),
                 _ => {}
             }
         }
 
-        if open > 0.0 && open >= classic { Self::OpenMetrics } else { Self::Classic }
+        // A weight of zero rejects a format. OpenMetrics wins a tie.
+        if open_metrics_weight > 0.0 && open_metrics_weight >= classic_weight {
+            Self::OpenMetrics
+        } else {
+            Self::Classic
+        }
     }
 
     pub(crate) fn content_type(self) -> &'static str {

@@ -25,6 +25,8 @@ impl Reading {
         Self { samples, subnets: subnets.collect() }
     }
 
+    /// Writes the usage and limit of each resource and subnet. `label` returns a network's metric
+    /// label, or `None` for a removed network, whose series are skipped.
     pub(super) fn encode(
         &self,
         out: &mut Writer<'_, '_>,

@@ -18,6 +18,9 @@ use crate::observe::exits::Crash;
 /// empty name.
 type Key = (NetworkId, String);
 
+/// The `network` and `service` labels for a [`Key`].
+type KeyLabels = [(&'static str, String); 2];
+
 /// A point-in-time sample of the service metrics.
 #[derive(Debug)]
 pub(super) struct Reading {
@@ -45,21 +48,21 @@ impl Traffic {
     fn count(&mut self, now: BTreeMap<(NetworkId, Frontend), (Key, Counters)>) {
         let mut last = std::mem::take(&mut self.last);
         for (frontend, (key, counters)) in now {
-            let before = last.remove(&frontend).unwrap_or_default();
+            let previous = last.remove(&frontend).unwrap_or_default();
             // A counter that decreased belongs to a recreated frontend, which started from zero.
-            let is_same = counters.connections >= before.connections
-                && counters.requests.packets >= before.requests.packets
-                && counters.answers.packets >= before.answers.packets;
-            let before = if is_same { before } else { Counters::default() };
+            let was_recreated = counters.connections < previous.connections
+                || counters.requests.packets < previous.requests.packets
+                || counters.answers.packets < previous.answers.packets;
+            let baseline = if was_recreated { Counters::default() } else { previous };
 
             let sum = self.sums.entry(key).or_default();
-            sum.connections += counters.connections - before.connections;
-            for (sum, now, before) in [
-                (&mut sum.requests, counters.requests, before.requests),
-                (&mut sum.answers, counters.answers, before.answers),
+            sum.connections += counters.connections - baseline.connections;
+            for (total, current, start) in [
+                (&mut sum.requests, counters.requests, baseline.requests),
+                (&mut sum.answers, counters.answers, baseline.answers),
             ] {
-                sum.packets += now.packets - before.packets;
-                sum.bytes += now.bytes.saturating_sub(before.bytes);
+                total.packets += current.packets - start.packets;
+                total.bytes += current.bytes.saturating_sub(start.bytes);
             }
             self.last.insert(frontend, counters);
         }
@@ -73,6 +76,7 @@ impl Traffic {
 }
 
 impl Reading {
+    /// Counts the backends, and adds the kernel's counters to the running totals in `traffic`.
     pub(super) async fn take(
         cluster: &Cluster,
         plane: &DataPlane,
@@ -132,6 +136,17 @@ impl Reading {
         let labels_of =
             |(network, service): &Key| Some([label(*network)?, ("service", service.clone())]);
 
+        self.encode_backends(out, labels_of)?;
+        self.encode_traffic(out, labels_of)?;
+        self.encode_rules(out, label)
+    }
+
+    /// Writes the numbers of backends by state, by project, and by the reason for not serving.
+    fn encode_backends(
+        &self,
+        out: &mut Writer<'_, '_>,
+        labels_of: impl Fn(&Key) -> Option<KeyLabels>,
+    ) -> fmt::Result {
         let backends =
             self.backends.iter().filter_map(|(key, states)| Some((labels_of(key)?, states)));
         let backends = backends.flat_map(|([network, service], states)| {
@@ -157,8 +172,15 @@ impl Reading {
             Some(([network, service, ("reason", (*reason).to_owned())], *n))
         });
         let help = "Service backends in the whole cluster that cannot serve, by reason";
-        out.gauges("service_unready_backends", help, unready)?;
+        out.gauges("service_unready_backends", help, unready)
+    }
 
+    /// Writes the connections and bytes that this host has load-balanced.
+    fn encode_traffic(
+        &self,
+        out: &mut Writer<'_, '_>,
+        labels_of: impl Fn(&Key) -> Option<KeyLabels>,
+    ) -> fmt::Result {
         let traffic: Vec<_> =
             self.traffic.iter().filter_map(|(key, n)| Some((labels_of(key)?, n))).collect();
         let connections = traffic.iter().map(|(labels, n)| (labels.clone(), n.connections));
@@ -174,13 +196,11 @@ impl Reading {
             "service_bytes",
             "Bytes of service traffic that this host load-balanced",
             bytes,
-        )?;
-
-        self.kernel(out, label)
+        )
     }
 
     /// Writes the metrics of the load-balancing and published port rules.
-    fn kernel(
+    fn encode_rules(
         &self,
         out: &mut Writer<'_, '_>,
         label: impl Fn(NetworkId) -> Option<(&'static str, String)> + Copy,
@@ -261,7 +281,8 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
 
 /// Counts the ready backends of each project's service.
 ///
-/// A backend of both its project's service and one for all projects counts for the former.
+/// A container can back both its project's own service and a service of the same name that spans
+/// all projects. It is counted once, with its readiness in the project's service.
 fn ready_by_project(cluster: &Cluster) -> BTreeMap<(Key, String), usize> {
     let mut counts = BTreeMap::new();
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {

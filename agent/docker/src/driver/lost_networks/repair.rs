@@ -1,4 +1,5 @@
-//! Builds the finding for one network. Its Docker commands remove no container or volume.
+//! Builds the finding for one network whose containers were disconnected or whose name was taken.
+//! The suggested Docker commands never remove a container or a volume.
 
 use std::path::Path;
 
@@ -51,6 +52,8 @@ impl<'a> Repair<'a> {
         Self { name, listing, connections, foreign: listing.foreign(name), lost: lost.collect() }
     }
 
+    /// Describes the network's problems and their remedy. Returns `None` if no container has lost
+    /// the network and no other network has its name.
     pub(super) fn finding(&self, host: &str) -> Option<Found> {
         let name = self.name;
 
@@ -106,6 +109,7 @@ impl<'a> Repair<'a> {
         Some(remedy + "; if this is a separate installation, give its network another name instead")
     }
 
+    /// Returns the remedy as plain Docker commands, for when no Compose remedy applies.
     fn docker_remedy(&self) -> String {
         let members = self.listing.members(self.name);
         let mut remedy = format!("run `{}`", self.docker_commands(&members).join(" && "));
@@ -153,11 +157,18 @@ impl<'a> Repair<'a> {
         commands
     }
 
-    /// Returns the Compose project that must create the network.
+    /// Returns the Compose project that must recreate the network. Returns `None` if the network
+    /// belongs to no project, if it still exists, or if the agent recreates it because it is
+    /// synced.
     fn project(&self) -> Option<&str> {
-        let labelled = self.foreign.and_then(|network| network.labels.get(PROJECT));
-        let project = labelled.or_else(|| self.lost.first()?.connection.project.as_ref())?;
-        (self.listing.own(self.name).is_none() && !self.is_synced()).then_some(project)
+        if self.listing.own(self.name).is_some() || self.is_synced() {
+            return None;
+        }
+
+        match self.foreign.and_then(|network| network.labels.get(PROJECT)) {
+            Some(project) => Some(project.as_str()),
+            None => self.lost.first()?.connection.project.as_deref(),
+        }
     }
 
     fn is_synced(&self) -> bool {
@@ -167,7 +178,8 @@ impl<'a> Repair<'a> {
         network.is_some_and(|network| network.name == name && cluster.is_synced_to_docker(network))
     }
 
-    /// Returns the command after which Docker has the weft network, unless it has it now.
+    /// Returns the command that creates the weft network in Docker, or waits for the agent to do
+    /// so. Returns `None` if Docker already has the network.
     fn creation(&self) -> Option<String> {
         let name = self.name;
         if self.listing.own(name).is_some() {
@@ -214,7 +226,8 @@ impl<'a> Repair<'a> {
     }
 }
 
-/// Returns the command that prints the steps for a container's project.
+/// Returns the `weft compose check` command for a container's project, or `None` if its labels lack
+/// the project's directory.
 fn compose_check(container: &ContainerSummary) -> Option<String> {
     let label = |key: &str| container.label(&format!("{PROJECT}.{key}"));
     let directory = label("working_dir")?;

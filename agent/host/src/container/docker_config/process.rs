@@ -24,6 +24,7 @@ pub(super) fn command() -> Option<String> {
     if Path::new(SOCKET).exists() { search(proc) } else { None }
 }
 
+/// Searches `proc` for the host's daemon and returns its arguments. Tries the cached PID first.
 fn search(proc: &Path) -> Option<String> {
     let read = |pid: u32| {
         let process = proc.join(pid.to_string());
@@ -41,7 +42,8 @@ fn search(proc: &Path) -> Option<String> {
     })
 }
 
-/// Excludes the daemons in containers, and the processes of users, who can choose any name.
+/// Returns whether `process` is a `dockerd` that runs as root in this process's network and PID
+/// namespaces. The name alone would also match a daemon in a container, or any user's program.
 fn is_host_daemon(proc: &Path, process: &Path) -> bool {
     let is_shared = |namespace| {
         let own = fs::read_link(proc.join("self").join(namespace)).ok();

@@ -74,7 +74,8 @@ impl Encap {
         frame: &mut Frame<'_>,
         splitter: &Splitter,
     ) -> Result<(), DropReason> {
-        // Use the estimate, because the sender would remember a provisional size for ten minutes.
+        // Use the estimated MTU rather than the safe minimum, because the sender caches the MTU
+        // from an ICMP error for ten minutes.
         let excess = Excess { longest: splitter.packet_len(), mtu: target.route.estimated_mtu };
         if excess.longest <= excess.mtu {
             return self.seal_segments(target, frame, splitter);
@@ -94,8 +95,9 @@ impl Encap {
 
     /// Sends an ICMP error to the source of `frame`, within the rate limit.
     fn return_error(&mut self, frame: &Frame<'_>, error: &[u8]) {
-        // Skip the traffic of published ports, which has a MAC address of this node's router.
-        // No bridge port has that address, so the bridge would flood the quoted packet.
+        // Send no error for the traffic of published ports, whose source MAC address is that of
+        // this node's router. No bridge port has that address, so the bridge would flood the error,
+        // with the packet that it quotes, to all containers.
         let router = MacAddr::for_router(frame.network.forwarding.network, self.shared.config.own);
         if frame.headers.source.is_some_and(|mac| mac == router || mac == router.masking()) {
             return;
@@ -122,8 +124,8 @@ impl Encap {
                 .map_err(|_| DropReason::TooBig)?;
 
             let mut text = vec![0; META + fragments.len(0)];
-            for index in 0..fragments.count() {
-                let len = fragments.write(index, &mut text[META..]);
+            for fragment in 0..fragments.count() {
+                let len = fragments.write(fragment, &mut text[META..]);
                 packets.seal(meta_of(target.network, Part::default()), &mut text[..META + len])?;
             }
         }

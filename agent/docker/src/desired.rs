@@ -63,9 +63,6 @@ pub struct DesiredNetwork {
     pub(crate) synced: bool,
     /// Whether the weft network is kept after every container engine has removed it.
     pub(crate) keep: bool,
-    /// Whether the network's containers may read the metrics.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub(crate) metrics: bool,
     /// The bandwidth limit for each container, if any.
     pub(crate) bandwidth: Option<Bandwidth>,
     /// The MTU in bytes.
@@ -141,7 +138,6 @@ impl DesiredNetwork {
             SOURCE_V6_OPTION => self.sources.extend([source(key, value, Family::V6)?]),
             "weft.multicast" => self.multicast = switch(key, value)?,
             "weft.synced" | "weft.wished" => self.synced = switch(key, value)?,
-            "weft.metrics" => self.metrics = switch(key, value)?,
             "weft.keep" => self.keep = switch(key, value)?,
             BANDWIDTH_LABEL => {
                 let bandwidth = value.parse::<Bandwidth>();
@@ -167,7 +163,7 @@ impl DesiredNetwork {
                     "options",
                     format!(
                         "unknown option {key}={value}: weft supports weft.network, \
-                         weft.gateway, weft.multicast, weft.keep, weft.metrics, weft.bandwidth, \
+                         weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
                          encrypted, com.docker.network.driver.mtu, {SOURCE_V4_OPTION}, \
                          {SOURCE_V6_OPTION}, {BINDING_OPTION}, {ICC_OPTION}, and the default \
                          values of other bridge options"

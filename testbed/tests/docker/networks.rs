@@ -79,12 +79,8 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     }
     one.create_network("-o weft.keep=true kept")?;
     one.run("run --rm --network kept weft-test true")?;
-    one.create_network("-o weft.metrics=true watched")?;
-    eventually(TIMEOUT, "a container reads the metrics", || {
-        one.run("run --rm --network watched weft-test wget -q metrics.weft.internal:9480/metrics")
-    })?;
     one.run("rm -f web")?;
-    one.run("network rm app kept watched")?;
+    one.run("network rm app kept")?;
     ensure!(has(lab.host(1), "app")?, "the network was removed while h2 still uses it");
     two.run("stop -t 0 web")?;
     // Docker on h2 still lists the network, but has no running container on it.
@@ -93,7 +89,6 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
     one.run("network rm app")?;
     ends(&mut clock, lab.host(1), "app")?;
     ensure!(has(lab.host(1), "kept")?, "a network with weft.keep=true was removed");
-    ensure!(has(lab.host(1), "watched")?, "a network with weft.metrics=true was removed");
     eventually(TIMEOUT, "h2 learns of the removal", || {
         ensure!(!has(lab.host(2), "app")?);
         Ok(())

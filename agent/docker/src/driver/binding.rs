@@ -87,12 +87,6 @@ async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
         // name.
         Some(other) if other.name == network.name && is_unused(cx, bound) => {
             docker.wanted.check_same(other)?;
-            if docker.wanted.metrics {
-                // Move the metrics setting to the winner. Left in place, it would prevent the
-                // removal of the superseded network.
-                set_metrics(cx, other.id, true).await?;
-                set_metrics(cx, bound, false).await?;
-            }
             record_binding(cx, id, other.id).await?;
             remove_superseded(cx, bound).await;
             Ok(Arc::clone(other))
@@ -133,28 +127,10 @@ async fn bind_afresh(
     Ok(network)
 }
 
-/// Finds or creates the weft network `name`, and enables its metrics if `wanted` asks for them.
-pub(super) async fn find_or_create(
-    cx: &Context,
-    wanted: &DesiredNetwork,
-    name: Label,
-) -> Result<Arc<Network>, Refusal> {
-    let network = find_or_define(cx, wanted, name).await?;
-    if wanted.metrics && cx.snapshot().cluster.metrics_address(network.id).is_none() {
-        set_metrics(cx, network.id, true).await?;
-    }
-    Ok(network)
-}
-
-async fn set_metrics(cx: &Context, network: NetworkId, enabled: bool) -> Result<(), Refusal> {
-    let request = Request::SetMetrics { network: network.to_string(), enabled };
-    cx.control_network(request).await.map(drop)
-}
-
 /// Returns the weft network `name`, creating it from `wanted` if it does not exist. Fails if it
 /// exists with different settings. Makes up to three attempts, because other requests can create or
 /// remove the network concurrently.
-async fn find_or_define(
+pub(super) async fn find_or_create(
     cx: &Context,
     wanted: &DesiredNetwork,
     name: Label,

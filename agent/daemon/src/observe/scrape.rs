@@ -12,6 +12,7 @@ use weft_control::cluster::{Cluster, Placed, lookup};
 use weft_host::container::labels::{scrape_setting, scraped_ports};
 use weft_model::{
     Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId, NodeId,
+    SandboxId,
 };
 
 /// A target group in the Prometheus HTTP service discovery format.
@@ -88,7 +89,15 @@ pub(crate) fn targets_for(
             networks.retain(|network| joined.contains(&network.id));
         }
         networks.sort_by_key(|network| (&network.name, network.id));
-        groups.extend(networks.into_iter().flat_map(|network| containers(cluster, network)));
+
+        let mut listed = BTreeSet::new();
+        for network in networks {
+            // A scraper whose networks are unknown may reach a container on only one of them.
+            if scraper.networks.is_none() {
+                listed.clear();
+            }
+            groups.extend(containers(cluster, network, &mut listed));
+        }
     }
     groups
 }
@@ -126,8 +135,13 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
     Some(TargetGroup { targets: vec![relay.to_owned()], labels })
 }
 
-/// Returns the targets of the labelled containers on `network`.
-fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
+/// Returns the targets of the labelled containers on `network` that are not yet in `listed`, and
+/// adds them to it.
+fn containers(
+    cluster: &Cluster,
+    network: &Network,
+    listed: &mut BTreeSet<(NodeId, SandboxId)>,
+) -> Vec<TargetGroup> {
     let mut services: BTreeMap<EndpointId, &Label> = BTreeMap::new();
     for service in cluster.services(network.id) {
         for backend in service.backends() {
@@ -139,6 +153,9 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
         .endpoints(network.id)
         .filter_map(|placed| Some((placed, ScrapeSettings::read(&placed.endpoint.labels)?)))
         .collect();
+    let sandbox = |placed: &Placed<'_>| (placed.node, placed.endpoint.sandbox.clone());
+    labelled.retain(|(placed, _)| !listed.contains(&sandbox(placed)));
+    listed.extend(labelled.iter().map(|(placed, _)| sandbox(placed)));
     labelled.sort_by_key(|(placed, _)| (&placed.endpoint.name, placed.endpoint.id));
 
     let mut groups = Vec::new();

@@ -62,7 +62,7 @@ fn network_metrics(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let impact = Impact::stops(
         "option --metrics".into(),
         "its containers could no longer scrape the agents or discover targets",
-        "scrape from a host's own listener, and turn the option off",
+        "scrape from a host's own listener, without relay=true, and turn the option off",
     );
     vec![impact.with([command!("weft network update {} --no-metrics", network.name)])]
 }

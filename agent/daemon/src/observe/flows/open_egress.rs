@@ -16,5 +16,7 @@ pub(super) fn offer(network: &Label, from: &str, ports: &[PolicyPort]) -> String
 
     let allow = command!("weft policy allow {} --from {} --to-cidr 0.0.0.0/0,::/0", network, from)
         .option("port", port_list(ports));
-    format!("; if it calls ever new domains, `{allow}` opens all addresses, including private ones")
+    format!(
+        "; if it calls ever new domains, `{allow}` opens all addresses despite any deny, including private and metadata ones"
+    )
 }

@@ -94,7 +94,13 @@ fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused)
     let from = exact(cluster, network, source);
     let network = &network.name;
     let names = Vec::from_iter(refused.names);
-    let alternative = open_egress::offer(network, &from, &Vec::from_iter(refused.ports));
+
+    // Of several ports, offer only those of the web, so that a database's or mail port stays closed.
+    let mut ports = Vec::from_iter(refused.ports);
+    if ports.len() > 1 {
+        ports.retain(|used| matches!(used.port.get(), 80 | 443));
+    }
+    let alternative = open_egress::offer(network, &from, &ports);
 
     found(
         FindingId::NameRefused,

@@ -275,6 +275,12 @@ fn shared_lookups<'a>(
             }
         }
     }
+
+    // Leave out a name that the operator has denied to the member.
+    shared.retain(|lookup| {
+        let mut policies = cluster.rules(network.id);
+        !policies.any(|(_, deny)| deny.dismisses(lookup.name) && selects(cluster, deny, lookup))
+    });
     shared
 }
 

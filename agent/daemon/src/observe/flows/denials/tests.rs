@@ -158,7 +158,7 @@ fn egress_note_allows_by_name_only_where_that_works() {
     let notes = Scene::retrying(&["203.0.113.7", HOST, "169.254.0.9"]).notes(None, 12);
     assert!(notes.iter().all(|it| it.text.contains(NAME)), "{notes:?}");
     insta::assert_snapshot!(Vec::from_iter(notes.into_iter().map(|it| it.remedy)).join("\n"), @r"
-    if it needs that, run `weft policy allow app --from app.shop --to-domain login.example --port 443/tcp`; if it calls ever new domains, `weft policy allow app --from app.shop --to-cidr 0.0.0.0/0,::/0 --port 443/tcp` opens all addresses, including private ones
+    if it needs that, run `weft policy allow app --from app.shop --to-domain login.example --port 443/tcp`; if it calls ever new domains, `weft policy allow app --from app.shop --to-cidr 0.0.0.0/0,::/0 --port 443/tcp` opens all addresses despite any deny, including private and metadata ones
     only if it needs this link-local, metadata or reserved address, run `weft policy allow app --from app.shop --to-cidr 169.254.0.9 --port 443/tcp`
     if it needs that, run `weft policy allow app --from app.shop --to-cidr 192.0.2.1 --port 443/tcp`
     ");

@@ -185,6 +185,17 @@ fn shared_egress_overrides_only_the_default_deny() {
 }
 
 #[test]
+fn member_gets_no_domain_that_is_denied_to_it() {
+    let deny = json!({"action": "deny", "from": {"name": "b"}, "resolve": ["pager.example"]});
+    let flows = ["2 203.0.113.7 443 pager.example"];
+
+    let mut policies = lines(&suggested(&PAIR, &flows, &[("deny-1", deny)], "a,b"));
+
+    policies.retain(|line| line.ends_with("443"));
+    assert_eq!(policies, ["allow a.p pager.example 443"]);
+}
+
+#[test]
 fn advice_includes_a_leader_with_another_port() {
     let members = ["p-zoo1-1 zoo 1 70 71", "p-zoo2-1 zoo 1 70", "p-zoo3-1 zoo 1 70"];
     let flows = ["3 2 71 open", "4 2 71 open", "4 3 70 open"];

@@ -202,10 +202,10 @@ fn change_to_undeclared_service_names_a_working_command() -> anyhow::Result<()> 
 
     for service in ["web.shop", "db"] {
         let update = format!("service update {service} --affinity 10m");
-        let remedy = format!("service create {service} --network app");
-        host.weft(&update)?.refused(1, &[&remedy])?;
+        let error = host.weft(&update)?.refused(1, &["`weft service create"])?;
 
-        host.weft(&remedy)?.ok()?;
+        host.sh(error.split('`').nth(1).unwrap_or_default())?;
+        leads_to(&lab, 1, &["one"])?;
         ensure!(host.weft_json(&update)?["affinity"] == 600);
     }
     lab.finish();

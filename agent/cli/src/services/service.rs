@@ -9,12 +9,13 @@ use weft_api::types::{
     UpdateService, Vip,
 };
 use weft_control::{
-    apply::Change,
+    apply::{Change, of_service},
     services::options::{Extended, OPTIONS, Options},
 };
 use weft_model::{Label, Labels, Publication, PublishMode, QualifiedName, ServicePort, command};
 
 use super::{
+    declaration,
     health_options::{self, CheckOptions},
     service_flags::OptionFlags,
 };
@@ -454,13 +455,15 @@ async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Re
 }
 
 /// Rewords "not found" for a `service` that exists, but has no declaration to change.
-pub(super) fn explain_undeclared(error: ClientError, service: &ServiceStatus) -> anyhow::Error {
+pub(super) fn explain_undeclared(error: ClientError, service: &ServiceDetails) -> anyhow::Error {
     if !error.is_missing() || service.mode != ServiceMode::Implied {
         return error.into();
     }
 
     let name = service.name.as_service();
     let create = command!("weft service create {} --network {}", name, service.network);
+    // Repeat the settings from the labels, or the declaration would close the published ports.
+    let create = declaration::with_keys(create, of_service(&declaration::of(service)));
     if service.from_labels {
         anyhow::anyhow!(
             "service {name} is defined by container labels; change the labels, or replace them \

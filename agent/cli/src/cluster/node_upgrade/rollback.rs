@@ -12,12 +12,10 @@ mod services;
 use std::{collections::BTreeMap, fmt};
 
 use serde::Serialize;
-use serde_json::Value;
 use weft_api::types::{
     EndpointStatus, NetworkDetails, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails,
     ServiceMode,
 };
-use weft_control::apply::Keys;
 use weft_model::{
     DeclaredServices, Endpoint, Label, NetworkId, PortRange, QualifiedName, shell::ShellCommand,
 };
@@ -175,16 +173,6 @@ impl fmt::Display for Impact {
         writeln!(f, "! {}: {}\n  → {}{colon}", self.object, self.problem, self.remedy)?;
         self.commands.iter().try_for_each(|command| writeln!(f, "    {command}"))
     }
-}
-
-/// Appends the keys of a declaration, which have the names of the command's flags.
-fn with_keys(command: ShellCommand, Keys(keys): Keys) -> ShellCommand {
-    let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
-    keys.into_iter().fold(command, |command, (key, value)| match value {
-        Value::Bool(is_set) => command.flag(key, is_set),
-        Value::Array(items) => command.option(key, Vec::from_iter(items.iter().map(word))),
-        value => command.option(key, word(&value)),
-    })
 }
 
 /// Returns a record with the fields that selectors and services read.

@@ -1,14 +1,9 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_api::types::{
-    CreateService, NetworkDetails, NetworkState, PolicyStatus, ServiceDetails, ServiceMode, Vip,
-};
-use weft_control::{
-    apply::{Audit, Current, Existing, ServiceEntry},
-    services::options::Options,
-};
+use weft_api::types::{NetworkDetails, NetworkState, PolicyStatus, ServiceDetails, ServiceMode};
+use weft_control::apply::{Audit, Current, Existing, ServiceEntry};
 
-use crate::Client;
+use crate::{Client, services::declaration};
 
 /// Reads the declarations from the agent. Omits services that only labels define.
 pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Current> {
@@ -53,18 +48,5 @@ fn concerns_file(policy: &PolicyStatus, ends: &[Audit]) -> bool {
 
 /// Returns the request that creates a service, or `None` if the service is not declared.
 pub(crate) fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
-    let request = CreateService {
-        vip: match status.mode {
-            ServiceMode::Implied => return None,
-            ServiceMode::Dnsrr => Vip::None,
-            ServiceMode::Vip if status.vips.is_empty() => Vip::Auto,
-            ServiceMode::Vip => Vip::Addresses(status.vips.clone()),
-        },
-        ports: status.ports.clone(),
-        check: status.check.clone(),
-        published: status.published.iter().map(|port| port.publication).collect(),
-        labels: status.labels.clone(),
-        ..CreateService::new(status.name.clone(), status.network.to_string())
-    };
-    Some(ServiceEntry::new(request, Options::of(&status.status)))
+    (status.mode != ServiceMode::Implied).then(|| declaration::of(status))
 }

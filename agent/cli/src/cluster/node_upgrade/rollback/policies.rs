@@ -9,7 +9,8 @@ use weft_model::{
     command, shell::ShellCommand,
 };
 
-use super::{Impact, Rollback, with_keys};
+use super::{Impact, Rollback};
+use crate::services::declaration::with_keys;
 
 const MAX_POLICIES_IN_0_3_0: usize = 128;
 /// The maximum number of policies that a remedy splits a range into.

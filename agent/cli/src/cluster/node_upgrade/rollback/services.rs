@@ -12,8 +12,8 @@ use weft_model::{
     command, reserved::OverriddenPorts, shell::ShellCommand,
 };
 
-use super::{Impact, NetworkUse, Rollback, V0_5, with_keys};
-use crate::{common::output, networks::manifest::definition};
+use super::{Impact, NetworkUse, Rollback, V0_5};
+use crate::{common::output, networks::manifest::definition, services::declaration::with_keys};
 
 /// Finds the services that are declared as `SERVICE.PROJECT`, which release 0.3.0 cannot serve.
 pub(super) fn of_projects(rollback: &Rollback<'_>) -> Vec<Impact> {

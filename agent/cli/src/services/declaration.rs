@@ -1,0 +1,36 @@
+//! Turns a service's current settings into the request or the command that declares them.
+
+use serde_json::Value;
+use weft_api::types::{CreateService, ServiceDetails, ServiceMode, Vip};
+use weft_control::{
+    apply::{Keys, ServiceEntry},
+    services::options::Options,
+};
+use weft_model::shell::ShellCommand;
+
+/// Returns the request that declares a service as it is now. An undeclared one also gets a VIP.
+pub(crate) fn of(status: &ServiceDetails) -> ServiceEntry {
+    let request = CreateService {
+        vip: match status.mode {
+            ServiceMode::Dnsrr => Vip::None,
+            ServiceMode::Vip if !status.vips.is_empty() => Vip::Addresses(status.vips.clone()),
+            ServiceMode::Vip | ServiceMode::Implied => Vip::Auto,
+        },
+        ports: status.ports.clone(),
+        check: status.check.clone(),
+        published: status.published.iter().map(|port| port.publication).collect(),
+        labels: status.labels.clone(),
+        ..CreateService::new(status.name.clone(), status.network.to_string())
+    };
+    ServiceEntry::new(request, Options::of(&status.status))
+}
+
+/// Appends the keys of a declaration, which have the names of the command's flags.
+pub(crate) fn with_keys(command: ShellCommand, Keys(keys): Keys) -> ShellCommand {
+    let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
+    keys.into_iter().fold(command, |command, (key, value)| match value {
+        Value::Bool(is_set) => command.flag(key, is_set),
+        Value::Array(items) => command.option(key, Vec::from_iter(items.iter().map(word))),
+        value => command.option(key, word(&value)),
+    })
+}

@@ -407,6 +407,23 @@ mod tests {
     }
 
     #[test]
+    fn container_on_two_of_the_scrapers_networks_is_listed_once() {
+        let networks = [network(1, "back"), network(2, "front")];
+        let mut builder = Builder::default().node(1);
+        for (network, address) in networks.iter().zip(["10.1.0.8", "10.2.0.8"]) {
+            builder = builder.network(1, network).endpoint(1, network, "web", address);
+            builder = builder.change(1, labelled(network, "web", &[("weft.scrape", "true")]));
+        }
+        let cluster = builder.build();
+        let on_both =
+            Scraper { networks: Some(networks.map(|network| network.id).into()), ..ON_HOST };
+        let containers = Selection { network: None, role: Some(Role::Container) };
+
+        assert_eq!(targets_for(&cluster, containers, &on_both).len(), 1);
+        assert_eq!(targets_for(&cluster, containers, &ON_HOST).len(), 2);
+    }
+
+    #[test]
     fn scraper_gets_the_containers_of_its_networks() {
         let cluster = built(Liveness::Alive);
         let db = cluster.find_network("db").unwrap().id;

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde::Serialize;
-use weft_model::{CollectTree as _, NodeId, command, shell::ShellCommand};
+use weft_model::{CollectTree as _, NodeId, command};
 
 use super::{
     container::Container,
@@ -305,20 +305,20 @@ pub(super) fn print_missed_steps(
 }
 
 /// Returns the command that packs the project's files, without any that may be data on `host`.
-fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> ShellCommand {
+fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> String {
     let workspace = fleet.workspace;
     if inventory::hosts_that_write(deployment.placement, &workspace.directory).contains(&host) {
         let mut files = workspace.originals.clone();
         files.extend(deployment.overrides.names());
-        return command!("tar -c -- {}", files);
+        return command!("tar -c {}", files).to_string();
     }
 
-    let mut excluded = vec![String::from("--exclude=./.git")];
+    let mut excluded = vec![String::from("./.git")];
     if deployment.placement.before.values().any(|hosts| hosts.contains(&host)) {
         // The host's own variables can select its volumes and paths.
-        excluded.push("--exclude=./.env".into());
+        excluded.push("./.env".into());
     }
-    excluded
-        .extend(deployment.data_paths.iter().map(|path| format!("--exclude=./{}", path.display())));
-    command!("tar -c --anchored --no-wildcards {} .", excluded)
+    excluded.extend(deployment.data_paths.iter().map(|path| format!("./{}", path.display())));
+    let tar = command!("tar -c --anchored --no-wildcards").option("exclude", excluded);
+    format!("{tar} .")
 }

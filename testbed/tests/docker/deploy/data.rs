@@ -135,6 +135,7 @@ fn copy_is_exact() -> anyhow::Result<()> {
 
     assert_eq!(site.sh(2, list)?, before);
     assert!(plan.contains("stays mounted in backup"), "{plan}");
+    assert!(!plan.contains("provide the same"), "{plan}");
     site.sh(1, "test -e ../keys/key; test -e log/journal; docker rm backup")?;
 
     let refusal =

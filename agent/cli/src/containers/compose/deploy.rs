@@ -50,7 +50,7 @@ use super::{
         self, Files, Method,
         layout::Layout,
         placed::{
-            self, Request, notes,
+            self, Copier, Request, notes,
             placement::{Earlier, Placement},
         },
     },
@@ -132,7 +132,8 @@ impl Deploy {
         let earlier = Earlier::read(&files);
         let placement = place(&layout, &earlier, &self.requests(&layout, &fleet))?;
 
-        let mut rendered = placed::render(agent, &program, &files, &placement).await?;
+        let mut rendered =
+            placed::render(agent, &program, &files, &placement, Copier::Deploy).await?;
         review::add_advice(&mut rendered.outcome, &state);
         if earlier
             .record

@@ -24,7 +24,7 @@ use anyhow::{Context as _, ensure};
 use weft_model::command;
 
 use self::placement::{Earlier, Placement};
-pub(crate) use self::request::Request;
+pub(crate) use self::{host_resources::Copier, request::Request};
 use super::{
     file::{NewFile, file_name},
     files::Files,
@@ -77,7 +77,7 @@ pub(crate) async fn write(
     guards::check_hosts(&placement)?;
     guards::check_copies(&placement, &compose, &directory)?;
 
-    let rendered = render(agent, program, files, &placement).await?;
+    let rendered = render(agent, program, files, &placement, Copier::Operator).await?;
     NewFile::write_all(&rendered.files)?;
 
     let mut outcome = rendered.outcome;
@@ -112,6 +112,7 @@ pub(crate) async fn render<'a>(
     program: &Program,
     files: &Files,
     placement: &Placement<'a>,
+    copier: Copier,
 ) -> anyhow::Result<Rendered<'a>> {
     let record = &placement.record;
     let encryption = encryption::decide(agent, placement.layout, record).await;
@@ -121,7 +122,7 @@ pub(crate) async fn render<'a>(
 
     let mut outcome = whole_project(program, &layout, record)?;
     outcome.advice.extend(encryption.err());
-    outcome.advice.extend(notes::all(placement, &files.directory()?));
+    outcome.advice.extend(notes::all(placement, &files.directory()?, copier));
     if placement.earlier.record.is_none() {
         outcome.advice.extend(notes::recreated(placement, &changed_services(program, &layout)));
     }

@@ -4,16 +4,37 @@ use std::path::Path;
 
 use serde_json::Value;
 
+use super::volumes;
 use crate::containers::compose::{
     project::{Project, Service},
     spread::layout::Layout,
 };
 
-pub(super) fn describe(layout: &Layout<'_>, name: &str, directory: &Path) -> Vec<String> {
+/// The party that brings a service's files and data to its new host.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Copier {
+    Operator,
+    Deploy,
+}
+
+/// Omits the paths that `deploy` copies, because a second copy by hand could overwrite data.
+pub(super) fn describe(
+    layout: &Layout<'_>,
+    name: &str,
+    directory: &Path,
+    copier: Copier,
+) -> Vec<String> {
     let service = &layout.project.services[name];
+    let data = volumes::declared(layout, name);
+
     let mut resources = Vec::new();
     for path in paths(layout.project, service) {
-        resources.push(relative(path, directory).unwrap_or_else(|| path.into()));
+        let in_project = relative(path, directory);
+        let is_data = data.iter().any(|item| item.path(layout.project) == Some(path));
+        if copier == Copier::Deploy && (in_project.is_some() || is_data) {
+            continue;
+        }
+        resources.push(in_project.unwrap_or_else(|| path.into()));
     }
 
     let reserved_devices = &service.deploy["resources"]["reservations"]["devices"];

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use weft_host::container::labels::is_replicated;
 
 use super::{
-    host_resources::{self, calls_host},
+    host_resources::{self, Copier, calls_host},
     placement::Placement,
     volumes,
 };
@@ -15,7 +15,7 @@ use crate::containers::compose::{
     spread::installation,
 };
 
-pub(crate) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
+pub(crate) fn all(placement: &Placement<'_>, directory: &Path, copier: Copier) -> Vec<Advice> {
     let project = placement.layout.project;
     let mut advice = unnamed_duplicates(placement);
 
@@ -24,7 +24,7 @@ pub(crate) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
     }
     for name in project.service_names().filter(|name| placement.is_moved(name)) {
         advice.extend(duplicate(placement, name));
-        advice.extend(resources(placement, name, directory));
+        advice.extend(resources(placement, name, directory, copier));
         advice.extend(ports(placement, name));
         advice.extend(own_profile(placement, name));
     }
@@ -151,8 +151,13 @@ fn own_profile(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     Some(Advice::note("shared-profile", &[name], problem, remedy))
 }
 
-fn resources(placement: &Placement<'_>, name: &str, directory: &Path) -> Option<Advice> {
-    let resources = host_resources::describe(placement.layout, name, directory);
+fn resources(
+    placement: &Placement<'_>,
+    name: &str,
+    directory: &Path,
+    copier: Copier,
+) -> Option<Advice> {
+    let resources = host_resources::describe(placement.layout, name, directory, copier);
     let new_hosts = placement.gained(name);
     if resources.is_empty() || new_hosts.is_empty() {
         return None;

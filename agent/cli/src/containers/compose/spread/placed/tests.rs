@@ -395,7 +395,7 @@ impl Site {
         guards::check_hosts(&placement)?;
         guards::check_copies(&placement, &compose, directory)?;
 
-        let mut advice = notes::all(&placement, directory);
+        let mut advice = notes::all(&placement, directory, Copier::Operator);
         advice.extend(leftovers::all(&placement, directory));
         advice.extend(notes::recreated(&placement, &[]));
         advice.extend(drift::of_record(&layout, &placement.record));

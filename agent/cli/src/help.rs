@@ -7,8 +7,8 @@ use clap::Subcommand as _;
 
 use super::Command;
 
-/// The heading of each group and the names of its commands, in display order. Where commands
-/// overlap, the last group has those that a new user does not need.
+/// The heading of each group and the names of its commands, in display order. The last group has
+/// the commands that a new user does not need, because other commands cover their tasks.
 pub(crate) const GROUPS: [(&str, &[&str]); 8] = [
     ("Setup", &["up", "install", "uninstall", "purge", "completion", "version"]),
     ("Cluster", &["node", "token", "issuer", "authority", "backup"]),

@@ -72,7 +72,8 @@ pub struct Cli {
     global: Global,
 }
 
-/// The entry points of the daemon, on which this crate does not depend.
+/// The entry points of the daemon. The binary supplies them, so that this crate need not depend on
+/// the daemon.
 pub trait Daemon {
     /// Runs the agent until it receives a termination signal.
     fn run(&self, config: AgentConfig) -> anyhow::Result<()>;

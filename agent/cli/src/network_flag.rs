@@ -25,16 +25,8 @@ pub(crate) fn as_positional(mut words: Vec<OsString>) -> Vec<OsString> {
     let mut networks = Vec::new();
     let mut at = start;
     while at < words.len() && words[at] != "--" {
-        let word = words[at].to_string_lossy();
-        // The value is the next word, or follows an equals sign.
-        let (value, length) = match word.strip_prefix(FLAG) {
-            Some("") => (words.get(at + 1).and_then(|next| next.to_str()), 2),
-            rest => (rest.and_then(|rest| rest.strip_prefix('=')), 1),
-        };
-
-        // Leave a flag without a value in place, so that clap reports it.
-        match value.filter(|value| !value.starts_with('-')).map(OsString::from) {
-            Some(value) => {
+        match flag_value(&words[at..]) {
+            Some((value, length)) => {
                 networks.push(value);
                 words.drain(at..at + length);
             }
@@ -45,11 +37,30 @@ pub(crate) fn as_positional(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
+/// Parses `--network VALUE` or `--network=VALUE` at the start of `words`. Returns the value, and
+/// the number of words that the flag and its value occupy.
+///
+/// Returns `None` for any other word, and for a flag without a value, which clap then reports.
+fn flag_value(words: &[OsString]) -> Option<(OsString, usize)> {
+    let first = words.first()?.to_string_lossy();
+    let (value, length) = match first.strip_prefix(FLAG)? {
+        "" => (words.get(1)?.to_str()?, 2),
+        rest => (rest.strip_prefix('=')?, 1),
+    };
+
+    if value.starts_with('-') {
+        return None;
+    }
+    Some((OsString::from(value), length))
+}
+
 /// Returns the innermost command that `words` name, and the index of the word after its name.
 fn subcommand<'a>(root: &'a Command, words: &[OsString]) -> (&'a Command, usize) {
     let mut command = root;
     let mut at = 1;
-    while let Some(word) = words.get(at).filter(|_| command.has_subcommands()) {
+    while command.has_subcommands()
+        && let Some(word) = words.get(at)
+    {
         let long = word.to_str().and_then(|word| word.strip_prefix("--"));
         match (command.find_subcommand(word), long) {
             (Some(inner), _) => {

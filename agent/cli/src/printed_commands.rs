@@ -64,7 +64,7 @@ impl Checker {
         // Only a real cluster has a token, and only some hosts have a given interface.
         let any_value = |name| {
             move |command: Command| {
-                command.mut_arg(name, |it| it.value_parser(value_parser!(String)))
+                command.mut_arg(name, |arg| arg.value_parser(value_parser!(String)))
             }
         };
         let mut parser = Cli::command()
@@ -91,6 +91,8 @@ impl Checker {
         }
     }
 
+    /// Checks the string literals in `code`. An `.option(` or `.flag(` call extends the preceding
+    /// `command!`.
     fn source(&mut self, place: &str, code: &str) {
         let mut template = None;
         for (before, text) in literals(code) {
@@ -109,15 +111,17 @@ impl Checker {
     }
 
     fn help(&mut self, command: &Command) {
-        let arguments = command.get_arguments().flat_map(|it| [it.get_help(), it.get_long_help()]);
+        let arguments =
+            command.get_arguments().flat_map(|arg| [arg.get_help(), arg.get_long_help()]);
         let own = [command.get_about(), command.get_long_about(), command.get_after_help()];
         for text in own.into_iter().chain(arguments).flatten().map(ToString::to_string) {
             self.message(command.get_name(), &text);
-            text.lines().flat_map(examples).for_each(|it| self.remedy(command.get_name(), &it));
+            text.lines().flat_map(examples).for_each(|line| self.remedy(command.get_name(), &line));
         }
-        command.get_subcommands().for_each(|it| self.help(it));
+        command.get_subcommands().for_each(|inner| self.help(inner));
     }
 
+    /// Checks each `weft` command that `text` has in backticks.
     fn message(&mut self, place: &str, text: &str) {
         let parts = Vec::from_iter(text.split('`'));
         for pair in parts.chunks_exact(2).filter(|pair| pair[1].starts_with("weft ")) {
@@ -140,9 +144,9 @@ impl Checker {
                 command = inner;
                 true
             }
-            None => command.get_arguments().any(|it| {
-                it.get_long().is_some_and(|long| word == format!("--{long}"))
-                    || it.get_short().is_some_and(|short| word == format!("-{short}"))
+            None => command.get_arguments().any(|arg| {
+                arg.get_long().is_some_and(|long| word == format!("--{long}"))
+                    || arg.get_short().is_some_and(|short| word == format!("-{short}"))
             }),
         })
     }
@@ -154,24 +158,26 @@ impl Checker {
         }
     }
 
-    /// Parses `line`, with the first sample that each placeholder accepts.
+    /// Parses `line` with sample values in place of its placeholders. Whenever clap rejects a
+    /// sample, tries the next one for that placeholder.
     fn parse(&mut self, line: &str) -> Result<(), String> {
         let line = [" | ", " > ", " < ", " && "].iter().fold(line, |line, end| before(line, end));
         let words = shlex::split(line).ok_or("it has an unclosed quote")?;
         let mut samples = vec![0; words.len()];
         loop {
             let fill = |(at, word): (usize, &String)| filled(word, at, samples[at]);
-            let line = Vec::from_iter(words.iter().enumerate().map(fill));
-            let arguments = as_positional(line.iter().map(Into::into).collect());
+            let attempt = Vec::from_iter(words.iter().enumerate().map(fill));
+            let arguments = as_positional(attempt.iter().map(Into::into).collect());
             let error = match self.parser.try_get_matches_from_mut(arguments) {
                 Err(error) if error.kind() != ErrorKind::DisplayHelp => error,
                 Ok(_) | Err(_) => return Ok(()),
             };
-            let value = [ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
+
+            let rejected = [ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
                 .into_iter()
                 .find_map(|kind| error.get(kind).map(ToString::to_string));
             let is_culprit =
-                |at: &usize| line[*at] != words[*at] && Some(&line[*at]) == value.as_ref();
+                |at: &usize| attempt[*at] != words[*at] && Some(&attempt[*at]) == rejected.as_ref();
             match (0..words.len()).find(is_culprit) {
                 Some(at) if samples[at] + 1 < SAMPLES => samples[at] += 1,
                 Some(_) | None => return Err(error.to_string().split("\n\n").take(1).collect()),
@@ -197,20 +203,20 @@ fn filled(word: &str, at: usize, sample: usize) -> String {
         format!("name=192.0.2.{at}"),
     ];
     let is_placeholder =
-        word.len() > 1 && word.bytes().all(|it| it.is_ascii_uppercase() || it == b'_');
+        word.len() > 1 && word.bytes().all(|byte| byte.is_ascii_uppercase() || byte == b'_');
     if is_placeholder { values[sample].clone() } else { word.replace("{}", &values[sample]) }
 }
 
 /// Returns the `weft` commands in a line of examples. A substitution counts as one value.
 fn examples(line: &str) -> Vec<String> {
-    let Some((start, _)) = line.strip_prefix("  ").and_then(|it| it.split_once("weft ")) else {
+    let Some((start, _)) = line.strip_prefix("  ").and_then(|text| text.split_once("weft ")) else {
         return Vec::new();
     };
-    if !start.is_empty() && !["# ", "| ", "; ", "$("].iter().any(|it| start.ends_with(it)) {
+    if !start.is_empty() && !["# ", "| ", "; ", "$("].iter().any(|end| start.ends_with(end)) {
         return Vec::new();
     }
     let rest = &line[2 + start.len()..];
-    match rest.split_once("$(").and_then(|(outer, it)| Some((outer, it.split_once(')')?))) {
+    match rest.split_once("$(").and_then(|(outer, tail)| Some((outer, tail.split_once(')')?))) {
         Some((outer, (inner, after))) => {
             [examples(&format!("  {inner}")), vec![format!("{outer}VALUE{after}")]].concat()
         }
@@ -230,7 +236,7 @@ fn literals(code: &str) -> Vec<(&str, String)> {
         let length = if rest.starts_with("//") {
             rest.find('\n').unwrap_or(rest.len())
         } else if let Some(quote) =
-            ["'\"'", "'\\\"'", "'/'"].iter().find(|it| rest.starts_with(**it))
+            ["'\"'", "'\\\"'", "'/'"].iter().find(|quote| rest.starts_with(**quote))
         {
             quote.len()
         } else if rest.starts_with('"') {
@@ -257,7 +263,7 @@ fn literal(before: &str, rest: &str) -> (String, usize) {
         match characters.next().unwrap() {
             (at, '"') => return (text, at + 1),
             (_, '\\') => match characters.next().unwrap().1 {
-                '\n' => while characters.next_if(|(_, it)| it.is_whitespace()).is_some() {},
+                '\n' => while characters.next_if(|(_, c)| c.is_whitespace()).is_some() {},
                 'n' => text.push('\n'),
                 other => text.push(other),
             },

@@ -31,7 +31,8 @@ impl Backup {
         let backup = identity::Backup::of(&identity, seeds, statements)?;
         writeln!(out.verbatim(), "{}", serde_json::to_string(&backup)?)?;
         out.flush()?;
-        // The marker only silences a suggestion, and the directory may be read-only.
+        // Ignore a failure to record the backup, because the directory may be read-only. The record
+        // only stops weft from suggesting a backup.
         let _ = crate::setup::redundancy::record_backup(&identity, &self.state_dir);
         Ok(())
     }

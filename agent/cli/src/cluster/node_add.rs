@@ -76,10 +76,10 @@ const SCRIPT: Script = Script {
 
 impl Add {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let fits_all_hosts =
-            self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
+        let has_single_host_option =
+            self.name.is_some() || self.advertise.is_some_and(AdvertiseOption::is_address);
         ensure!(
-            fits_all_hosts || self.targets.len() == 1,
+            !has_single_host_option || self.targets.len() == 1,
             "--name and --advertise apply to a single host; repeat `weft node add` for each host"
         );
         let shells = self.targets.iter().map(|target| self.ssh.to(target));
@@ -110,6 +110,8 @@ impl Add {
         crate::setup::redundancy::suggest(agent, &config.state_dir, out).await
     }
 
+    /// Installs weft on `target`, joins it to the cluster with a single-use token, and waits until
+    /// it is reachable. Returns the new node's status.
     async fn add(
         &self,
         target: &str,
@@ -118,14 +120,13 @@ impl Add {
         out: &mut impl Write,
     ) -> anyhow::Result<NodeStatus> {
         let status = agent.status().await?;
-        let binary = env::current_exe().context("cannot locate the weft binary")?;
-        let program =
-            fs::read(&binary).with_context(|| format!("cannot read {}", binary.display()))?;
+        let path = env::current_exe().context("cannot locate the weft binary")?;
+        let binary = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         let body = CreateToken { ttl_seconds: 600, uses: 1 };
         let token = agent.create_token(&body).await?;
 
-        writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
-        let input = [token.token.as_bytes(), b"\n", &program].concat();
+        writeln!(out, "{target}: copying weft, {} MB", binary.len() / 1_000_000)?;
+        let input = [token.token.as_bytes(), b"\n", &binary].concat();
         let arguments = self.arguments(status.cluster);
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
         let stdout = shell.run_once(&SCRIPT, &arguments, &input);

@@ -1,7 +1,8 @@
-//! `weft node upgrade`. The decisions are in [`plan`], [`health`] and [`rollback`], which do no I/O.
+//! `weft node upgrade`. The decisions are in [`plan`], [`health`] and [`rollback`], which do no
+//! I/O.
 //!
-//! The command first inspects every host and has it check its file. Only then does it change the
-//! hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
+//! The command first inspects every host and verifies the new file there. Only then does it change
+//! the hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
 
 mod comparison;
 mod host;
@@ -100,6 +101,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Upgrade {
+    /// Stages the files and plans a step for every host, and only then changes the hosts.
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let files = self.files()?;
         let previous = read_all(&self.previous)?;
@@ -138,31 +140,15 @@ impl Upgrade {
         }
 
         let mut ignored = self.ignored(&skipped, &baseline, &impacts);
-        if nodes.iter().any(|node| Release::of(&version) < Release::of(&node.version)) {
+        let is_rollback =
+            nodes.iter().any(|node| Release::of(&version) < Release::of(&node.version));
+        if is_rollback {
             // During a rollback, the newer hosts report the older ones as outdated. Accept that,
             // because the comparison has covered the missing capabilities.
             ignored.ids.insert("node-outdated".into());
         }
 
-        let mut results = Vec::new();
-        for (host, step) in hosts.iter().zip(steps) {
-            let name = &host.state.member.name;
-            let from = step.as_ref().map_or(&version, |step| &step.pending.previous);
-            results.push(json!({"name": name, "from": from, "to": version}));
-
-            match &step {
-                None => writeln!(out, "{name}: already runs {version}")?,
-                Some(_) if self.dry_run => {
-                    writeln!(out, "{name}: would replace {from} with {version}")?
-                }
-                Some(step) => {
-                    writeln!(out, "{name}: replacing {from} with {version}")?;
-                    self.upgrade(host, step, &ignored, agent).await?;
-                    writeln!(out, "{name}: runs {version} without new errors")?;
-                }
-            }
-        }
-
+        let results = self.apply_steps(&hosts, steps, &version, &ignored, agent, out).await?;
         if !skipped.is_empty() {
             writeln!(out, "Skipped {}.", output::list(&skipped))?;
         }
@@ -175,6 +161,39 @@ impl Upgrade {
         Ok(out.show(&result, |_| Ok(()))?)
     }
 
+    /// Applies each host's step in turn, or only prints it in a dry run. A host whose step is
+    /// `None` already runs `version`. Returns the hosts' entries for the JSON output.
+    async fn apply_steps(
+        &self,
+        hosts: &[Host],
+        steps: Vec<Option<Step>>,
+        version: &str,
+        ignored: &Ignored,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<Vec<serde_json::Value>> {
+        let mut results = Vec::new();
+        for (host, step) in hosts.iter().zip(steps) {
+            let name = &host.state.member.name;
+            let from = step.as_ref().map_or(version, |step| step.pending.previous.as_str());
+            results.push(json!({"name": name, "from": from, "to": version}));
+
+            match &step {
+                None => writeln!(out, "{name}: already runs {version}")?,
+                Some(_) if self.dry_run => {
+                    writeln!(out, "{name}: would replace {from} with {version}")?
+                }
+                Some(step) => {
+                    writeln!(out, "{name}: replacing {from} with {version}")?;
+                    self.upgrade(host, step, ignored, agent).await?;
+                    writeln!(out, "{name}: runs {version} without new errors")?;
+                }
+            }
+        }
+        Ok(results)
+    }
+
+    /// Reads the files to install. Without arguments, an upgrade installs this binary.
     fn files(&self) -> anyhow::Result<Vec<ReleaseFile>> {
         if self.files.is_empty() && self.rollback.is_none() {
             return read_all(&[env::current_exe().context("cannot locate the weft binary")?]);
@@ -202,6 +221,7 @@ impl Upgrade {
         Ok(hosts)
     }
 
+    /// Opens a shell on the member's host, and reads the state of its installation.
     fn connect(&self, member: plan::Member) -> anyhow::Result<Host> {
         let name = member.name.clone();
         let shell = match &member.destination {
@@ -219,7 +239,8 @@ impl Upgrade {
         host.with_context(|| format!("cannot upgrade {name}"))
     }
 
-    /// Gives each host its new file and the one for a rollback. Returns the version to install.
+    /// Sends each host the file to install, and a fallback file for a rollback if it needs one.
+    /// Returns the version to install.
     fn stage(
         &self,
         hosts: &mut [Host],
@@ -254,7 +275,8 @@ impl Upgrade {
         Ok(version)
     }
 
-    /// Plans the change to `host`, and checks that it would accept the signatures of both files.
+    /// Plans the change to `host`, and checks that the host would accept the signatures of the new
+    /// file and the fallback. Returns `None` if it already runs `version`.
     fn step(
         &self,
         host: &Host,
@@ -289,6 +311,8 @@ impl Upgrade {
         Ok(())
     }
 
+    /// Returns the problems that must not fail the upgrade: the findings in `--ignore`, skipped
+    /// nodes that were already down, and services that a rollback is known to stop.
     fn ignored(
         &self,
         skipped: &[Label],
@@ -323,9 +347,9 @@ impl Upgrade {
         let outcome = host.install(file, fallback.as_ref(), pending, self.timeout);
         let (cause, is_restored) = match outcome.with_context(interrupted)? {
             Outcome::Installed => {
-                let problems = self.await_health(name, pending, ignored, agent);
+                let health_check = self.await_health(name, pending, ignored, agent);
                 let mut problems =
-                    progress::show("checking the cluster for new errors", problems).await;
+                    progress::show("checking the cluster for new errors", health_check).await;
                 if host.has_restarted().with_context(interrupted)? {
                     problems.push(format!("the new agent on {name} exited after it had started"));
                 }
@@ -381,14 +405,15 @@ impl Upgrade {
                 .await
                 .unwrap_or_else(|error| vec![format!("{error:#}")]);
 
-            let is_final = if problems.is_empty() {
-                healthy_since.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME
+            if problems.is_empty() {
+                let healthy_for = healthy_since.get_or_insert_with(Instant::now).elapsed();
+                if healthy_for >= SETTLE_TIME {
+                    return Vec::new();
+                }
+            } else if deadline <= Instant::now() {
+                return problems;
             } else {
                 healthy_since = None;
-                deadline <= Instant::now()
-            };
-            if is_final {
-                return problems;
             }
             time::sleep(POLL_INTERVAL).await;
         }
@@ -414,7 +439,8 @@ async fn new_problems(
     Ok(problems)
 }
 
-/// Sends `host` the one of `files` that fits it, if there is one. Returns that file's version.
+/// Sends `host` the file for its architecture and installation method. Returns the file's version,
+/// or `None` if `files` has no such file.
 fn send_fitting_file(
     host: &mut Host,
     files: &[ReleaseFile],

@@ -28,14 +28,17 @@ impl Nodes {
         let nodes = agent.node_details().await?;
         // Ignore errors, because an agent of an earlier release lacks these routes.
         let findings = agent.local_findings().await.unwrap_or_default();
-        let mut others = agent.members().await.unwrap_or_default();
-        others.retain(|member| nodes.iter().all(|node| node.status.id != member.id));
+        let mut without_records = agent.members().await.unwrap_or_default();
+        without_records.retain(|member| nodes.iter().all(|node| node.status.id != member.id));
 
         let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
         let rows = nodes
             .iter()
-            .map(|node| row(&node.status, loss_percent(node).filter(|_| is_terminal), &findings))
-            .chain(others.iter().map(row_without_records));
+            .map(|node| {
+                let loss = if is_terminal { loss_percent(node) } else { None };
+                row(&node.status, loss, &findings)
+            })
+            .chain(without_records.iter().map(row_without_records));
         // "ENCRYPTION" wrongly suggests that traffic is encrypted. Rename it only on a terminal,
         // because scripts read the released headings.
         let headings = HEADINGS.map(|heading| match heading {
@@ -180,6 +183,8 @@ impl Node {
     }
 }
 
+/// Removes `nodes` from the cluster. Warns afterwards if one was an issuer, or had the last copy of
+/// the CA key.
 async fn remove(
     nodes: &[String],
     force: bool,
@@ -209,7 +214,8 @@ async fn remove(
     removed
 }
 
-/// Requires consent if `nodes` include every host with the CA key, and the key can still be copied.
+/// Asks for consent before removing every host that has the CA key. Asks only while one of them is
+/// alive, because the key can then still be copied.
 async fn check_ca_key(
     nodes: &[String],
     issuers: &[IssuerDetails],
@@ -217,10 +223,10 @@ async fn check_ca_key(
     agent: &Client,
 ) -> anyhow::Result<()> {
     let holders: Vec<_> = issuers.iter().filter(|issuer| issuer.has_ca_key()).collect();
-    let is_named = |issuer: &&IssuerDetails| {
+    let is_being_removed = |issuer: &&IssuerDetails| {
         nodes.iter().any(|text| Reference::new(text).matches(&issuer.status.name, issuer.status.id))
     };
-    if holders.is_empty() || !holders.iter().all(is_named) {
+    if holders.is_empty() || !holders.iter().all(is_being_removed) {
         return Ok(());
     }
 
@@ -258,7 +264,7 @@ async fn issuers(agent: &Client) -> Option<Vec<IssuerDetails>> {
 const HEADINGS: [&str; 9] =
     ["NODE", "NAME", "STATE", "ADDRESS", "VTEP", "RTT", "ENCRYPTION", "ENDPOINTS", "VERSION"];
 
-/// Returns the higher loss of the VXLAN and the encrypted path.
+/// Returns the packet loss on the VXLAN path or the encrypted path, whichever is higher.
 pub(crate) fn loss_percent(node: &NodeDetails) -> Option<u8> {
     let vxlan = node.status.vxlan.as_ref().map(|path| path.loss_percent);
     vxlan.max(node.encrypted_loss_percent)
@@ -284,6 +290,7 @@ fn row(node: &NodeStatus, loss_percent: Option<u8>, findings: &[Finding]) -> [St
     ]
 }
 
+/// Returns the row for a member of which only the ID, name and state are known.
 fn row_without_records(member: &MemberStatus) -> [String; 9] {
     let mut cells =
         [member.id.short(), member.name.to_string(), member.state.as_str().into()].into_iter();
@@ -298,10 +305,10 @@ fn member_row(member: &MemberStatus) -> [String; 4] {
 /// Returns the state that all commands show for a node, given this host's `findings`. The dashboard
 /// has the same rules.
 pub(crate) fn state(node: &NodeStatus, findings: &[Finding]) -> &'static str {
+    if node.this && findings.iter().any(|finding| finding.id == FindingId::NodeRemoved) {
+        return "removed";
+    }
     match node.state {
-        _ if node.this && findings.iter().any(|finding| finding.id == FindingId::NodeRemoved) => {
-            "removed"
-        }
         NodeLiveness::Alive if node.draining => "drained",
         NodeLiveness::Alive => "alive",
         NodeLiveness::Suspect => "suspect",

@@ -22,7 +22,7 @@ pub(crate) async fn require_field(
     require(agent, option, |api| &api["components"]["schemas"][schema]["properties"][field]).await
 }
 
-/// Fails if the agent is older than 0.4.0, for a `feature` that has no field of its own.
+/// Fails if the agent is older than 0.4.0. Use it for a `feature` that no API field reveals.
 pub(crate) async fn require_0_4_0(agent: &Client, feature: &str) -> anyhow::Result<()> {
     require_field(agent, ("DrainStatus", "peers"), feature).await
 }
@@ -32,6 +32,7 @@ pub(crate) async fn require_route(agent: &Client, path: &str, option: &str) -> a
     require(agent, option, |api| &api["paths"][path]).await
 }
 
+/// Fails if the agent's OpenAPI document lacks the value that `part` selects.
 async fn require(
     agent: &Client,
     option: &str,
@@ -46,7 +47,8 @@ async fn require(
     Ok(())
 }
 
-/// Fails if the agent would ignore the network's default address, and open its ports on all.
+/// Fails if the agent would ignore the network's default binding address, and so publish ports on
+/// all addresses.
 pub(crate) async fn require_for_network(
     agent: &Client,
     request: &CreateNetwork,
@@ -58,7 +60,8 @@ pub(crate) async fn require_for_network(
     Ok(())
 }
 
-/// Fails if `service` is for one project, and the agent would create one that has no backends.
+/// Fails if `service` is named `SERVICE.PROJECT` and the agent is too old for that. Such an agent
+/// would create a service without backends.
 pub(crate) async fn require_for_service(agent: &Client, service: &Label) -> anyhow::Result<()> {
     if QualifiedName::of_record(service).is_some() {
         require_field(agent, ("ServiceStatus", "qualified_name"), "SERVICE.PROJECT").await?;

@@ -18,7 +18,8 @@ use crate::Client;
 /// The remedy for a command that takes another service's port.
 pub(crate) const OTHER_PORT: &str = "choose another port, or repeat the command with --force";
 
-/// Fails if the user declines `effect`. `remedy` completes the error.
+/// Asks the user to confirm `effect`, unless `force` is set. Without a terminal, only prints a
+/// warning. If the user declines, fails with an error that ends in `remedy`.
 pub(crate) fn require(force: bool, effect: &str, remedy: &str) -> anyhow::Result<()> {
     if force {
         return Ok(());
@@ -51,8 +52,8 @@ pub(crate) async fn for_change(
     }
 }
 
-/// Requires consent if a port of the new endpoint would replace, on this host, one that labels publish
-/// for another service.
+/// Requires consent if the new endpoint would take a port on this host from another service, which
+/// publishes it through container labels.
 pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> anyhow::Result<()> {
     let fixed_ports: Vec<_> = new
         .ports
@@ -92,15 +93,18 @@ pub(crate) fn for_closing(force: bool, closed: &[ClosedPort], remedy: &str) -> a
     closing(closed).map_or(Ok(()), |effect| require(force, &effect, remedy))
 }
 
-/// Describes the effect of a command that closes `closed`, unless that is empty.
+/// Describes the closing of the ports in `closed`, for a prompt. Returns `None` if there are none.
 pub(crate) fn closing(closed: &[ClosedPort]) -> Option<String> {
+    if closed.is_empty() {
+        return None;
+    }
+
     let ports = closed.iter().map(|ClosedPort { network, service, publication }| {
         let ports = publication.ports();
         let protocol = publication.protocol;
         format!("port {ports}/{protocol} of service {} in network {network}", service.as_service())
     });
-    (!closed.is_empty())
-        .then(|| format!("close {}, which container labels publish", output::list(ports)))
+    Some(format!("close {}, which container labels publish", output::list(ports)))
 }
 
 pub(crate) fn is_interactive() -> bool {

@@ -23,12 +23,13 @@ pub(crate) fn token_ttl(text: &str) -> Result<Duration, String> {
     Ok(ttl)
 }
 
-/// Parses a period of observed flows into seconds.
+/// Parses how far back to read observed flows, and returns it in seconds.
 pub(crate) fn flow_period(text: &str) -> Result<u64, String> {
     up_to(FLOW_HISTORY, text).map(|period| period.as_secs())
 }
 
-/// Formats seconds in the largest unit of which there are at least two.
+/// Formats a duration in the largest unit that fits at least twice, rounded down. For example, 90
+/// seconds are `90s`, and 150 seconds are `2m`.
 pub(crate) fn rounded(seconds: u64) -> String {
     let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
     let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, 's'));

@@ -13,7 +13,7 @@ use crate::{Client, client::ClientError};
 
 /// The time that the hosts get to apply a change before a command reads their findings.
 const SETTLE_TIME: Duration = Duration::from_millis(750);
-/// The number of nodes that a message names.
+/// The maximum number of nodes that a message lists by name.
 const MAX_NAMES: usize = 5;
 
 /// The error for findings or failed checks that the command has already printed. Maps to exit code
@@ -38,7 +38,8 @@ pub(crate) async fn of_cluster(
     Ok(ClusterFindings::merge(local.chain(others), cluster.unknown_nodes.clone()))
 }
 
-/// Lists all other nodes as unknown, for an agent that has not been restarted since an upgrade.
+/// Builds the result for an agent that is too old to collect findings from other hosts: every other
+/// node is listed as unknown.
 async fn of_older_agent(agent: &Client) -> Result<ClusterFindings, ClientError> {
     let nodes = agent.nodes().await?;
     let reason = "the agent on this host cannot read them; restart it to finish the upgrade";
@@ -109,7 +110,8 @@ impl Changed {
         self
     }
 
-    /// Prints the findings that any host has about these objects once it has applied the change.
+    /// Waits briefly for the hosts to apply the change, then prints their findings about these
+    /// objects.
     pub(crate) async fn warn_of_findings(self, agent: &Client) {
         if self.networks.is_empty() && self.ports.is_empty() {
             return;
@@ -122,6 +124,8 @@ impl Changed {
         }
     }
 
+    /// Returns whether a finding is about one of the changed ports or networks. A service that is
+    /// down does not count as a finding about its network.
     fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
         if port_of(subject).is_some_and(|port| self.ports.contains(&port)) {
             return true;

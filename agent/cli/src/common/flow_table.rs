@@ -12,7 +12,7 @@ pub(crate) const HEADINGS: [&str; 9] =
     ["NETWORK", "SOURCE", "DESTINATION", "PORT", "VERDICT", "POLICY", "COUNT", "OPEN", "LAST SEEN"];
 const ADDRESS_LOOKUP: &str = "dns";
 
-/// The cells that identify a row, up to the policy.
+/// The cells that identify a row: the columns from NETWORK to POLICY.
 pub(crate) type Subject = [String; 6];
 pub(crate) type Row = [String; HEADINGS.len()];
 
@@ -122,7 +122,8 @@ impl Table {
     }
 }
 
-/// Returns the port cell of a lookup, which names the record types other than addresses.
+/// Returns the PORT cell of a lookup: `dns` for A and AAAA queries, or the other record types, as
+/// in `MX,TXT/dns`.
 fn record_types(queries: &Queries) -> String {
     let others = queries.types.iter().filter(|kind| !["A", "AAAA"].contains(&kind.as_str()));
     match Vec::from_iter(others.map(String::as_str)).join(",") {
@@ -131,7 +132,8 @@ fn record_types(queries: &Queries) -> String {
     }
 }
 
-/// Completes a row. Its last cell has the verdict at the time, if that was another.
+/// Appends the totals to a row. If the verdict has changed since the flow was last seen, the last
+/// cell also shows the old verdict.
 fn row([network, from, to, port, verdict, policy]: Subject, total: &Total) -> Row {
     let Total { count, open, latest } = *total;
     let mut seen =

@@ -75,7 +75,8 @@ impl<'a> Output<'a> {
         writeln!(self.out, "{}", escape::json(&serde_json::to_string(value)?))
     }
 
-    /// Returns standard output itself, for a file whose format `--format` does not change.
+    /// Returns standard output without escaping, for content such as a backup that must be the same
+    /// with any `--format`.
     pub(crate) fn verbatim(&mut self) -> &mut dyn Write {
         self.out
     }

@@ -50,15 +50,9 @@ pub(crate) fn single_port(text: &str) -> Result<(NonZeroU16, Protocol), String> 
 /// container port.
 pub(crate) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
     let (ports, protocol) = with_protocol(text)?;
-    let (before, container) = match ports.rsplit_once(':') {
-        Some((before, container)) => (Some(before), container),
-        None => (None, ports),
-    };
-    let container = range(container)?;
-    let (host_ip, host) = match before {
-        None => (None, None),
-        Some(before) => host_part(before)?,
-    };
+    let (host_text, container_text) = ports.rsplit_once(':').unwrap_or(("", ports));
+    let container = range(container_text)?;
+    let (host_ip, host) = host_part(host_text)?;
 
     let count = container.len();
     if count > MAX_PORTS {
@@ -87,26 +81,32 @@ pub(crate) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
     Ok(requests)
 }
 
-/// Parses the text before the container port: a host address, host ports, or both.
+/// Parses the text before the container port into a host address and host ports. Each is `None` if
+/// it is omitted, and port 0 counts as omitted.
 fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>), String> {
-    let (ip, host) = match text.rsplit_once(':') {
+    let is_address = text.contains('.') || text.starts_with('[');
+    let (ip_text, ports_text) = match text.rsplit_once(':') {
         // A colon inside a bracketed IPv6 address is not a separator.
-        Some((ip, host)) if !text.ends_with(']') => (ip, host),
-        _ if text.contains('.') || text.starts_with('[') => (text, ""),
+        Some(parts) if !text.ends_with(']') => parts,
+        _ if is_address => (text, ""),
         _ => ("", text),
     };
 
-    let ip = match ip.strip_prefix('[').and_then(|ip| ip.strip_suffix(']')) {
-        _ if ip.is_empty() => None,
-        Some(v6) => Some(address(v6)?),
-        None if ip.contains(':') => return Err(format!("an IPv6 address needs brackets: [{ip}]")),
-        None => Some(address(ip)?),
-    };
-    let host = match host {
+    let ip = if ip_text.is_empty() { None } else { Some(host_address(ip_text)?) };
+    let ports = match ports_text {
         "" | "0" => None,
-        host => Some(range(host)?),
+        _ => Some(range(ports_text)?),
     };
-    Ok((ip, host))
+    Ok((ip, ports))
+}
+
+/// Parses an IPv4 address, or an IPv6 address in brackets.
+fn host_address(text: &str) -> Result<IpAddr, String> {
+    match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
+        Some(v6) => address(v6),
+        None if text.contains(':') => Err(format!("an IPv6 address needs brackets: [{text}]")),
+        None => address(text),
+    }
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {

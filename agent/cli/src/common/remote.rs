@@ -90,9 +90,11 @@ impl Ssh {
         Ok(Shell::new(login))
     }
 
-    /// Returns the account that tries to log in if root cannot.
+    /// Returns the user who ran sudo, whose account is tried if root cannot log in. Returns `None`
+    /// without sudo, or with a custom SSH command.
     fn fallback(&self) -> Option<Account> {
-        Account::sudo_caller().filter(|_| self.ssh.is_default)
+        let caller = Account::sudo_caller();
+        if self.ssh.is_default { caller } else { None }
     }
 }
 
@@ -129,7 +131,8 @@ impl Shell {
         script.result(code, output)
     }
 
-    /// Like [`run`](Self::run), for a command that needs the connection for nothing else.
+    /// Like [`run`](Self::run), but opens a connection for this script alone and closes it
+    /// afterwards.
     pub(crate) fn run_once(
         &self,
         script: &Script,
@@ -172,6 +175,8 @@ impl Script {
         Vec::from_iter(words.iter().chain(arguments).map(|word| quote(word))).join(" ")
     }
 
+    /// Returns `output` if the script succeeded, or the error that its exit code stands for. Code
+    /// 255 is ssh's own failure, and `None` means that the exit code is unknown.
     fn result(&self, code: Option<i32>, output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
         let code = match code {
             Some(0) => return Ok(output),
@@ -186,7 +191,7 @@ impl Script {
         if let Some((_, reason)) = self.failures.iter().find(|(known, _)| *known == code) {
             bail!("{reason}");
         }
-        // Show the output, in which a cloud image names the user to log in as.
+        // Show the output, because cloud images that refuse a login print which user to log in as.
         io::stderr().write_all(&output)?;
         bail!("see the output above")
     }
@@ -209,7 +214,8 @@ pub(crate) fn own_node(output: &[u8]) -> Option<NodeStatus> {
 
 /// The exit code of every script if the user cannot become root.
 pub(crate) const NOT_ROOT: i32 = 77;
-/// The exit code if sudo has the option `requiretty`. A terminal would corrupt the binary.
+/// The exit code if sudo has the option `requiretty`. weft cannot allocate a terminal, because that
+/// would corrupt the binary on standard input.
 const NEEDS_TERMINAL: i32 = 76;
 
 /// Runs the script in its first argument as root. `sudo` cannot prompt for a password, because
@@ -224,7 +230,8 @@ if [ "$(id -u)" != 0 ]; then
 fi
 exec $sudo sh -c "$script" weft "$@""#;
 
-/// Without these, ssh waits for minutes to reach a dead host, and for hours if a host dies later.
+/// The timeout options for OpenSSH. Without them, it waits for minutes to reach a dead host, and
+/// for hours if a host dies later.
 const SSH_TIMEOUTS: [&str; 2] = ["-oConnectTimeout=30", "-oServerAliveInterval=15"];
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! Reads whether the paths between hosts need encryption, and whether they can carry it.
+//! Checks whether traffic between hosts crosses public networks, and whether the encrypted tunnels
+//! work.
 
 use weft_api::{
     addresses::{is_public, spans_public},

@@ -114,10 +114,12 @@ impl Drain {
         let has_peers = unfinished
             .iter()
             .any(|drain| !drain.peers.is_empty() || !drain.status.waits_for.is_empty());
-        let hint = match advice::ignore_option(&unfinished, &replaced, &ignore) {
-            _ if stop || !has_peers => String::new(),
-            Some(option) => format!("; to skip clients, repeat the command with {option}"),
-            None => "; to skip a peer, repeat the command with --ignore PEER".to_owned(),
+        let hint = if stop || !has_peers {
+            String::new()
+        } else if let Some(option) = advice::ignore_option(&unfinished, &replaced, &ignore) {
+            format!("; to skip clients, repeat the command with {option}")
+        } else {
+            "; to skip a peer, repeat the command with --ignore PEER".to_owned()
         };
         let message =
             format!("the drain timed out after {timeout:?}: {}{hint}", pending.join("; "));
@@ -125,15 +127,16 @@ impl Drain {
     }
 }
 
-/// The target of a drain, and its node unless that is this one.
+/// A drain request and the node that must handle it.
 struct Request {
     body: types::Drain,
+    /// The node that has the target, or `None` for this node.
     node: Option<String>,
 }
 
 impl Request {
-    /// Sends the request with `call`. If this host lacks the target, and another node has that name,
-    /// changes the request to select that node.
+    /// Sends the request with `call`. If the target is not found on this host, but is the name of
+    /// another node, rewrites the request to drain that node and sends it again.
     async fn send<T>(
         &mut self,
         agent: &Client,
@@ -189,7 +192,8 @@ async fn ensure_unambiguous(agent: &Client, node: &NodeStatus) -> anyhow::Result
     Ok(())
 }
 
-/// Warns about those of the `undone` drain's `endpoints` that another drain keeps out of service.
+/// Warns about each of `endpoints` that is still draining after the request `undone`. That happens
+/// if both the container and its host were drained, or the container is stopping.
 async fn warn_if_still_draining(
     agent: &Client,
     undone: &Request,
@@ -204,7 +208,7 @@ async fn warn_if_still_draining(
     });
     let Some(host) = host else { return };
 
-    // If the host's own drain was undone, ignore its record, which may not show that yet.
+    // If this command undid the host's drain, ignore `host.draining`, which may be out of date.
     let is_host_drained =
         host.draining && !Reference::new(&undone.body.target).matches(&host.name, host.id);
 
@@ -223,8 +227,9 @@ async fn warn_if_still_draining(
     }
 }
 
-/// Drains the `endpoints` of a stopping command for `period`, in place of an earlier period.
-/// Returns whether the agent ends the drain by itself.
+/// Drains the `endpoints` of a stopping command for `period`, which replaces any earlier period.
+/// Returns `true` if the drain expires by itself, and `false` if an old agent keeps it until it is
+/// undone.
 ///
 /// # Errors
 ///

@@ -93,6 +93,7 @@ impl Objects {
         Ok(objects)
     }
 
+    /// Returns the JSON of each object of this `kind` that `name` refers to.
     fn named(&self, kind: Kind, name: &str) -> Vec<Value> {
         let wanted = Reference::new(name);
         match kind {

@@ -27,20 +27,20 @@ pub(crate) struct NetworkAttachment {
 impl NetworkAttachment {
     /// Parses `NETWORK` or `NETWORK,gw-priority=N`, with Docker's optional `name=` prefix.
     fn read(value: &str) -> anyhow::Result<Self> {
-        let (network, priority) = match value.split_once(',') {
-            None => (value, None),
+        let (network, gateway_priority) = match value.split_once(',') {
+            None => (value, 0),
             Some((network, option)) => {
-                let priority = option.trim().strip_prefix("gw-priority=");
-                let priority = priority.and_then(|number| number.parse().ok());
-                anyhow::ensure!(
-                    priority.is_some(),
-                    "invalid --network {value}: expected NETWORK or NETWORK,gw-priority=N"
-                );
+                let number = option.trim().strip_prefix("gw-priority=");
+                let Some(Ok(priority)) = number.map(str::parse::<i32>) else {
+                    anyhow::bail!(
+                        "invalid --network {value}: expected NETWORK or NETWORK,gw-priority=N"
+                    );
+                };
                 (network, priority)
             }
         };
         let network = network.strip_prefix("name=").unwrap_or(network).to_owned();
-        Ok(Self { network, gateway_priority: priority.unwrap_or(0) })
+        Ok(Self { network, gateway_priority })
     }
 }
 
@@ -52,13 +52,13 @@ impl NetworkMode {
     /// Fails if `host`, `none` or `container:NAME` is combined with another network, or with an
     /// endpoint option.
     pub(crate) fn read(values: &[String], options: &EndpointOptions) -> anyhow::Result<Self> {
-        let mode = values.iter().find_map(|value| Some((value, special(value)?)));
-        let Some((value, mode)) = mode else {
+        let first_special = values.iter().find_map(|value| Some((value, special(value)?)));
+        let Some((value, parsed)) = first_special else {
             let networks = values.iter().map(|value| NetworkAttachment::read(value));
             return Ok(Self::Networks(networks.collect::<Result<_, _>>()?));
         };
 
-        let mode = mode.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
+        let mode = parsed.map_err(|why| anyhow::anyhow!("--network: {why}"))?;
         anyhow::ensure!(
             values.len() == 1,
             "--network {value} cannot be combined with other networks"
@@ -70,6 +70,8 @@ impl NetworkMode {
     }
 }
 
+/// Parses `host`, `none` or `container:NAME`. Returns `None` for any other value, which names a
+/// network.
 fn special(value: &str) -> Option<Result<NetworkMode, String>> {
     let wanted = Reference::new(value);
     match wanted.as_str() {

@@ -109,6 +109,8 @@ impl ResolverOptions {
         servers.chain([rest]).collect()
     }
 
+    /// Generates `/etc/hosts`, with the container's addresses on its first network and the
+    /// `--add-host` entries. `gateway` is the address for `host-gateway`.
     fn hosts(&self, attached: &[Attached], gateway: Option<IpAddr>) -> String {
         let mut text =
             "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n".to_owned();
@@ -174,7 +176,8 @@ fn dns_name(text: &str) -> Result<DnsName, String> {
     parse::trim(text).parse::<DnsName>().map_err(|error| error.to_string())
 }
 
-/// Parses a search domain. It becomes one word of `resolv.conf`, which has no quoting.
+/// Parses a search domain. Rejects spaces and special characters, because `resolv.conf` has no
+/// quoting.
 fn search_domain(text: &str) -> Result<String, String> {
     let domain = parse::trim(text);
     let is_valid = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');

@@ -100,6 +100,8 @@ impl Run {
         if self.background {
             nix::unistd::setsid().context("cannot detach from the terminal session")?;
         }
+
+        // Record a command without an endpoint in a file, so that `weft ps` can list it.
         let records = agent.directory().join(UNATTACHED);
         let record = match &mode {
             NetworkMode::Networks(_) => None,
@@ -115,18 +117,21 @@ impl Run {
             background::notify_monitor(&attached)?;
         }
 
+        // To drain the command before it stops, stay as its parent and intercept the signals.
         if !attached.is_empty() && !drain_timeout.is_zero() {
             let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect_tree();
             let command = Supervised { name: &name, command: &self.command };
             let ended = supervisor::supervise(agent, &endpoints, drain_timeout, &command);
-            // If the agent is down, it removes the endpoints at its next start, because the
-            // namespace is gone.
+            // Ignore a failure. An agent that is down removes the endpoints at its next start,
+            // because the namespace is gone.
             let _ = crate::wait(detach_all(agent, &attached));
             std::process::exit(ended?);
         }
 
         let (program, arguments) = self.command.split_first().expect("clap requires a command");
         let error = Command::new(program).args(arguments).exec();
+
+        // `exec` has failed, so undo the setup.
         crate::wait(detach_all(agent, &attached))?;
         if let Some(record) = record {
             record.delete(&records)?;
@@ -142,12 +147,13 @@ fn check_resolver_options(mode: &NetworkMode, resolver: &ResolverOptions) -> any
     {
         anyhow::bail!("{option} cannot be used with --network host or --network none");
     }
-    let servers = resolver.label();
-    anyhow::ensure!(
-        servers.is_none() || !matches!(mode, NetworkMode::Container(_)),
-        "--dns cannot be used with --network container:NAME, which shares that container's DNS \
-         servers"
-    );
+    let has_dns_servers = resolver.label().is_some();
+    if has_dns_servers && matches!(mode, NetworkMode::Container(_)) {
+        anyhow::bail!(
+            "--dns cannot be used with --network container:NAME, which shares that container's \
+             DNS servers"
+        );
+    }
     Ok(())
 }
 
@@ -217,6 +223,8 @@ const DEFAULT_PATH: &str = "/bin:/usr/bin";
 /// The directory, next to the agent's socket, that records running commands without an endpoint.
 pub(crate) const UNATTACHED: &str = "unattached";
 
+/// Attaches this process's namespace to each network in turn. If one fails, detaches the earlier
+/// ones.
 async fn attach_all(
     agent: &Client,
     networks: Vec<NetworkAttachment>,

@@ -55,10 +55,10 @@ pub(crate) fn supervise(
 
         // Wait until the command exits, or a signal asks it to.
         let mut forwarded = BTreeSet::new();
-        let ending = loop {
+        let stop_signal = loop {
             tokio::select! {
-                // Check for signals first. A terminal and systemd signal the command too, and its
-                // exit is then no crash.
+                // Check for signals first. A terminal or systemd also signals the command directly,
+                // and the resulting exit must not be reported as a crash.
                 biased;
                 _ = terminate.recv() => break Signal::SIGTERM,
                 _ = interrupt.recv() => break Signal::SIGINT,
@@ -68,7 +68,9 @@ pub(crate) fn supervise(
                 }
                 status = child.wait() => {
                     let status = status?;
-                    if !status.signal().is_some_and(|signal| forwarded.contains(&signal)) {
+                    let was_requested =
+                        status.signal().is_some_and(|signal| forwarded.contains(&signal));
+                    if !was_requested {
                         report_exit(agent, endpoints, code(status)).await;
                     }
                     return Ok(code(status));
@@ -81,21 +83,24 @@ pub(crate) fn supervise(
         let begun = Cell::default();
         tokio::select! {
             status = child.wait() => return Ok(code(status?)),
-            () = drained(agent, endpoints, limit, exit_timeout, &begun) => forward(pid, ending),
+            () = drain_and_wait(agent, endpoints, limit, exit_timeout, &begun) => {
+                forward(pid, stop_signal);
+            }
             _ = terminate.recv() => forward(pid, Signal::SIGTERM),
             _ = interrupt.recv() => forward(pid, Signal::SIGINT),
         }
 
-        // Forward further signals immediately, because the command may have its own shutdown
-        // sequence. The exit timeout counts from now, and the agent then ends the drain.
-        let limit_drain = end_drain_after(agent, endpoints, exit_timeout, begun.take());
-        tokio::pin!(limit_drain);
-        let mut is_limited = false;
+        // Wait for the exit. Forward further signals immediately, because the command may have its
+        // own shutdown sequence. In case it keeps running, let the drain expire after
+        // `exit_timeout`.
+        let set_expiry = end_drain_after(agent, endpoints, exit_timeout, begun.take());
+        tokio::pin!(set_expiry);
+        let mut is_expiry_set = false;
         loop {
             tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
                 // If this fails, the drain still ends after its original period.
-                _ = &mut limit_drain, if !is_limited => is_limited = true,
+                _ = &mut set_expiry, if !is_expiry_set => is_expiry_set = true,
                 other = others.next() => forward(pid, other),
                 _ = terminate.recv() => forward(pid, Signal::SIGTERM),
                 _ = interrupt.recv() => forward(pid, Signal::SIGINT),
@@ -104,7 +109,8 @@ pub(crate) fn supervise(
     })
 }
 
-/// Reports an exit that was not requested, so that the status can show an outage.
+/// Reports an unrequested exit to the agent, so that `weft status` can show an outage. Does nothing
+/// for exit code 0.
 pub(crate) async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
     let Ok(status @ 1..) = u8::try_from(code) else { return };
     for id in endpoints {
@@ -145,7 +151,7 @@ pub(crate) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Resu
 /// Drains the endpoints and waits for at most `limit`. Does not wait if they were already draining,
 /// because the client that started that drain does the waiting. Sets `begun` to the endpoints that
 /// were not draining before.
-async fn drained(
+async fn drain_and_wait(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     limit: Duration,
@@ -171,15 +177,16 @@ async fn drained(
     }
 }
 
-/// Makes the drain end after `period`. An agent of release 0.2.0 cannot do that, so this function
-/// then waits and undoes the drain of the endpoints in `begun`.
+/// Asks the agent to end the drain after `period`. An agent of release 0.2.0 cannot do that, so
+/// this function then waits and undoes the drain of the endpoints in `begun`.
 async fn end_drain_after(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     period: Duration,
     begun: Vec<EndpointId>,
 ) -> anyhow::Result<()> {
-    if !drain::stopping(agent, endpoints, period).await? {
+    let expires_by_itself = drain::stopping(agent, endpoints, period).await?;
+    if !expires_by_itself {
         tokio::time::sleep(period).await;
         for id in begun {
             let body = Drain { target: id.to_string(), network: None, to_stop: false };
@@ -230,6 +237,7 @@ fn forward(pid: Pid, signal: Signal) {
     let _ = kill(pid, signal);
 }
 
+/// Returns the exit code as a shell reports it, which is 128 plus the signal for a killed process.
 pub(crate) fn code(status: ExitStatus) -> i32 {
     status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1)
 }

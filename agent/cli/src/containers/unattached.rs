@@ -68,6 +68,7 @@ impl Unattached {
             }
             match read(&path).filter(Self::is_running) {
                 Some(other) => break Err(RecordError::Taken { other: Box::new(other) }),
+                // The record is stale, so delete it and try again.
                 None => remove(&path).map_err(unwritable)?,
             }
         };
@@ -84,6 +85,7 @@ impl Unattached {
     /// Returns the running commands, sorted by name. Deletes stale records if permissions allow.
     pub(crate) fn all(dir: &Path) -> Vec<Self> {
         let entries = fs::read_dir(dir).into_iter().flatten().flatten();
+        // Skip the drafts, whose names start with a dot.
         let paths = entries.map(|entry| entry.path()).filter(|path| {
             path.file_name().is_some_and(|name| !name.as_encoded_bytes().starts_with(b"."))
         });
@@ -128,7 +130,11 @@ fn started(pid: u32) -> Option<u64> {
     let mut fields = stat.rsplit_once(')')?.1.split_whitespace();
     let state = fields.next()?;
     // A zombie process counts as exited.
-    fields.nth(18)?.parse().ok().filter(|_| !matches!(state, "Z" | "X"))
+    if matches!(state, "Z" | "X") {
+        return None;
+    }
+    // The state was field 3, so skip fields 4 to 21.
+    fields.nth(18)?.parse().ok()
 }
 
 #[cfg(test)]

@@ -24,7 +24,8 @@ pub(super) struct Group<'a> {
 struct Consequence<'a> {
     #[serde(flatten)]
     finding: &'a SharedFinding,
-    /// Whether the remedy helps while the cause lasts, as another replica does.
+    /// Whether to show the remedy. It is shown only if it helps while the host is still lost, such
+    /// as starting another replica.
     shows_remedy: bool,
 }
 
@@ -84,7 +85,8 @@ impl<'a> Consequence<'a> {
 fn explains(cluster: &ClusterFindings, cause: &SharedFinding, finding: &SharedFinding) -> bool {
     let Some(node) = cause.text.subject.strip_prefix("node ") else { return false };
 
-    // A node that has sent its own findings is lost only to the hosts that report it so.
+    // A node that has sent its own findings is still running, and only some hosts cannot reach it.
+    // It then explains only the findings of those hosts.
     let has_reported = !cluster.unknown_nodes.iter().any(|unknown| unknown.node.as_str() == node);
     if has_reported && !finding.nodes.is_subset(&cause.nodes) {
         return false;

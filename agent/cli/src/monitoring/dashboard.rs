@@ -126,25 +126,27 @@ struct LoginQuery {
     key: Option<String>,
 }
 
+/// Serves a request that has the session cookie, exchanges a valid login key for that cookie, and
+/// rejects all other requests.
 async fn authenticate(
     State(auth): State<Arc<Auth>>,
     Query(LoginQuery { key }): Query<LoginQuery>,
     request: Request,
     next: Next,
 ) -> Response {
-    let mut response = match auth.has_session(request.headers()) {
-        // Redirect to remove the key from the address bar.
-        true if key.is_some() => Redirect::to("/").into_response(),
-        true => next.run(request).await,
-        false if key.is_some_and(|key| auth.redeem_key(&key)) => {
-            let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", auth.cookie);
-            ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
+    let mut response = if auth.has_session(request.headers()) {
+        if key.is_some() {
+            // Redirect to remove the key from the address bar.
+            Redirect::to("/").into_response()
+        } else {
+            next.run(request).await
         }
-        false => (
-            StatusCode::UNAUTHORIZED,
-            "unauthorised: run `weft dashboard` and open the URL that it prints\n",
-        )
-            .into_response(),
+    } else if key.is_some_and(|key| auth.redeem_key(&key)) {
+        let cookie = format!("{}; Path=/; HttpOnly; SameSite=Strict", auth.cookie);
+        ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response()
+    } else {
+        let message = "unauthorised: run `weft dashboard` and open the URL that it prints\n";
+        (StatusCode::UNAUTHORIZED, message).into_response()
     };
 
     for (name, value) in SECURITY_HEADERS {
@@ -160,6 +162,7 @@ impl Auth {
         cookies.flat_map(|line| line.split(';')).any(|cookie| cookie.trim() == self.cookie)
     }
 
+    /// Returns whether `key` is the unused login key, and invalidates it if so.
     fn redeem_key(&self, key: &str) -> bool {
         let mut unused = self.key.lock().unwrap_or_else(PoisonError::into_inner);
         unused.take_if(|unused| unused == key).is_some()

@@ -102,19 +102,22 @@ impl Flows {
     }
 
     async fn read(&self, agent: &Client, format: Format) -> anyhow::Result<Observations> {
-        // The agent selects by the verdict at the time. A table selects by the current one, so it
-        // needs all flows.
+        // The agent filters by the verdict that a flow had when it was seen. A table filters by the
+        // current verdict instead, so request all flows for it.
         let only_denied = self.denied && format == Format::Json;
         Ok(agent.flows(self.network.as_deref(), self.since, only_denied).await?)
     }
 
     fn rows(&self, report: &Observations) -> BTreeMap<Subject, Row> {
         let mut rows = rows(report, self.containers);
-        rows.retain(|[.., verdict, _], _| !self.denied || verdict != FlowVerdict::Allowed.as_str());
+        if self.denied {
+            rows.retain(|[.., verdict, _], _| verdict != FlowVerdict::Allowed.as_str());
+        }
         rows
     }
 
-    /// Returns the warnings about `report`. The keys leave out numbers, which change between polls.
+    /// Returns the warnings about `report`, keyed by node and wording so that `--watch` prints each
+    /// once. The keys omit numbers, which change between polls.
     fn warnings(&self, report: &Observations) -> BTreeMap<(String, String), String> {
         let mut warnings = BTreeMap::new();
         for gap in &report.gaps {
@@ -162,7 +165,7 @@ impl Counts {
     }
 }
 
-/// Returns the rows whose count differs from the one that was `printed` last, and updates that.
+/// Returns the rows that are new or have a new count, and stores their counts in `printed`.
 fn changed_rows(printed: &mut BTreeMap<Subject, String>, rows: BTreeMap<Subject, Row>) -> Vec<Row> {
     let mut changed = Vec::new();
     for (subject, row) in rows {
@@ -175,7 +178,8 @@ fn changed_rows(printed: &mut BTreeMap<Subject, String>, rows: BTreeMap<Subject,
     changed
 }
 
-/// Formats further rows of a table whose columns only grow. The first rows get the headings.
+/// Formats further rows of a streamed table, widening its columns as needed. `widths` is `None` on
+/// the first call, which also prints the headings.
 fn append_rows(widths: &mut Option<[usize; 9]>, mut rows: Vec<Row>) -> String {
     let widths = widths.get_or_insert_with(|| {
         rows.insert(0, HEADINGS.map(str::to_owned));

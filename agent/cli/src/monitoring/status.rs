@@ -83,11 +83,12 @@ impl Status {
     async fn read(&self, agent: &Client) -> anyhow::Result<Reading> {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
-            let is_last = || deadline.is_none_or(|deadline| deadline <= Instant::now());
+            let is_out_of_time = || deadline.is_none_or(|deadline| deadline <= Instant::now());
 
             // Poll only this host until it is healthy, because that is cheaper than querying all.
             let status = agent.status().await;
-            if !is_last() && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
+            let is_host_healthy = status.as_ref().is_ok_and(|status| status.findings.is_empty());
+            if !is_host_healthy && !is_out_of_time() {
                 time::sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -96,16 +97,19 @@ impl Status {
                 Ok(status) => Reading::complete(agent, status).await,
                 Err(error) => Err(error.into()),
             };
-            if is_last() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
+            if is_out_of_time() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
                 return reading;
             }
             time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
     }
 
+    /// Returns whether this host has no findings. With `--all`, every other host must also have
+    /// reported that it has none.
     fn is_healthy(&self, Reading { status, cluster, .. }: &Reading) -> bool {
-        status.findings.is_empty()
-            && (!self.all || cluster.findings.is_empty() && cluster.unknown_nodes.is_empty())
+        let is_host_healthy = status.findings.is_empty();
+        let is_cluster_healthy = cluster.findings.is_empty() && cluster.unknown_nodes.is_empty();
+        if self.all { is_host_healthy && is_cluster_healthy } else { is_host_healthy }
     }
 
     fn json(&self, Reading { status, cluster, notes, .. }: &Reading) -> Value {
@@ -229,6 +233,7 @@ fn show_findings(cluster: &ClusterFindings, out: &mut Output<'_>) -> io::Result<
     Ok(())
 }
 
+/// Prints the tables of offloads, tunnels and encrypted networks, omitting empty ones.
 fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result<()> {
     if !encryption.offloads.is_empty() {
         writeln!(out)?;

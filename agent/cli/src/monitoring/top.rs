@@ -77,6 +77,8 @@ impl Top {
     }
 }
 
+/// Redraws the screen after each key press or new reading, until the user quits. The rates come
+/// from the last two readings, and are zero until there are two.
 async fn live(
     agent: &Client,
     interval: Duration,
@@ -84,9 +86,9 @@ async fn live(
     terminal: &mut ratatui::DefaultTerminal,
 ) -> anyhow::Result<()> {
     let mut screen = Screen::default();
-    let mut now = None;
+    let mut after = None;
     loop {
-        let latest = now.as_ref().unwrap_or(&before);
+        let latest = after.as_ref().unwrap_or(&before);
         let rates = rates::between(&before, latest, screen.order);
         terminal.draw(|frame| {
             screen.draw(frame, &latest.status, &latest.findings, &latest.nodes, &rates)
@@ -99,7 +101,7 @@ async fn live(
             Some(key) => screen.press(key.code),
             None => {
                 let reading = read(agent).await?;
-                if let Some(last) = now.replace(reading) {
+                if let Some(last) = after.replace(reading) {
                     before = last;
                 }
             }

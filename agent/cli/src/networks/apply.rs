@@ -1,6 +1,6 @@
 use std::{
     collections::BTreeSet,
-    io::Write as _,
+    io::{self, Write as _},
     path::{Path, PathBuf},
 };
 
@@ -79,7 +79,7 @@ impl Apply {
             run,
             agent,
             file: &file,
-            keeps_names: !(prune && adopt),
+            may_add_resolve_policies: !(prune && adopt),
             force,
             error: None,
             unanswered: Vec::new(),
@@ -103,20 +103,7 @@ impl Apply {
             result["broken"] = json!(broken);
         }
         out.show(&result, |out| {
-            steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
-            for Audit { network, name, .. } in &ended {
-                let kind =
-                    if weft_model::Policy::expiry(name).is_some() { "learning" } else { "audit" };
-                writeln!(out, "this ends the {kind} {name} on {network}")?;
-            }
-            if let Some(broken) = &applier.broken {
-                broken_flows::show(broken, out)?;
-            }
-            match (steps.len(), dry_run) {
-                (0, _) => writeln!(out, "no changes"),
-                (_, true) => writeln!(out, "dry run: nothing was changed"),
-                (_, false) => Ok(()),
-            }
+            show_changes(&steps, &ended, applier.broken.as_ref(), dry_run, out)
         })?;
 
         if !dry_run && !steps.is_empty() {
@@ -126,7 +113,31 @@ impl Apply {
     }
 }
 
-/// Returns those of `audits` whose policies `steps` remove.
+/// Prints the steps, the audits that they end, and the flows that they would break.
+fn show_changes(
+    steps: &[Step],
+    ended: &[&Audit],
+    broken: Option<&Observations>,
+    dry_run: bool,
+    out: &mut Output<'_>,
+) -> io::Result<()> {
+    steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
+    for Audit { network, name, .. } in ended {
+        let kind = if weft_model::Policy::expiry(name).is_some() { "learning" } else { "audit" };
+        writeln!(out, "this ends the {kind} {name} on {network}")?;
+    }
+    if let Some(broken) = broken {
+        broken_flows::show(broken, out)?;
+    }
+
+    match (steps.len(), dry_run) {
+        (0, _) => writeln!(out, "no changes"),
+        (_, true) => writeln!(out, "dry run: nothing was changed"),
+        (_, false) => Ok(()),
+    }
+}
+
+/// Returns the audits that end because one of `steps` removes their policy.
 fn ended_audits<'a>(audits: &'a [Audit], steps: &[Step]) -> Vec<&'a Audit> {
     let removed = steps.iter().filter_map(|step| match &step.change {
         Change::RemovePolicy { name, .. } => Some(name),
@@ -135,7 +146,8 @@ fn ended_audits<'a>(audits: &'a [Audit], steps: &[Step]) -> Vec<&'a Audit> {
     audits.iter().filter(|audit| removed.clone().any(|name| *name == audit.name)).collect()
 }
 
-/// Returns those of `audits` that have been neither removed nor started again.
+/// Returns the audits that still exist with the same revision. The others have been removed or
+/// restarted since the file was written.
 async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
     let mut running = Vec::new();
     for audit in audits {
@@ -169,8 +181,9 @@ struct Applier<'a> {
     run: Run,
     agent: &'a Client,
     file: &'a Path,
-    /// Whether policies that keep used names resolving may be added. The run must not prune them.
-    keeps_names: bool,
+    /// Whether to add `--resolve` policies for the names that containers use. This is off with
+    /// `--prune --adopt`, which would remove them again.
+    may_add_resolve_policies: bool,
     force: bool,
     /// The error of the step that failed last.
     error: Option<anyhow::Error>,
@@ -187,17 +200,21 @@ enum Stop {
 }
 
 impl Applier<'_> {
-    /// Returns the steps that were made, or with `dry_run` those that would be.
+    /// Reads the cluster's state, plans, checks and sends changes, and repeats that until the file
+    /// is applied. Returns the applied steps, or with `dry_run` the planned ones.
     async fn finish(&mut self, dry_run: bool) -> Result<Plan, Stop> {
         loop {
             let current = manifest::fetch(self.agent, &self.run.manifest().ends)
                 .await
                 .map_err(Stop::Agent)?;
             let error = match self.run.next(&current).map_err(Stop::Failure)? {
-                Next::Check(plan) => match self.check(&plan, dry_run).await.map_err(Stop::Agent)? {
-                    None if dry_run => return Ok(plan),
-                    error => error,
-                },
+                Next::Check(plan) => {
+                    let refusal = self.check(&plan, dry_run).await.map_err(Stop::Agent)?;
+                    if dry_run && refusal.is_none() {
+                        return Ok(plan);
+                    }
+                    refusal
+                }
                 Next::Send(steps) => self.send(steps).await,
                 Next::Done(plan) => return Ok(plan),
             };
@@ -209,8 +226,11 @@ impl Applier<'_> {
         }
     }
 
-    /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings and
-    /// keeps the names resolving that the plan would break.
+    /// Tries `plan` in the agent's dry run. Returns `Some` with the reason if the agent refuses a
+    /// step.
+    ///
+    /// Otherwise prints the warnings and returns `None`. Unless `dry_run` is set, it also asks
+    /// before closing ports, and adds `--resolve` policies for used names that DNS would refuse.
     async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
         let request = DryRun { changes, flows: dry_run };
@@ -231,8 +251,11 @@ impl Applier<'_> {
         }
 
         for refusal in &mut outcome.name_refusals {
-            // Add nothing to the file's own list, from which the operator may have deleted names.
-            if !self.keeps_names || name_refusals::is_declared(refusal, self.run.manifest()) {
+            // Do not add policies for a source whose names the file lists itself, because the
+            // operator may have deleted names on purpose.
+            if !self.may_add_resolve_policies
+                || name_refusals::is_declared(refusal, self.run.manifest())
+            {
                 refusal.policies.clear();
             }
         }
@@ -319,8 +342,8 @@ impl Applier<'_> {
         }
 
         // Another client may have changed the object meanwhile, so a new plan can succeed.
-        let may_pass = cause.is_some_and(|cause| cause.is_conflict() || cause.is_missing());
-        self.run.failed(batch[0].clone(), may_pass);
+        let may_retry = cause.is_some_and(|cause| cause.is_conflict() || cause.is_missing());
+        self.run.failed(batch[0].clone(), may_retry);
     }
 
     /// Returns the error of a run that ended early, and reports the changes that it has made.

@@ -48,6 +48,8 @@ pub(crate) async fn of_policy(
 /// Prints the flows that would break. Prints nothing if no changed network records flows.
 pub(crate) fn show(broken: &Observations, out: &mut Output<'_>) -> io::Result<()> {
     let Some(period) = broken.observed_seconds.map(rounded) else { return Ok(()) };
+
+    // Omit the flows whose verdict is unknown. `warn` reports those.
     let mut certain = broken.clone();
     certain.flows.retain(|flow| flow.current_verdict.is_some());
     if certain.flows.is_empty() && certain.lookups.is_empty() {

@@ -90,7 +90,8 @@ impl Setup {
 /// Creates and enables the Swarm plugin. Idempotent.
 fn install_swarm_plugin() -> anyhow::Result<()> {
     let enabled = docker(&["plugin", "inspect", "--format", "{{.Enabled}}", SWARM_PLUGIN]);
-    if enabled.is_err() {
+    let is_missing = enabled.is_err();
+    if is_missing {
         // Use an unpredictable name, because other users can write to the temporary directory.
         let files = env::temp_dir().join(format!("{SWARM_PLUGIN}-{:032x}", rand::random::<u128>()));
         fs::create_dir(&files)
@@ -119,11 +120,11 @@ fn write_plugin(dir: &Path) -> anyhow::Result<()> {
     copy(&program, &root.join("weft"))?;
 
     // Ignore the exit status: ldd fails on a static binary, which needs no libraries.
-    let listed = Command::new("ldd").arg(&program).output();
-    let listed = listed.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
-    for library in
-        listed.unwrap_or_default().split_whitespace().filter(|word| word.starts_with('/'))
-    {
+    let ldd_output = match Command::new("ldd").arg(&program).output() {
+        Ok(output) => String::from_utf8_lossy(&output.stdout).into_owned(),
+        Err(_) => String::new(),
+    };
+    for library in ldd_output.split_whitespace().filter(|word| word.starts_with('/')) {
         copy(Path::new(library), &root.join(library.trim_start_matches('/')))?;
     }
 

@@ -21,7 +21,8 @@ const EFFECTS: &str = "Encryption cannot be turned off again. Traffic between ho
     their agents, and pauses while one is stopped. Podman and CNI configurations, and files for \
     `weft apply`, must first drop an explicit encrypted=false";
 
-/// The encryption of a network that has passed the test, and that the user has accepted.
+/// A prepared switch of a network to encryption. Its tunnels have passed the test, and the user has
+/// agreed.
 pub(super) struct Switch {
     network: Network,
     force: bool,
@@ -49,7 +50,8 @@ impl Switch {
         })
     }
 
-    /// Fails if a host that was reachable has not switched.
+    /// Encrypts the network, and waits for the hosts to switch. Fails if a host that was reachable
+    /// has not switched.
     pub(super) async fn run(self, agent: &Client) -> anyhow::Result<()> {
         let Self { network: Network { id, name, .. }, force, cut_off } = self;
         let agent = agent.without_progress();
@@ -70,6 +72,8 @@ impl Switch {
     }
 }
 
+/// Fails if the tunnel test found an obstacle. Otherwise prints its warnings, and asks for consent
+/// on a terminal unless `force` is set.
 fn confirm(Network { name, .. }: &Network, test: &TunnelTest, force: bool) -> anyhow::Result<()> {
     for HostFault { node, reason } in &test.others {
         output::warn(format_args!("{node} cannot use an encrypted network yet: {reason}"));
@@ -99,8 +103,9 @@ fn confirm(Network { name, .. }: &Network, test: &TunnelTest, force: bool) -> an
     Ok(())
 }
 
-/// Offers to encrypt a new network between public addresses. Without a terminal, returns the warning
-/// to print once the network exists.
+/// Asks whether to encrypt a new network if the hosts use public addresses, and stores the answer
+/// in `request`. Without a terminal, returns a warning to print once the network exists. Returns
+/// `None` in all other cases.
 pub(super) async fn offer(
     agent: &Client,
     request: &mut CreateNetwork,

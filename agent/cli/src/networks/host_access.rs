@@ -1,5 +1,6 @@
-//! Warns that a deny policy closes its destinations to their own host, whatever its sources and
-//! ports. Flows do not record a host's connections, so no list of broken flows shows this.
+//! Warns that a deny policy also blocks each destination's own host from connecting to it, whatever
+//! the policy's sources and ports are. The list of broken flows cannot show this, because
+//! connections from a host are not recorded.
 
 use weft_api::{text::first_names, types::ClosedToHosts};
 use weft_model::{DockerMode, Network, command};
@@ -12,7 +13,8 @@ pub(super) fn warn(networks: &[ClosedToHosts]) {
     }
 }
 
-/// Warns if `icc=false`, which acts as a deny policy, closes a new network to its hosts.
+/// Warns if `icc=false`, which acts as a deny policy, blocks the hosts from reaching a new
+/// network's containers.
 pub(super) fn warn_if_isolated(network: &Network) {
     let is_gateway = DockerMode::of(&network.labels) == Some(DockerMode::Gateway);
     if is_gateway && network.options.isolated {

@@ -21,7 +21,8 @@ pub(crate) fn write(current: &Current) -> String {
         if *metrics {
             keys.0.push(("metrics", true.into()));
         }
-        if is_predefined && keys.0.is_empty() && services.is_empty() && policies.is_empty() {
+        let declares_nothing = keys.0.is_empty() && services.is_empty() && policies.is_empty();
+        if is_predefined && declares_nothing {
             continue;
         }
 

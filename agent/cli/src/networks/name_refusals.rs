@@ -1,4 +1,7 @@
-//! Warns of policies that make DNS refuse the external names that no policy lists.
+//! Handles policy changes after which DNS refuses every external name that no policy lists.
+//!
+//! The commands warn of such a change. They also add `--resolve` policies for the names that
+//! containers have already used, so that those names keep resolving.
 
 use std::{collections::BTreeSet, slice};
 
@@ -11,8 +14,9 @@ use weft_model::command;
 
 use crate::{Client, common::output};
 
-/// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
-/// refusals. No failure prevents the removal.
+/// Adds `--resolve` policies for the used names that DNS would refuse once the `removed` policies
+/// are gone. Returns the refusals to warn of. Ignores errors, so that they cannot prevent the
+/// removal.
 pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
     if !removed.iter().any(|status| status.policy.rule().may_prevent_refusal()) {
         return Vec::new();
@@ -49,8 +53,9 @@ pub(crate) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
     false
 }
 
-/// Repeats the dry run of `request` after the policies that keep the used names resolving, and
-/// updates the broken flows in its `outcome`. Fails if they exceed a limit together.
+/// Repeats the dry run of `request` with the `--resolve` policies added first, and updates the
+/// broken flows in `outcome`. Fails if the agent refuses the combination, for example because it
+/// exceeds a limit.
 pub(crate) async fn check_with_kept(
     agent: &Client,
     request: &DryRun,
@@ -81,19 +86,24 @@ pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyh
     Ok(())
 }
 
+/// Warns that DNS will refuse unlisted names, and explains what happens to the names in use.
 pub(crate) fn warn(refusals: &[NameRefusal]) {
     for NameRefusal { network, source, used, policies, .. } in refusals {
+        if used.is_empty() {
+            continue;
+        }
+
         let names = first_names(used);
-        match (used.is_empty(), policies.is_empty()) {
-            (true, _) => {}
-            (false, true) => output::warn(format_args!(
+        if policies.is_empty() {
+            output::warn(format_args!(
                 "{source} has resolved {names}, which DNS will refuse; allow the names that it needs"
-            )),
-            (false, false) => output::warn(format_args!(
+            ));
+        } else {
+            output::warn(format_args!(
                 "{source} has resolved {names}, so weft adds a --resolve policy for those names; \
                  review it with `{}`",
                 command!("weft policy ls {}", network)
-            )),
+            ));
         }
     }
 

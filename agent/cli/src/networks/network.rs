@@ -215,7 +215,7 @@ impl Create {
         if has_metrics {
             metrics::check_new_network(agent, &request).await?;
         }
-        let clear_text = encryption::offer(agent, &mut request).await?;
+        let clear_text_warning = encryption::offer(agent, &mut request).await?;
 
         let mut created = match destination {
             Destination::Cluster => agent.create_network(&request).await?,
@@ -234,7 +234,7 @@ impl Create {
 
         let network = &created.status.network;
         top_level_domain_warning(&network.name).into_iter().for_each(output::warn);
-        clear_text.into_iter().for_each(output::warn);
+        clear_text_warning.into_iter().for_each(output::warn);
         host_access::warn_if_isolated(network);
         recommend_ipv6(agent, network).await;
 
@@ -249,7 +249,7 @@ impl Create {
         self.settings.metrics
     }
 
-    /// Returns the request that creates the network, and the settings that follow it.
+    /// Returns the request that creates the network, and the settings to apply once it exists.
     pub(crate) fn into_declaration(self) -> anyhow::Result<(CreateNetwork, NetworkSettings)> {
         let settings = self.settings.checked()?;
         Ok((self.into_request()?, settings))
@@ -281,14 +281,18 @@ impl Create {
     }
 }
 
-/// Warns if none of the hosts that can use `network` can route its traffic to the Internet.
+/// Warns if `network` cannot reach the Internet because every host that can use it has only IPv6.
 async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
     let is_local = network.driver.is_local();
     let hosts = if is_local { "this host" } else { "every host" };
     let Some(Cause { evidence, remedy }) = Cause::ipv6_only(hosts, network) else { return };
 
     let mut nodes = agent.node_details().await.unwrap_or_default();
-    nodes.retain(|node| node.status.this || (!is_local && node.status.state != NodeLiveness::Left));
+    if is_local {
+        nodes.retain(|node| node.status.this);
+    } else {
+        nodes.retain(|node| node.status.this || node.status.state != NodeLiveness::Left);
+    }
     if !nodes.is_empty() && nodes.iter().all(|node| node.ipv6_only) {
         output::warn(format_args!("{evidence}; {remedy}"));
     }

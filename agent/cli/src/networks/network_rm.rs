@@ -24,17 +24,16 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
     let declarations = declarations(agent, &id).await?;
 
     // The agent refuses to remove a network with endpoints, so there is nothing to confirm.
-    let asks = !force
-        && !declarations.is_empty()
-        && status.endpoints.is_empty()
-        && consent::is_interactive();
-    if asks {
+    let has_endpoints = !status.endpoints.is_empty();
+    let needs_consent = !force && !declarations.is_empty() && !has_endpoints;
+    let should_ask = needs_consent && consent::is_interactive();
+    if should_ask {
         let question = format!("Removing network {name} also deletes:\n{declarations}\nContinue?");
         ensure!(consent::ask(&question)?, "network {name} was not removed");
     }
 
     agent.remove_network(&id, force).await?;
-    if !asks && !declarations.is_empty() {
+    if !should_ask && !declarations.is_empty() {
         output::report(format_args!("deleted with network {name}:\n{declarations}"));
     }
     Ok(())

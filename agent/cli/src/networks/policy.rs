@@ -251,8 +251,8 @@ async fn add(
     agent: &Client,
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
-    let is_deny = policy.action == PolicyAction::Deny && !policy.audit;
-    let effects = if is_deny || policy.rule().may_start_refusal() {
+    let is_enforced_deny = policy.action == PolicyAction::Deny && !policy.audit;
+    let effects = if is_enforced_deny || policy.rule().may_start_refusal() {
         policy_trial::effects(agent, network, vec![policy.clone()]).await
     } else {
         DryRunOutcome::default()
@@ -290,7 +290,9 @@ async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyS
     let rule = added.policy.rule();
     let mut defaults =
         policies.iter().map(|status| status.policy.rule()).filter(PolicyRule::is_default_deny);
-    if rule.audit && defaults.any(|deny| deny.is_egress() == rule.is_egress()) {
+    // Egress and the connections between containers each have their own default deny.
+    let is_denied_by_default = defaults.any(|deny| deny.is_egress() == rule.is_egress());
+    if rule.audit && is_denied_by_default {
         output::warn(format_args!(
             "network {} denies by default, and an audit lifts no deny; to observe an \
              application, run `{}`",
@@ -321,10 +323,13 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies
     });
 
     for PolicyStatus { name, network, policy, .. } in policies {
-        if outlasts_learning(&policy.rule())
-            && (policy.from == learning.policy.from
-                || learners.iter().any(|endpoint| selectors::selects(&policy.from, endpoint)))
-        {
+        if !outlasts_learning(&policy.rule()) {
+            continue;
+        }
+
+        let applies_to_learner = policy.from == learning.policy.from
+            || learners.iter().any(|endpoint| selectors::selects(&policy.from, endpoint));
+        if applies_to_learner {
             output::warn(format_args!(
                 "policy {name} still denies the egress of {}, because learning lifts only \
                  default denies; to observe that egress, run `{}`",
@@ -335,12 +340,15 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies
     }
 }
 
-/// Returns whether `policy` denies all egress of an address family, and learning does not lift it.
+/// Returns whether `policy` would be a default deny for egress, except that it names its sources.
+/// Learning does not lift such a policy.
 fn outlasts_learning(policy: &PolicyRule) -> bool {
-    let for_all = PolicyRule { from: Selector::default(), ..policy.clone() };
-    policy.is_egress() && !policy.is_default_deny() && for_all.is_default_deny()
+    let for_all_sources = PolicyRule { from: Selector::default(), ..policy.clone() };
+    policy.is_egress() && !policy.is_default_deny() && for_all_sources.is_default_deny()
 }
 
+/// Parses the values of `--from` or `--to` into one selector. Without values, it matches all
+/// containers.
 fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
     if texts.is_empty() {
         return Ok(Selector::default());
@@ -384,8 +392,9 @@ fn warn_of_unmatched(status: &PolicyStatus) {
     }
 }
 
-/// If `policy` denies all egress of one IP family, and no policy in `policies` does the same for the
-/// other family, returns that family and its whole range.
+/// Finds the IP family that an egress deny leaves open. If `policy` denies all egress of one
+/// family, and none of `policies` denies the other to the same sources, returns that other family
+/// and its whole range.
 pub(crate) fn open_family(
     policy: &weft_model::Policy,
     policies: &[PolicyStatus],
@@ -428,11 +437,14 @@ const HEADINGS: [&str; 10] = [
 fn row(status: &PolicyStatus) -> [String; 10] {
     let policy @ PolicyRule { action, from, audit, .. } = &status.policy.rule();
 
-    let mode = match (policy.is_learning(), audit) {
-        (true, _) => "learn",
-        (false, true) => "audit",
-        (false, false) if policy.is_dismissal() => "dismiss",
-        (false, false) => "enforce",
+    let mode = if policy.is_learning() {
+        "learn"
+    } else if *audit {
+        "audit"
+    } else if policy.is_dismissal() {
+        "dismiss"
+    } else {
+        "enforce"
     };
     [
         status.name.to_string(),
@@ -448,7 +460,8 @@ fn row(status: &PolicyStatus) -> [String; 10] {
     ]
 }
 
-/// Lists the destinations outside the network, or else the selector, which defaults to `stored`.
+/// Returns the TO cell: the destinations of an egress policy, or else the rule's destination
+/// selector. If the rule has neither, shows the `stored` selector.
 fn destination_cell(policy: &PolicyRule, stored: &Selector) -> String {
     let mut outside = Vec::new();
     for egress in policy.egress() {

@@ -6,8 +6,8 @@ use weft_model::{Label, Policy};
 
 use crate::Client;
 
-/// Returns the effects of adding `policies`, for use in warnings. Returns none if the trial fails,
-/// because the request that adds the policies reports the error.
+/// Returns the effects of adding `policies`, for use in warnings. If the dry run fails, the result
+/// is empty, because the real request reports the error.
 pub(super) async fn effects(agent: &Client, network: &str, policies: Vec<Policy>) -> DryRunOutcome {
     let Ok(changes) = additions(agent, network, policies).await else {
         return DryRunOutcome::default();

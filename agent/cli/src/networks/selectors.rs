@@ -1,4 +1,5 @@
-//! Compares the names in selectors with the containers that have them.
+//! Checks the names in policy selectors against the existing containers, and translates DNS names
+//! into selectors.
 
 use std::collections::BTreeSet;
 
@@ -39,9 +40,10 @@ pub(crate) async fn resolve(
         Err(error) if error.is_missing() => return Ok(()),
         resolved => resolved?.answers,
     };
-    let selectors = answers.iter().flat_map(|answer| selectors_of(answer, &status.endpoints));
+    let candidates: BTreeSet<_> =
+        answers.iter().flat_map(|answer| selectors_of(answer, &status.endpoints)).collect_tree();
 
-    match Vec::from_iter(selectors.collect_tree::<BTreeSet<_>>()).as_slice() {
+    match Vec::from_iter(candidates).as_slice() {
         [] => {}
         [one] if names_other_project(text, one) => bail!(
             "{text} matches no container of that project, and DNS resolves it to {one}; use {one}, \
@@ -91,7 +93,8 @@ fn selectors_of(answer: &ResolvedAddress, endpoints: &[EndpointStatus]) -> Vec<S
     }
 }
 
-/// Fails if a deny `policy` has a name such as `db-on-h2`, with which it would deny nothing.
+/// Rejects an enforced deny `policy` that selects a replica by its DNS name, such as `db-on-h2`.
+/// Selectors do not match such names, so the policy would deny nothing.
 pub(crate) async fn refuse_replica_names(
     agent: &Client,
     network: &str,
@@ -122,8 +125,9 @@ pub(crate) async fn refuse_replica_names(
     Ok(())
 }
 
-/// Returns a warning for each selector of `policy` whose name several projects on `network` use,
-/// or that is only a DNS name. Each starts with the selector, and comes with its key.
+/// Returns a warning for each selector of `policy` that matches several projects on `network`, or
+/// is only a DNS name. Each entry has the key, `from` or `to`, and a text that starts with the
+/// selector.
 pub(crate) fn warnings(
     policy: &Policy,
     network: &Label,
@@ -144,7 +148,7 @@ fn warning(given: &Selector, network: &Label, endpoints: &[EndpointStatus]) -> O
     let projects: BTreeSet<_> =
         selected.iter().map(|endpoint| project_labels(&endpoint.labels)).collect_tree();
 
-    let (problem, meant) = match projects.len() {
+    let (problem, intended) = match projects.len() {
         0 => {
             let named = endpoints.filter(|endpoint| has_dns_name(endpoint, &text));
             ("is a DNS name but not a selector", named.collect())
@@ -153,7 +157,7 @@ fn warning(given: &Selector, network: &Label, endpoints: &[EndpointStatus]) -> O
         _ => ("matches containers of several projects", selected),
     };
 
-    let mut better: BTreeSet<_> = meant.into_iter().filter_map(selector).collect_tree();
+    let mut better: BTreeSet<_> = intended.into_iter().filter_map(selector).collect_tree();
     better.remove(&text);
     if better.is_empty() {
         return None;
@@ -168,7 +172,7 @@ fn has_dns_name(endpoint: &EndpointStatus, name: &str) -> bool {
         || replica_name(endpoint).as_str() == name
 }
 
-/// Returns the endpoints for [`warnings`], or none if the agent fails to list them.
+/// Lists the endpoints for [`warnings`]. The result is empty if the request fails.
 pub(crate) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
     agent.endpoints().await.unwrap_or_default()
 }
@@ -185,12 +189,14 @@ fn replica_name(endpoint: &EndpointStatus) -> Label {
     Label::standing_for(&format!("{}-on-{}", endpoint.name, endpoint.node))
 }
 
+/// Returns whether `endpoint` belongs to the service and project in `name`.
 fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
     let Some(service) = &endpoint.service else { return false };
     let Some(project) = project_of(&endpoint.labels) else { return false };
     QualifiedName::new(service, &project).as_ref() == Some(name)
 }
 
+/// Returns whether `endpoint` matches the selector's name, if it has one, and all of its labels.
 pub(crate) fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
     let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
     selector.name.as_ref().is_none_or(is_named)

@@ -24,7 +24,7 @@ use crate::{
 };
 
 const MIN_OBSERVED_SECONDS: u64 = 3600;
-/// The difference between the networks' observed times that never causes a warning.
+/// The networks' observation periods may differ by this much without a warning.
 const MAX_MISSING_SECONDS: u64 = 600;
 
 /// Print policies that allow the observed flows and deny all others
@@ -151,7 +151,8 @@ fn write_section(section: &Suggestion, text: &mut String) {
         let _ = write!(text, "\n{}", comments(&lines));
     }
 
-    // Without revisions, some host is too old to read merged tables, so write each policy apart.
+    // Merge policies into shared tables only if the suggestion has revisions. Their absence means
+    // that some host is too old to read such tables.
     let mergeable = if section.revisions.is_some() { &section.clusters[..] } else { &[] };
     let certain = Vec::from_iter(mergeable.iter().filter(|cluster| cluster.certain).cloned());
     let heading = format!("[[network.{network}.policy]]");
@@ -191,6 +192,7 @@ fn cluster_notes(suggestion: &Suggestion) -> Vec<String> {
     notes
 }
 
+/// Returns the reasons why the suggested policies may be incomplete or unusable.
 fn warnings(suggestion: &Suggestion) -> Vec<String> {
     let mut warnings: Vec<_> = suggestion.gaps.iter().map(|gap| gap.message.clone()).collect();
 
@@ -295,7 +297,8 @@ fn describe(OmittedFlows { source, destination, ports, reason, .. }: &OmittedFlo
     format!("{source} to {destination} on {list}: {reason}")
 }
 
-/// Formats comment lines. Their text comes partly from peers, and must not end the comment.
+/// Formats lines as TOML comments. Escapes line breaks, because the text comes partly from peers
+/// and must not be able to end the comment.
 fn comments(lines: &[String]) -> String {
     lines.iter().flat_map(|line| ["# ".to_owned(), escape::line(line), "\n".to_owned()]).collect()
 }

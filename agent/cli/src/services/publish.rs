@@ -117,17 +117,19 @@ impl FromStr for Mapping {
 }
 
 impl Mapping {
-    /// Returns the host port, container port and protocol, given `--port` and `--protocol`.
+    /// Combines the mapping with `--port` and `--protocol` into the host port, container port and
+    /// protocol. Fails if they contradict each other.
     fn with_options(
         self,
         port: Option<PortSpan>,
         protocol: Protocol,
     ) -> anyhow::Result<(Option<PortSpan>, PortSpan, Protocol)> {
-        if let Some((mapped, option)) =
-            self.port.zip(port).filter(|(mapped, option)| mapped != option)
+        if let (Some(mapped), Some(option)) = (self.port, port)
+            && mapped != option
         {
             anyhow::bail!("host port {mapped} contradicts --port {option}; omit --port");
         }
+        // Accept /udp with --protocol tcp, because tcp is only the default of that option.
         anyhow::ensure!(
             (self.protocol, protocol) != (Some(Protocol::Tcp), Protocol::Udp),
             "/tcp contradicts --protocol udp; omit one of them"
@@ -147,7 +149,7 @@ impl Publish {
         let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
         let old_ports = before.map(|before| before.published.clone()).unwrap_or_default();
         if is_labelled && !self.force && !old_ports.is_empty() {
-            // Refuse an older agent, which would close the ports of the labels.
+            // Refuse an older agent, which would close the ports that the labels publish.
             agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
         }
 
@@ -228,7 +230,8 @@ impl Unpublish {
             .filter(|old| port.is_none_or(|port| port.first == old.port))
             .collect();
 
-        // Require the exact range, because the agent identifies it by its first port and removes all.
+        // Require the exact range. The agent identifies a range by its first port, so it would
+        // remove the whole range even if the user named only a part.
         if target.count() > 1 || removed.iter().any(Publication::is_range) {
             anyhow::ensure!(
                 !removed.is_empty() && removed.iter().all(|old| old.targets() == target),

@@ -236,7 +236,8 @@ impl Create {
         agent_support::require_for_options(agent, &self.options.0).await?;
         agent_support::require_for_ports(agent, &self.publish).await?;
         let request = self.into_request()?;
-        if !request.published.is_empty() || before.as_ref().is_ok_and(|before| before.from_labels) {
+        let replaces_labels = before.as_ref().is_ok_and(|before| before.from_labels);
+        if replaces_labels || !request.published.is_empty() {
             let remedy = "correct the ports in --publish, or repeat the command with --force";
             consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
                 .await?;
@@ -319,10 +320,11 @@ impl Update {
         Ok(())
     }
 
-    /// Sends the update on condition that the service is still as in `before`. Otherwise reads
-    /// `before` again and retries.
+    /// Sends the update on condition that the service still has the revision in `before`. If it has
+    /// changed, reads `before` again and retries.
     ///
-    /// The request repeats the other labels and ports, so it could undo another client's change.
+    /// The request contains the full lists of labels and ports. Without the condition, it could
+    /// therefore undo another client's change.
     async fn send(
         &self,
         agent: &Client,
@@ -339,7 +341,8 @@ impl Update {
             };
 
             let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
-            if field != Some("revision") || retries == MAX_RETRIES {
+            let is_about_revision = field == Some("revision");
+            if !is_about_revision || retries == MAX_RETRIES {
                 return Err(explain_undeclared(error, before));
             }
             if !error.is_conflict() {
@@ -398,6 +401,7 @@ impl Update {
     fn into_request(self, before: &ServiceStatus) -> anyhow::Result<Extended<UpdateService>> {
         let published = self.published(before)?;
         let labels = self.labels(before)?;
+        // `Some(None)` removes the check, and `None` leaves it unchanged.
         let check = if self.no_check {
             let conflict = "--no-check cannot be combined with other health check options";
             anyhow::ensure!(!self.check.has_flags(), conflict);
@@ -454,7 +458,8 @@ async fn remove(agent: &Client, name: &str, network: Option<&str>) -> anyhow::Re
     Err(error.into())
 }
 
-/// Rewords "not found" for a `service` that exists, but has no declaration to change.
+/// Replaces a "not found" error with advice if `service` exists, but has no declaration to change.
+/// Returns any other error unchanged.
 pub(super) fn explain_undeclared(error: ClientError, service: &ServiceDetails) -> anyhow::Error {
     if !error.is_missing() || service.mode != ServiceMode::Implied {
         return error.into();

@@ -67,7 +67,8 @@ impl Agent {
 /// `EX_CONFIG` of `sysexits.h`. The unit does not restart the agent after this exit code.
 pub(crate) const EX_CONFIG: u8 = 78;
 
-/// Returns whether systemd started the agent, and would restart it in vain.
+/// Returns whether the agent runs under systemd and has failed with a configuration error that a
+/// restart cannot fix.
 pub(crate) fn is_restart_futile(error: &anyhow::Error) -> bool {
     std::env::var_os("NOTIFY_SOCKET").is_some()
         && (error.is::<PortClash>() || error.downcast_ref().is_some_and(ConfigError::is_permanent))

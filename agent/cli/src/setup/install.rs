@@ -89,24 +89,12 @@ impl Install {
             require_tools()?;
         }
 
-        // The binary is replaced by a rename, so a running weft process is unaffected.
-        let running = env::current_exe().context("cannot locate the weft binary")?;
-        let program =
-            fs::read(&running).with_context(|| format!("cannot read {}", running.display()))?;
-        layout.write(&binary, &program, 0o755)?;
-        for (path, text) in layout.files() {
-            layout.write(&path, &text, 0o644)?;
-        }
-        for link in layout.links() {
-            layout.link(&link, &binary)?;
-        }
-        let configuration = layout.under_root(Path::new(CONFIGURATION));
-        if !configuration.exists() {
-            layout.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
-        }
+        layout.install_files()?;
 
         let state_dir = layout.under_root(Path::new(weft_host::config::DEFAULT_STATE_DIR));
-        if state_dir.join("book.json").exists() && !state_dir.join("state.json").exists() {
+        let has_old_state_format =
+            state_dir.join("book.json").exists() && !state_dir.join("state.json").exists();
+        if has_old_state_format {
             writeln!(
                 out,
                 "Warning: the agent will migrate {} to a format that the previous release cannot \
@@ -206,6 +194,31 @@ impl Layout {
         self.prefix == Path::new("/usr")
     }
 
+    /// Writes this binary, its supporting files and symlinks, and a sample configuration if none
+    /// exists.
+    fn install_files(&self) -> anyhow::Result<()> {
+        let binary = self.binary();
+
+        // The binary is replaced by a rename, so a running weft process is unaffected.
+        let running = env::current_exe().context("cannot locate the weft binary")?;
+        let program =
+            fs::read(&running).with_context(|| format!("cannot read {}", running.display()))?;
+        self.write(&binary, &program, 0o755)?;
+
+        for (path, text) in self.files() {
+            self.write(&path, &text, 0o644)?;
+        }
+        for link in self.links() {
+            self.link(&link, &binary)?;
+        }
+
+        let configuration = self.under_root(Path::new(CONFIGURATION));
+        if !configuration.exists() {
+            self.write(Path::new(CONFIGURATION), SAMPLE.as_bytes(), 0o644)?;
+        }
+        Ok(())
+    }
+
     /// Returns the path and content of each installed file, except the binary, its symlinks and the
     /// configuration file.
     fn files(&self) -> Vec<(PathBuf, Vec<u8>)> {
@@ -257,12 +270,14 @@ impl Layout {
         let files: Vec<_> = files.chain([self.binary(), CONFIGURATION.into()]).collect();
         let paths: BTreeSet<_> =
             files.iter().flat_map(|path| path.ancestors().take(2)).collect_tree();
-        // A host without SELinux usually lacks the program.
+        // Do not warn if `restorecon` cannot be started, because a host without SELinux usually
+        // lacks it.
         if Command::new("restorecon").args(paths).status().is_ok_and(|status| !status.success()) {
             output::warn("cannot set the SELinux contexts of the installed files");
         }
     }
 
+    /// Returns the location of an absolute `path` below `--root`, if that is set.
     fn under_root(&self, path: &Path) -> PathBuf {
         match (&self.root, path.strip_prefix("/")) {
             (Some(root), Ok(path)) => root.join(path),

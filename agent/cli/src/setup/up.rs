@@ -46,7 +46,7 @@ pub(crate) struct Up {
     node: NodeOptions,
 }
 
-/// The hint for a cluster that has its hosts.
+/// The hint for a cluster that has several hosts, but no network yet.
 pub(crate) const NEXT_NETWORK: &str = "Next, create a network with `weft network create appnet --docker --encrypted`. Leave out \
      --encrypted on a private network or VPN that you trust.";
 
@@ -56,31 +56,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Up {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let is_running = agent.status().await.is_ok();
+        let was_running = agent.status().await.is_ok();
         anyhow::ensure!(
-            is_running || Path::new(SYSTEMD).is_dir(),
+            was_running || Path::new(SYSTEMD).is_dir(),
             "cannot start the agent: this host does not run systemd; run `weft init` or \
              `weft join TOKEN`, then start `weft agent` from your service manager"
         );
 
         let state_dir = self.node.state_dir.clone();
-        let is_member = state_dir.join("identity").is_dir();
-        let joins = !is_member && self.token_file.is_some();
+        let was_member = state_dir.join("identity").is_dir();
+        let is_joining = !was_member && self.token_file.is_some();
         let firewall_flag = self.open_firewall.then_some("--open-firewall");
-        self.prepare_host(is_member, out).await?;
+        self.prepare_host(was_member, out).await?;
 
-        if !is_running {
+        if !was_running {
             start_agent()?;
         }
         let status = wait_for_agent(agent).await?;
-        if is_member || joins {
+        if was_member || is_joining {
             wait_for_docker(agent).await;
         }
 
         let cluster = status.cluster;
         let node = &status.node;
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
-        if joins || !is_running && state_files::restored_marker(&state_dir).exists() {
+
+        let is_starting_restored =
+            !was_running && state_files::restored_marker(&state_dir).exists();
+        if is_joining || is_starting_restored {
             // The agent may not have contacted its peers yet, so a node count would mislead.
             writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
             return Ok(());
@@ -115,7 +118,8 @@ impl Up {
             writeln!(out, "This host is in a cluster already.")?;
         } else if let Some(file) = self.token_file {
             if let Some(config) = &firewall_config {
-                // Inbound rules wait until the join has stored the underlay address and port.
+                // Open only the outbound ports for now. The inbound rules need the underlay address
+                // and port, which the join stores.
                 open_firewall::open(config, |filter| filter.outbound, out)?;
             }
             Join::with_token_file(file, self.node).join(out).await?;
@@ -158,7 +162,8 @@ async fn wait_for_docker(agent: &Client) {
         Err(error @ ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
             crate::common::output::warn(error)
         }
-        // An agent of release 0.4.0 lacks the parameter, and older ones lack the route.
+        // Fall back to the plain wait, because release 0.4.0 lacks the strict one. Ignore its
+        // failure, because older agents lack the route.
         Err(_) => drop(agent.wait_for_docker().await),
     }
 }

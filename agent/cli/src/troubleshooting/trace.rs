@@ -45,10 +45,9 @@ impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let bare = |host: &str| Self { host: host.to_owned(), port: None };
         let text = weft_model::parse::trim(text);
         if text.parse::<IpAddr>().is_ok() {
-            return Ok(bare(text));
+            return Ok(Self { host: text.to_owned(), port: None });
         }
         if text.contains("://") {
             return Err("expected NAME:PORT, such as web:80, instead of a URL".into());
@@ -58,14 +57,16 @@ impl FromStr for Target {
             Some((rest, name)) => (rest, parse::protocol(name)?),
             None => (text, Protocol::Tcp),
         };
-        let Some((host, port)) = rest.rsplit_once(':').filter(|_| !rest.ends_with(']')) else {
-            if rest != text {
-                return Err("a protocol requires a port, such as dns:53/udp".into());
+        let (host, port) = match rest.rsplit_once(':') {
+            // A colon inside a bracketed IPv6 address is not a separator.
+            Some((host, port)) if !rest.ends_with(']') => {
+                (host, Some((parse::number(port)?.get(), protocol)))
             }
-            return Ok(bare(rest.trim_matches(['[', ']'])));
+            _ => (rest, None),
         };
-
-        let port = Some((parse::number(port)?.get(), protocol));
+        if port.is_none() && text.contains('/') {
+            return Err("a protocol requires a port, such as dns:53/udp".into());
+        }
         Ok(Self { host: host.trim_matches(['[', ']']).to_owned(), port })
     }
 }

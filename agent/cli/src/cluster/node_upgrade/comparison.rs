@@ -15,7 +15,8 @@ use crate::{
     common::output::{self, Output},
 };
 
-/// Prints and returns the effects of a return to `version`. There are none unless a node is newer.
+/// Prints and returns the effects of a rollback to `version`. The result is empty if no node runs a
+/// newer release.
 pub(super) async fn compare(
     version: &str,
     nodes: &[NodeStatus],
@@ -24,8 +25,9 @@ pub(super) async fn compare(
     out: &mut Output<'_>,
 ) -> anyhow::Result<Vec<Impact>> {
     let newest = nodes.iter().filter_map(|node| Release::of(&node.version)).max();
-    let Some((from, to)) = newest.zip(Release::of(version)).filter(|(from, to)| to < from) else {
-        return Ok(Vec::new());
+    let (from, to) = match (newest, Release::of(version)) {
+        (Some(from), Some(to)) if to < from => (from, to),
+        _ => return Ok(Vec::new()),
     };
     plan::ensure_supported(version)?;
 
@@ -51,7 +53,8 @@ pub(super) async fn compare(
     Ok(impacts)
 }
 
-/// Returns the effects that only each host's own agent can see. Warns of those that do not respond.
+/// Asks each live node's agent for the effects of a rollback that only it can see. Prints a warning
+/// for each agent that does not respond.
 async fn compare_hosts(
     to: Release,
     nodes: &[NodeStatus],
@@ -73,6 +76,8 @@ async fn compare_hosts(
     Ok(impacts)
 }
 
+/// Checks whether a rollback would change the address of `node`. Returns `None` if it would not,
+/// or, after a warning, if the request fails.
 async fn compare_address(node: &NodeStatus, agent: &Client) -> Option<Impact> {
     let Ok(host) = agent.rollback_on(node).await else {
         output::warn(format_args!(
@@ -85,6 +90,8 @@ async fn compare_address(node: &NodeStatus, agent: &Client) -> Option<Impact> {
     Some(hosts::other_address(node, host.earlier_address?))
 }
 
+/// Returns an impact for each encrypted network that `node` uses and whose packets would exceed the
+/// MTU of a path to a peer after a rollback.
 async fn compare_paths(
     node: &NodeStatus,
     networks: &[NetworkStatus],

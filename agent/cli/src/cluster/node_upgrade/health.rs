@@ -27,11 +27,14 @@ pub(super) struct Ignored {
 }
 
 impl Ignored {
+    /// Returns whether the operator has accepted this finding.
     fn includes(&self, FindingText { id, subject, .. }: &FindingText) -> bool {
+        // The second word of a subject is the object's name, as in "node h1".
         let name = subject.split(' ').nth(1).unwrap_or_default();
-        self.ids.contains(id)
-            || (id == "service-down" && self.services.contains(name))
-            || self.nodes.iter().any(|down| *subject == format!("node {down}"))
+        let is_expected_outage = id == "service-down" && self.services.contains(name);
+        let is_about_skipped_node =
+            self.nodes.iter().any(|down| *subject == format!("node {down}"));
+        self.ids.contains(id) || is_expected_outage || is_about_skipped_node
     }
 }
 
@@ -75,6 +78,7 @@ impl Baseline {
         problems
     }
 
+    /// Counts the errors on `node` that have the finding ID `id`.
     fn count(&self, node: &Label, id: &str) -> usize {
         self.errors.iter().filter(|(on_node, with_id, _)| on_node == node && with_id == id).count()
     }

@@ -51,7 +51,8 @@ impl Storage {
 }
 
 impl Host {
-    /// Reads the host's installation. Fails unless the host is that of `member`.
+    /// Reads the state of the host's installation. Fails if `shell` leads to a host that runs a
+    /// different node than `member`.
     pub(super) fn inspect(member: Member, shell: Shell) -> anyhow::Result<Self> {
         let place = if member.destination.is_some() { "remote" } else { "local" };
         let output = shell.run(&SCRIPT, &["inspect", place], &[])?;
@@ -88,7 +89,8 @@ impl Host {
         Ok(Self { state, shell, unsigned: report.all("unsigned").map(Into::into).collect() })
     }
 
-    /// Has the host check `file`. Returns the file's version.
+    /// Sends `file` to the host for verification, unless the host already stores it. Returns the
+    /// file's version.
     pub(super) fn receive(
         &mut self,
         file: &ReleaseFile,
@@ -104,7 +106,7 @@ impl Host {
         }
     }
 
-    /// Has the host check a copy of its agent's binary, as the file for a rollback.
+    /// Copies and verifies the running agent's binary on the host, for use in a rollback.
     pub(super) fn copy_running_binary(&mut self, storage: Storage) -> anyhow::Result<()> {
         self.check(&["copy", storage.as_str()], &[]).map(drop)
     }
@@ -169,7 +171,8 @@ impl Host {
         Ok(Report::new(&output).get("restarted").context(INCOMPLETE)? == "yes")
     }
 
-    /// Ends the pending installation, and deletes all files but these two.
+    /// Marks the pending installation as finished, and deletes all kept files except `file` and
+    /// `other`.
     pub(super) fn confirm(&self, file: &Kept, other: Option<&Kept>) -> anyhow::Result<()> {
         self.shell.run(&SCRIPT, &["confirm", &file.name, name(other)], &[]).map(drop)
     }
@@ -178,6 +181,8 @@ impl Host {
         format!("cannot upgrade {}", self.state.member.name)
     }
 
+    /// Runs a script action that verifies a file, and records the result. Returns the file's
+    /// version.
     fn check(&mut self, arguments: &[&str], input: &[u8]) -> anyhow::Result<String> {
         let output = self.shell.run(&SCRIPT, arguments, input)?;
         let report = Report::new(&output);
@@ -186,6 +191,7 @@ impl Host {
         Ok(self.add(kept))
     }
 
+    /// Records `kept` as the host's newest file, and returns its version.
     fn add(&mut self, kept: Kept) -> String {
         let version = kept.version.clone();
         self.state.kept.push(kept);
@@ -213,7 +219,7 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // This closes the child's standard input first.
+        // `wait` closes the child's standard input first, which causes the child to exit.
         let _ = self.0.wait();
     }
 }
@@ -235,6 +241,7 @@ impl Report {
         files.map(|(name, version)| Kept { name: name.into(), version: version.into() })
     }
 
+    /// Returns the value of each line of the form `weft-upgrade KEY VALUE`.
     fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
         let lines = self.0.lines().filter_map(|line| line.strip_prefix("weft-upgrade "));
         lines.filter_map(move |line| line.strip_prefix(key)?.strip_prefix(' '))

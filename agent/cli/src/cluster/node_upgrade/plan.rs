@@ -143,7 +143,8 @@ pub(super) struct Pending {
 }
 
 impl Pending {
-    /// Returns whether the host has since rejoined, or was given a third version by other means.
+    /// Returns whether this record no longer applies, because the host has rejoined as another
+    /// node, or runs neither the old nor the new version.
     pub(super) fn is_obsolete(&self, node: NodeId, running: Option<&str>) -> bool {
         node != self.node
             || running.is_some_and(|version| version != self.version && version != self.previous)
@@ -157,13 +158,15 @@ impl HostState {
         !self.is_done(version) && fallback.is_none()
     }
 
+    /// Returns whether `version` is installed and running, and no health check is pending.
     fn is_done(&self, version: &str) -> bool {
         self.pending.is_none()
             && self.installed.as_deref() == Some(version)
             && self.running.as_deref() == Some(version)
     }
 
-    /// Returns the version to return to if `version` fails.
+    /// Returns the version to roll back to if `version` fails, or `None` if the agent is down and
+    /// no pending installation names one.
     fn previous(&self, version: &str) -> Option<&str> {
         let running = self.running.as_deref();
         match &self.pending {
@@ -174,6 +177,7 @@ impl HostState {
         }
     }
 
+    /// Returns the newest kept file of `version`.
     fn file(&self, version: &str) -> Option<&Kept> {
         self.kept.iter().rfind(|file| file.version == version)
     }
@@ -185,7 +189,8 @@ impl HostState {
     }
 }
 
-/// A host's place in the order of the upgrade.
+/// A host's place in the order of the upgrade. The fields are compared from top to bottom, and
+/// `false` sorts first.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Rank {
     /// This host is last, because its agent checks the others, and an older binary lacks this command.
@@ -218,7 +223,8 @@ pub(super) fn choose<'a, T>(
     Ok(first)
 }
 
-/// Returns the one version in `versions`, which `hosts` have read from their new files.
+/// Returns the version that all new files share. `versions` holds the versions that `hosts` have
+/// read from those files. Fails if there are several, or none.
 pub(super) fn common_version<'a>(
     mut versions: BTreeSet<String>,
     hosts: impl Iterator<Item = &'a HostState>,
@@ -232,7 +238,8 @@ pub(super) fn common_version<'a>(
     Ok(version)
 }
 
-/// Returns the full version, with its commit, that `--rollback` means by `wanted`.
+/// Expands `wanted`, the argument of `--rollback`, to a full version with its commit. Fails unless
+/// it matches exactly one of the versions that the hosts keep or run.
 pub(super) fn kept_version<'a>(
     hosts: impl Iterator<Item = &'a HostState>,
     wanted: &str,
@@ -262,8 +269,8 @@ pub(super) struct Step {
     pub(super) pending: Pending,
 }
 
-/// Returns the step that takes `host` to `version`, or `None` if it is there. With `force`, a step
-/// may lack its fallback.
+/// Plans the installation of `version` on `host`. Returns `None` if the host already runs it. Fails
+/// if there is no fallback file, unless `force` is set.
 pub(super) fn step(
     host: &HostState,
     version: &str,

@@ -1,4 +1,4 @@
-//! Identifies a binary or package, and checks what is possible without running it.
+//! Identifies the platform of a binary or package, and checks its integrity without running it.
 
 use std::{
     fs, io,
@@ -19,6 +19,8 @@ pub(super) struct ReleaseFile {
 }
 
 impl ReleaseFile {
+    /// Reads the file at `path`, and verifies its checksum if a `SHA256SUMS` file in the same
+    /// directory lists it.
     pub(super) fn read(path: &Path) -> anyhow::Result<Self> {
         ensure!(fs::metadata(path)?.is_file(), "it is not a regular file");
         let content = fs::read(path)?;

@@ -40,7 +40,7 @@ impl Release {
 #[derive(Debug)]
 pub(super) struct NetworkUse {
     name: Label,
-    /// The only host that has the network, unless all do.
+    /// The host of a local network, or `None` for a network that spans the cluster.
     host: Option<Label>,
     label_ports: Vec<PortRange>,
     metrics: bool,
@@ -50,7 +50,8 @@ pub(super) struct NetworkUse {
 }
 
 impl NetworkUse {
-    /// Groups the lists that the agent on `host` has returned by network.
+    /// Pairs each network with its services and policies. All three lists come from the agent on
+    /// `host`.
     pub(super) fn group(
         networks: Vec<NetworkDetails>,
         services: &[ServiceDetails],
@@ -98,6 +99,8 @@ pub(super) struct Rollback<'a> {
 }
 
 impl Rollback<'_> {
+    /// Returns the rollback's effects on this network. Each names the network after the affected
+    /// object.
     pub(super) fn impacts(&self) -> Vec<Impact> {
         let mut impacts = effects::of(self);
         let host = self.network.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();
@@ -125,8 +128,9 @@ impl Rollback<'_> {
 /// The declared services as the earlier release sees them.
 impl DeclaredServices for Rollback<'_> {
     fn is_declared(&self, network: NetworkId, name: &Label) -> bool {
-        !(self.undoes(V0_4) && QualifiedName::of_record(name).is_some())
-            && self.network.is_declared(network, name)
+        // Release 0.3.0 does not understand a service that is declared as `SERVICE.PROJECT`.
+        let is_unreadable = self.undoes(V0_4) && QualifiedName::of_record(name).is_some();
+        !is_unreadable && self.network.is_declared(network, name)
     }
 }
 

@@ -12,16 +12,22 @@ use nix::unistd::geteuid;
 pub(super) enum Account {
     /// The user of this process.
     Own,
-    /// The user who ran sudo. An SSH configuration can run programs, so root never reads theirs.
+    /// The user who ran sudo. SSH runs as that user, because their SSH configuration can start
+    /// programs, which must not run as root.
     Caller(User),
 }
 
 impl Account {
+    /// Returns the user who ran sudo, or `None` unless this process runs as root for another user.
     pub(super) fn sudo_caller() -> Option<Self> {
-        let uid = env::var("SUDO_UID").ok()?.parse().ok();
-        User::find(uid.filter(|uid| *uid != 0 && geteuid().is_root())?).map(Self::Caller)
+        let uid: u32 = env::var("SUDO_UID").ok()?.parse().ok()?;
+        if uid == 0 || !geteuid().is_root() {
+            return None;
+        }
+        User::find(uid).map(Self::Caller)
     }
 
+    /// Prepares to run `program` as this account. The sudo caller gets a minimal environment.
     pub(super) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         if let Self::Caller(user) = self {
@@ -48,7 +54,8 @@ impl Account {
         ended.status.success().then(|| String::from_utf8_lossy(&ended.stdout).into_owned())
     }
 
-    /// Returns the directory for which OpenSSH writes `~`. Under sudo, `HOME` may be another.
+    /// Returns the home directory to which OpenSSH expands `~`. It comes from the user database,
+    /// because `HOME` may differ under sudo.
     pub(super) fn home(&self) -> Option<String> {
         match self {
             Self::Own => Some(User::find(geteuid().as_raw())?.home),
@@ -67,7 +74,8 @@ pub(super) struct User {
 }
 
 impl User {
-    /// Runs `getent`, because a static binary cannot load the NSS modules for LDAP or SSSD.
+    /// Looks up a user with `getent`, because a static binary cannot load the NSS modules for LDAP
+    /// or SSSD.
     fn find(uid: u32) -> Option<Self> {
         let entry = Account::Own.output("getent", ["passwd", &uid.to_string()])?;
         let fields: Vec<_> = entry.lines().next()?.split(':').collect();

@@ -85,6 +85,8 @@ impl Channel {
         self.send(b"0\n")
     }
 
+    /// Waits for the next part of the command's output, or for its exit code once the output has
+    /// ended.
     pub(crate) fn read(&mut self) -> Result<Reply, Disconnected> {
         let trailer_bytes = self.boundary.len() + CODE_DIGITS;
         loop {
@@ -96,6 +98,7 @@ impl Channel {
                 return Ok(Reply::Output(std::mem::replace(&mut self.unread, rest)));
             }
 
+            // If a whole trailer has arrived, it is now at the start of the buffer.
             if let Some(digits) = self.unread.get(self.boundary.len()..trailer_bytes) {
                 let code = String::from_utf8_lossy(digits).parse().map_err(|_| Disconnected)?;
                 self.unread.clear();

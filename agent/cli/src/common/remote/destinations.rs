@@ -33,7 +33,8 @@ pub(crate) struct Destinations {
 }
 
 impl Destinations {
-    /// Returns none for a user who cannot read the state directory.
+    /// Loads the saved SSH destinations. The result is empty if the file is missing, or the user
+    /// cannot read it.
     pub(crate) fn load() -> Self {
         Self::file().load().ok().flatten().unwrap_or_default()
     }
@@ -45,9 +46,11 @@ impl Destinations {
         let _ = Self::file().write(&destinations);
     }
 
-    /// Returns the first destination whose host key is known: the one that added the node, its
-    /// address, its name, a name of its address, or its name in a domain. Under sudo, the caller's known
-    /// hosts count after root's.
+    /// Chooses the SSH destination for a node, preferring one whose host key is already known.
+    ///
+    /// Tries the destination saved by `weft node add`, then those of [`known_destination`]. Under
+    /// sudo, checks root's known hosts before the caller's. If no key is known, returns the saved
+    /// destination, or else the address.
     pub(crate) fn find(&self, ssh: &Ssh, node: NodeId, name: &Label, address: IpAddr) -> String {
         let address = address.to_string();
         let is_openssh = Settings::of(ssh, &Account::Own, name.as_str()).is_some();
@@ -73,7 +76,8 @@ impl Destinations {
     }
 }
 
-/// Returns the first of a node's address and names whose host key `account` knows.
+/// Returns the first destination whose host key `account` knows. Tries the node's address, its
+/// name, the address's reverse DNS names, and finally `NAME.DOMAIN`.
 fn known_destination(ssh: &Ssh, account: &Account, name: &Label, address: &str) -> Option<String> {
     let is_known = |destination: &&str| knows_host_key(ssh, account, destination);
     if let Some(direct) = [address, name.as_str()].into_iter().find(is_known) {
@@ -100,7 +104,8 @@ struct Settings<'a> {
 }
 
 impl<'a> Settings<'a> {
-    /// Returns `None` for another client than OpenSSH.
+    /// Reads the configuration for `destination`. Returns `None` if the client is not OpenSSH, or
+    /// fails.
     fn of(ssh: &Ssh, account: &'a Account, destination: &str) -> Option<Self> {
         let login = ssh.to(destination).ok()?.login.into_inner();
         if !login.is_openssh() {
@@ -111,6 +116,7 @@ impl<'a> Settings<'a> {
         Some(Self { text: account.output(&login.program, arguments)?, account })
     }
 
+    /// Returns whether a known-hosts file has a key for this destination.
     fn has_host_key(&self) -> bool {
         let key = match (self.get("hostkeyalias"), self.get("hostname"), self.get("port")) {
             ("", host, "22") => host.to_owned(),
@@ -121,7 +127,8 @@ impl<'a> Settings<'a> {
             .any(|file| self.account.output("ssh-keygen", ["-F", &key, "-f", &file]).is_some())
     }
 
-    /// Returns the only known host of the form `NAME.DOMAIN`.
+    /// Searches the known-hosts files for `NAME.DOMAIN`. Returns `None` unless exactly one host
+    /// matches.
     fn qualified(&self, name: &Label) -> Option<String> {
         let text: String =
             self.key_files().filter_map(|file| self.account.output("cat", ["--", &file])).collect();

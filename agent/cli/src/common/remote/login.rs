@@ -48,7 +48,8 @@ impl Login {
         Path::new(&self.program).ends_with("ssh")
     }
 
-    /// Starts `command` in `sh`, with pipes as its standard input and output.
+    /// Starts `command` in `sh`, with pipes as its standard input and output. Under sudo, waits for
+    /// the login, and tries the fallback account once if it fails.
     pub(super) fn start(&mut self, command: &str) -> anyhow::Result<Child> {
         if !self.is_under_sudo {
             return self.spawn(command, Stdio::inherit());
@@ -59,13 +60,15 @@ impl Login {
         self.log = child.stderr.take().map(forward);
         let Err(banner) = await_ready(&mut child) else { return Ok(child) };
 
+        // The login has failed.
         let code = child.wait()?.code();
         let log = self.finish_log();
-        // Show the output, in which a cloud image names the user to log in as.
+        // Show the output, because cloud images that refuse a login print which user to log in as.
         io::stderr().write_all(&banner)?;
 
-        // Do not try again after a signal, or if the host key may be bad.
-        let log = log.ok_or(Disconnected)?;
+        // Do not try again after a signal, or if the host key has changed or is revoked. Without
+        // the log, a bad key cannot be ruled out.
+        let Some(log) = log else { bail!(Disconnected) };
         if code.is_none() || BAD_HOST_KEY.iter().any(|message| log.contains(message)) {
             bail!(Disconnected);
         }
@@ -84,7 +87,8 @@ impl Login {
         bail!(Disconnected)
     }
 
-    /// Waits until the standard error of a program that has exited is printed, and returns it.
+    /// Waits until the exited program's standard error has been forwarded, and returns its text.
+    /// Returns `None` if it was not captured, or stays open for too long.
     pub(super) fn finish_log(&mut self) -> Option<String> {
         self.log.take()?.recv_timeout(LOG_TIMEOUT).ok()
     }
@@ -113,8 +117,10 @@ impl Drop for Login {
     }
 }
 
-/// Returns a command line that runs `command` in `sh`. Between single quotes, tcsh rejects a newline
-/// and expands `!`, and fish unescapes a backslash.
+/// Returns a command line that runs `command` in `sh`, whatever the login shell is.
+///
+/// Special characters are sent as octal escapes, because single quotes do not protect them: tcsh
+/// rejects a newline and expands `!`, and fish unescapes a backslash.
 fn for_any_shell(command: &str) -> String {
     let mut escaped = command.to_owned();
     for &byte in b"\\\n!'" {
@@ -123,7 +129,8 @@ fn for_any_shell(command: &str) -> String {
     format!(r#"sh -c 'exec sh -c "$(printf %b "$1")"' weft '{escaped}'"#)
 }
 
-/// Reads the output up to [`READY`], and no further. Fails with an output that ends earlier.
+/// Reads the output up to [`READY`], and no further. If the output ends first, the error holds the
+/// bytes read so far.
 fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
     let stdout = child.stdout.as_mut().expect("stdout is piped");
     let mut banner = Vec::new();
@@ -135,7 +142,8 @@ fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
     Ok(())
 }
 
-/// Copies `stderr` to that of this process, and sends its beginning when it closes.
+/// Copies `stderr` to this process's standard error in a thread. When it closes, the returned
+/// channel receives its first [`MAX_LOG_BYTES`] bytes.
 fn forward(stderr: ChildStderr) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {

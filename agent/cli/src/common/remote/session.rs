@@ -38,12 +38,13 @@ impl Session {
         Self { output: BufReader::new(child.stdout.take().expect("stdout is piped")), child }
     }
 
-    /// Returns `None` if the connection has closed, as a server may do with an idle one.
+    /// Returns the session if it is still connected. A server may close an idle connection.
     pub(super) fn if_open(mut self) -> Option<Self> {
         matches!(self.child.try_wait(), Ok(None)).then_some(self)
     }
 
-    /// Returns the exit code and the output of `command`, or those of a connection that failed.
+    /// Runs `command`, and returns its exit code and output. If the connection closes first,
+    /// returns the SSH client's exit code instead, or `None` if that would suggest success.
     pub(super) fn run(
         &mut self,
         command: &str,
@@ -59,6 +60,7 @@ impl Session {
         let mut line = Vec::new();
         while self.output.read_until(b'\n', &mut line)? > 0 {
             if let Some(code) = line.strip_prefix(b"weft-exit ") {
+                // Remove the newline that the server prints before this line.
                 output.pop();
                 return Ok((String::from_utf8_lossy(code).trim().parse().ok(), output));
             }
@@ -70,7 +72,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // This closes the child's standard input first.
+        // `wait` closes the child's standard input first, which causes the child to exit.
         let _ = self.child.wait();
     }
 }

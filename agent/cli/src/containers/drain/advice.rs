@@ -21,14 +21,14 @@ pub(super) async fn warn(
     let Advice { warnings, replaced } = of_services(begun, &endpoints, &services);
     warnings.iter().for_each(output::warn);
 
-    let mut left = begun.to_vec();
-    for details in &mut left {
+    let mut not_ignored = begun.to_vec();
+    for details in &mut not_ignored {
         ignore.iter().for_each(|peer| skip(details, peer));
     }
-    let has_stuck_clients = left
+    let has_stuck_clients = not_ignored
         .iter()
         .any(|drain| drain.status.connections > 0 && !replaced.contains(&drain.status.id));
-    if has_stuck_clients && let Some(option) = ignore_option(&left, &replaced, ignore) {
+    if has_stuck_clients && let Some(option) = ignore_option(&not_ignored, &replaced, ignore) {
         output::warn(format_args!(
             "some clients have no other backend to move to; if they stay connected, as the members \
              of a cluster do, repeat the command with {option}"
@@ -37,16 +37,18 @@ pub(super) async fn warn(
     replaced
 }
 
-/// Returns the option that skips the `given` peers, the clients of every service that keeps serving,
-/// and the containers that are connected to an endpoint that is not `replaced`.
-/// Returns `None` if it would add nothing.
+/// Builds an `--ignore` option that skips the clients which have no other backend to move to.
+///
+/// It starts with the `given` names. For each endpoint that is not `replaced`, it adds the service
+/// that the endpoint keeps serving, or else the connected containers. Returns `None` if that adds
+/// no name.
 pub(super) fn ignore_option(
     drains: &[DrainDetails],
     replaced: &BTreeSet<EndpointId>,
     given: &[String],
 ) -> Option<String> {
     let mut names: BTreeSet<&str> = given.iter().map(String::as_str).collect_tree();
-    let before = names.len();
+    let given_count = names.len();
 
     for drain in drains.iter().filter(|drain| !replaced.contains(&drain.status.id)) {
         if let Some(service) = drain.serves.first() {
@@ -57,7 +59,7 @@ pub(super) fn ignore_option(
             names.extend(clients.filter(|name| *name != "gateway"));
         }
     }
-    (names.len() > before).then(|| format!("--ignore {}", Vec::from_iter(names).join(",")))
+    (names.len() > given_count).then(|| format!("--ignore {}", Vec::from_iter(names).join(",")))
 }
 
 #[derive(Default)]
@@ -70,6 +72,7 @@ struct Advice {
 
 type EndpointLabels<'a> = BTreeMap<EndpointId, &'a Labels>;
 
+/// Works out which drained endpoints have a replacement, and which services need a warning.
 fn of_services(
     begun: &[DrainDetails],
     endpoints: &[EndpointStatus],
@@ -139,8 +142,8 @@ impl Advice {
     }
 }
 
-/// Suggests another replica, unless the container has a volume, which would be empty there. Only
-/// Docker reports volumes.
+/// Suggests starting a replica on another host. Returns an empty string for a container with a
+/// volume, because the new replica would lack its data. Only Docker reports volumes.
 fn replica_hint(id: EndpointId, labels: &EndpointLabels<'_>) -> &'static str {
     let has_volume = labels.get(&id).is_some_and(|labels| labels.contains_key(VOLUME));
     if has_volume { "" } else { "; if it stores no data, start a replica on another host" }

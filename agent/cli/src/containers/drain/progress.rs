@@ -68,7 +68,8 @@ impl Wait<'_> {
                 if !is_quiet {
                     quiet_since.remove(&status.id);
                 }
-                // Require a quiet period, because a SYN may be in flight at the last ack.
+                // Require a quiet period, because a SYN may still be in flight when the last node
+                // acknowledges the drain.
                 let since = *quiet_since.entry(status.id).or_insert(now);
                 let drained = is_quiet && now.duration_since(since) >= QUIET_PERIOD;
 
@@ -86,8 +87,8 @@ impl Wait<'_> {
         }
     }
 
-    /// Reads the progress. The drain outlasts a restart of either agent, so that delays the result
-    /// for up to `limit`.
+    /// Reads the progress of the node's drains. With `survives_restart`, retries for up to `limit`
+    /// while the local or the remote agent is down, because a drain continues after a restart.
     async fn poll(&self, agent: &Client, limit: Duration) -> anyhow::Result<Vec<DrainDetails>> {
         let started = Instant::now();
         let mut has_warned = false;
@@ -104,11 +105,13 @@ impl Wait<'_> {
                 });
             let is_agent_down = error.is_unreachable() || matches!(error, ClientError::Broken(_));
             let may_retry = self.survives_restart && started.elapsed() < limit;
-            if is_peer_down && !may_retry {
-                let message = format!("the drain has begun, but its progress is unknown: {error}");
-                return Err(DrainIncomplete(message).into());
-            }
-            if !(may_retry && (is_peer_down || is_agent_down)) {
+            let should_retry = may_retry && (is_peer_down || is_agent_down);
+            if !should_retry {
+                if is_peer_down {
+                    let message =
+                        format!("the drain has begun, but its progress is unknown: {error}");
+                    return Err(DrainIncomplete(message).into());
+                }
                 return Err(error.into());
             }
 
@@ -129,8 +132,9 @@ impl Progress<'_> {
         out: &mut Output<'_>,
     ) -> io::Result<()> {
         let DrainStatus { id, name, network, .. } = &self.details.status;
-        let now = (self.details.clone(), self.drained);
-        if printed.insert(*id, now.clone()) == Some(now) {
+        let current = (self.details.clone(), self.drained);
+        let previous = printed.insert(*id, current.clone());
+        if previous == Some(current) {
             return Ok(());
         }
 
@@ -146,7 +150,8 @@ impl Progress<'_> {
     }
 }
 
-/// Removes the clients and nodes that `peer` names, or all clients of a service that keeps serving.
+/// Applies one `--ignore` value to a drain. Removes the clients and nodes that `peer` names. If it
+/// names a service that the endpoint keeps serving, removes all clients.
 pub(super) fn skip(DrainDetails { status, peers, serves, .. }: &mut DrainDetails, peer: &str) {
     let wanted = Reference::new(peer);
     let address = parse::address(peer).ok();

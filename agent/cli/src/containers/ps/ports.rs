@@ -13,14 +13,15 @@ use weft_model::{EndpointId, NodeId, Publication};
 
 use crate::{Client, common::output};
 
-/// The time for all hosts to list their containers' ports, which peers do not replicate.
+/// The time that the hosts get to list their containers' ports. Each host must be queried, because
+/// these ports are not replicated.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_REQUESTS: usize = 32;
 
 #[derive(Default)]
 pub(super) struct Ports {
     by_endpoint: BTreeMap<EndpointId, Vec<PublishedPort>>,
-    /// The hosts whose containers' own ports are known.
+    /// The hosts that have reported their containers' ports.
     known: BTreeSet<NodeId>,
 }
 

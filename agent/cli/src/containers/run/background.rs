@@ -25,7 +25,7 @@ use weft_model::EndpointId;
 
 use crate::{Client, common::output::Output, containers::supervisor};
 
-/// The longest time for which a report delays the removal of the endpoints.
+/// The timeout for reporting an exit to the agent. The endpoints stay until the report is done.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts the monitor, and prints the command's process ID once its endpoints are attached.
@@ -38,7 +38,8 @@ pub(super) fn start(out: &mut Output<'_>) -> anyhow::Result<()> {
     Ok(out.show_line(&pid, pid)?)
 }
 
-/// Runs weft again without `--detach`, and waits for that process if it has endpoints.
+/// Runs weft again without `--detach`, and prints the child's process ID once it is attached. If
+/// the child has endpoints, waits for it to exit and reports the exit code to the agent.
 pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     let (mut arguments, end) = own_arguments();
     let detach_flag = arguments[..end].iter().position(|word| word == "-d" || word == "--detach");
@@ -51,14 +52,14 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     nix::unistd::setsid().context("cannot detach from the terminal session")?;
     let (channel, child_end) = UnixStream::pair()?;
     let mut child = spawn(&arguments, OwnedFd::from(child_end).into())?;
-    let Ok(endpoints) =
-        serde_json::from_str::<BTreeSet<EndpointId>>(&io::read_to_string(&channel)?)
-    else {
+    let message = io::read_to_string(&channel)?;
+    let Ok(endpoints) = serde_json::from_str::<BTreeSet<EndpointId>>(&message) else {
         return exit_like(child);
     };
 
     // Hold the namespace open, or the agent could remove the endpoints before the report.
     let _namespace = File::open(format!("/proc/{}/ns/net", child.id()));
+    // Closing the channel lets the child continue.
     drop(channel);
     writeln!(io::stdout(), "{}", child.id())?;
     sandbox::silence_output()?;
@@ -67,6 +68,7 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     }
 
     let code = supervisor::code(child.wait()?);
+    // An exit through one of these signals is not a crash. Its code is 128 plus the signal.
     let was_requested =
         [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|signal| 128 + *signal as i32 == code);
     if was_requested {

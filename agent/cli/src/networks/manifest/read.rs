@@ -99,22 +99,30 @@ impl Reader {
         })
     }
 
-    /// Parses a list of at least one string.
+    /// Parses a non-empty list of strings. If the list or an item is invalid, reports `error` and
+    /// returns an empty list.
     fn list<T>(
         &mut self,
         value: &Value<'_>,
         error: &str,
         parse: impl Fn(&str) -> Option<T>,
     ) -> Vec<T> {
-        let items = value.get_ref().as_array().filter(|items| !items.is_empty());
-        let parsed = items
-            .and_then(|items| items.iter().map(|item| parse(item.get_ref().as_str()?)).collect());
-        parsed.unwrap_or_else(|| {
-            self.report(value.span(), error);
-            Vec::new()
-        })
+        if let Some(items) = value.get_ref().as_array()
+            && !items.is_empty()
+        {
+            let parsed: Option<Vec<T>> =
+                items.iter().map(|item| parse(item.get_ref().as_str()?)).collect();
+            if let Some(parsed) = parsed {
+                return parsed;
+            }
+        }
+
+        self.report(value.span(), error);
+        Vec::new()
     }
 
+    /// Parses a network with its services and policies. Returns `None` after reporting a problem in
+    /// the network's own keys.
     fn network(&mut self, name: &Label, value: &Value<'_>) -> Option<NetworkEntry> {
         let options = self.options::<network::Create>(value, &[name.as_str()], &NESTED);
 
@@ -132,9 +140,10 @@ impl Reader {
             }
         }
 
+        // Give up on invalid options only now, so that the nested tables' errors are reported too.
         let (place, create) = options?;
         let metrics = create.has_metrics();
-        let (request, settings) = self.built(&place, create.into_declaration())?;
+        let (request, settings) = self.ok_or_report(&place, create.into_declaration())?;
         Some(NetworkEntry { place, request, settings, metrics, services, policies })
     }
 
@@ -146,7 +155,7 @@ impl Reader {
     ) -> Option<(Place, ServiceEntry)> {
         let fixed = [name.as_str(), "--network", network.as_str()];
         let (place, create) = self.options::<service::Create>(value, &fixed, &[])?;
-        let request = self.built(&place, create.into_request())?;
+        let request = self.ok_or_report(&place, create.into_request())?;
         Some((place, request))
     }
 
@@ -199,7 +208,8 @@ impl Reader {
         })
     }
 
-    /// Returns the selectors in a policy's `from-any` or `to-any`, or else the `single` one in `key`.
+    /// Returns the selectors listed under `KEY-any`, where `key` is `from` or `to`. If the table
+    /// has no such list, returns just `single`.
     fn alternatives(&mut self, table: &Value<'_>, key: &str, single: &Selector) -> Vec<Selector> {
         let Some(value) = table.get_ref().get(format!("{key}-any").as_str()) else {
             return vec![single.clone()];
@@ -216,19 +226,22 @@ impl Reader {
         let (place, PolicyOptions { action, rule, audit }) =
             self.options(value, &[network.as_str()], &["from-any", "to-any"])?;
         let action = action.ok_or_else(|| anyhow::anyhow!("missing key `action`: allow or deny"));
-        let policy = self.built(&place, action.and_then(|action| rule.to_policy(action, audit)))?;
+        let policy =
+            self.ok_or_report(&place, action.and_then(|action| rule.to_policy(action, audit)))?;
         Some((place, policy))
     }
 
     /// Unwraps `request`, or reports its error. If the message starts with the name of an option,
     /// the report has that option's line.
-    fn built<T>(&mut self, place: &Place, request: anyhow::Result<T>) -> Option<T> {
-        let report = |error: anyhow::Error| {
-            let message = error.to_string();
-            let key = message.trim_start_matches('-').split([' ', ':', ',']).next();
-            self.problems.push(place.problem(key.unwrap_or_default(), &message));
+    fn ok_or_report<T>(&mut self, place: &Place, request: anyhow::Result<T>) -> Option<T> {
+        let message = match request {
+            Ok(request) => return Some(request),
+            Err(error) => error.to_string(),
         };
-        request.map_err(report).ok()
+
+        let key = message.trim_start_matches('-').split([' ', ':', ',']).next();
+        self.problems.push(place.problem(key.unwrap_or_default(), &message));
+        None
     }
 
     /// Returns the entries of a table that maps names to objects, in the order of the file.
@@ -262,7 +275,7 @@ impl Reader {
     }
 
     /// Parses the keys of a table as the options of a command that also has the arguments `fixed`.
-    /// Skips the keys in `nested`.
+    /// Skips the keys in `nested`. Returns `None` after reporting a problem.
     fn options<T: Args + FromArgMatches>(
         &mut self,
         value: &Value<'_>,
@@ -289,24 +302,15 @@ impl Reader {
             }
         }
 
-        let error = match parse_keys(&command, fixed, &given) {
-            Ok(options) if self.problems.len() == problems_before => return Some((place, options)),
-            Ok(_) => return None,
-            Err(error) => error,
-        };
-
-        // The parser stops at its first error, so try each key alone to find them all.
-        let mut invalid = Vec::new();
-        for single @ KeyArguments { key, .. } in &given {
-            if let Err(error) = parse_keys::<T>(&command, fixed, std::slice::from_ref(single)) {
-                invalid.push(place.problem(key, format!("invalid {key}: {}", reason(&error))));
+        let has_bad_keys = self.problems.len() > problems_before;
+        match parse_keys::<T>(&command, fixed, &given) {
+            Ok(_) if has_bad_keys => None,
+            Ok(options) => Some((place, options)),
+            Err(error) => {
+                self.problems.extend(invalid_keys::<T>(&command, fixed, &given, &place, &error));
+                None
             }
         }
-        if invalid.is_empty() {
-            invalid.push(place.problem("", reason(&error)));
-        }
-        self.problems.extend(invalid);
-        None
     }
 
     fn line(&self, span: &Range<usize>) -> usize {
@@ -334,11 +338,33 @@ fn parse_keys<T: FromArgMatches>(
     T::from_arg_matches(&command.clone().try_get_matches_from(line)?)
 }
 
+/// Returns a problem for each key that fails to parse by itself, because clap stops at its first
+/// `error`. If only their combination is invalid, returns that error for the whole table.
+fn invalid_keys<T: FromArgMatches>(
+    command: &Command,
+    fixed: &[&str],
+    keys: &[KeyArguments<'_>],
+    place: &Place,
+    error: &clap::Error,
+) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    for single @ KeyArguments { key, .. } in keys {
+        if let Err(why) = parse_keys::<T>(command, fixed, std::slice::from_ref(single)) {
+            problems.push(place.problem(key, format!("invalid {key}: {}", reason(&why))));
+        }
+    }
+
+    if problems.is_empty() {
+        problems.push(place.problem("", reason(error)));
+    }
+    problems
+}
+
 /// The keys of a network that hold other objects.
 const NESTED: [&str; 2] = ["service", "policy"];
 
-/// The keys for which an empty array means none. For others, such as `from` and `port`, it would
-/// select the default of everything.
+/// The keys that accept an empty array. Others, such as `from` and `port`, reject it, because it
+/// would select their default, which matches everything.
 const MAY_BE_EMPTY: [&str; 9] = [
     "aux-address",
     "check-header",

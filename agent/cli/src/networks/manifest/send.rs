@@ -9,12 +9,14 @@ use crate::{
     networks::network::{set_docker_mode, set_metrics},
 };
 
-/// Returns the changes at the start of `changes` that one request can make.
+/// Returns the leading changes that fit into one request: a batch of policy changes, or a single
+/// change.
 pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
     &changes[..Batch::first_of(changes).map_or(1, |batch| batch.len.max(1))]
 }
 
-/// Makes at least the first of `changes`, which come from [`next_request`], and returns how many.
+/// Sends `changes`, which come from [`next_request`]. Returns how many the agent has applied, which
+/// is at least one.
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
     if changes.len() > 1 {
         match agent.change_policies(changes).await {

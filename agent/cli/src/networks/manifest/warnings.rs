@@ -9,7 +9,8 @@ use crate::{
     services::service::spanning_warning,
 };
 
-/// Returns the warnings for a plan whose dry run had `outcome`. `services` are those before it.
+/// Returns the warnings for a plan whose dry run had `outcome`. `services` are the services that
+/// exist before the plan is applied.
 pub(crate) fn warnings(
     manifest: &Manifest,
     plan: &Plan,
@@ -24,6 +25,7 @@ pub(crate) fn warnings(
     problems
 }
 
+/// Returns the warning for an existing object that the file does not declare.
 fn of_undeclared(object: &Undeclared) -> Problem {
     let remedy = match &object.owner {
         _ if object.is_owned => "declare it, or remove it with --prune".to_owned(),
@@ -39,6 +41,7 @@ fn of_undeclared(object: &Undeclared) -> Problem {
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }
 }
 
+/// Returns the warning for a new network or service, or `None` if the change needs none.
 fn of_change(change: &Change, services: &[ServiceDetails]) -> Option<String> {
     match change {
         Change::CreateNetwork(network) => top_level_domain_warning(&network.name),

@@ -30,7 +30,8 @@ pub(super) async fn check_new_network(
         vec![Change::CreateNetwork(request.clone()), Change::SetMetrics { network, enabled: true }];
     let outcome = agent.dry_run(&DryRun { changes, flows: false }).await?;
 
-    // The real request reports a refused definition.
+    // Ignore a refusal of the first change, because the request that creates the network reports
+    // it.
     match outcome.refused.filter(|refused| refused.index > 0) {
         Some(refused) => anyhow::bail!(refused.error),
         None => Ok(()),

@@ -106,7 +106,8 @@ impl Settings {
         Ok(Some(self.update()))
     }
 
-    /// Fails if `--label-ports` would close a port, in case `network` exists.
+    /// Asks for consent if `network` exists and `--label-ports` would close one of its published
+    /// ports.
     pub(super) async fn check_open_ports(
         &self,
         agent: &Client,
@@ -120,21 +121,28 @@ impl Settings {
         check_label_ports(agent, network, self.label_ports.clone(), force, &remedy).await
     }
 
-    /// Returns the settings of a new network with these flags.
+    /// Validates these flags, and returns them as the settings of a new network.
     pub(super) fn checked(&self) -> anyhow::Result<NetworkSettings> {
         Ok(settings_definition::updated(&NetworkSettings::NONE, self.update())?)
     }
 
+    /// Returns an update that replaces each list whose flag was given, and leaves the others
+    /// unchanged.
     fn update(&self) -> UpdateNetwork {
-        let prefixes = self.docker_api.iter().map(|prefix| parse::trim(prefix).to_owned());
-        UpdateNetwork {
-            label_ports: Some(self.label_ports.clone()).filter(|ports| !ports.is_empty()),
-            docker_api: (!self.docker_api.is_empty()).then(|| Some(prefixes.collect_tree())),
+        let mut update = UpdateNetwork { label_ports: None, docker_api: None };
+        if !self.label_ports.is_empty() {
+            update.label_ports = Some(self.label_ports.clone());
         }
+        if !self.docker_api.is_empty() {
+            let prefixes = self.docker_api.iter().map(|prefix| parse::trim(prefix).to_owned());
+            update.docker_api = Some(Some(prefixes.collect_tree()));
+        }
+        update
     }
 }
 
 impl Update {
+    /// Runs the checks and prompts first, and then applies each requested change.
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let additions = self.additions()?;
         let replacements = self.settings.request(agent).await?;
@@ -204,8 +212,8 @@ impl Update {
         Ok((additions != NetworkSettings::NONE).then_some(additions))
     }
 
-    /// Fails if allowing `added` would close a port. A label that takes effect wins its port from
-    /// younger containers on other networks.
+    /// Asks for consent if allowing the `added` ports would close a published port. That happens
+    /// when a newly allowed label takes its port from a younger container on another network.
     async fn check_added_ports(&self, agent: &Client, added: &[PortRange]) -> anyhow::Result<()> {
         if added.is_empty() {
             return Ok(());
@@ -248,7 +256,8 @@ impl Update {
     }
 }
 
-/// Fails if replacing the label ports of `network` with `ports` would close a port.
+/// Asks for consent if replacing the label ports of `network` with `ports` would close a published
+/// port.
 async fn check_label_ports(
     agent: &Client,
     network: &str,

@@ -1,14 +1,16 @@
-//! Writes the policies that differ only in the member of a cluster as one table.
+//! Merges suggested policies into one TOML table if they differ only in which member of a cluster
+//! they select. For example, policies from `api` to `db1` and to `db2` become one table with
+//! `to-any = ["db1", "db2"]`.
 
 use serde_json::Value;
 use weft_api::types::{Evidence, SuggestedCluster, SuggestedPolicy};
 use weft_control::apply::{Keys, of_policy};
 use weft_model::NO_PROJECT;
 
-/// One or more policies.
+/// A TOML table that stands for one or more policies.
 pub(super) struct Table {
     pub(super) keys: Keys,
-    /// The first policy, with the evidence and notes of all.
+    /// The first policy, with the evidence and notes of all merged policies.
     pub(super) summary: SuggestedPolicy,
 }
 
@@ -22,6 +24,7 @@ struct End {
 const ENDS: [End; 2] =
     [End { single: "to", list: "to-any" }, End { single: "from", list: "from-any" }];
 
+/// Returns the tables for `policies`, merging their destinations first and then their sources.
 pub(super) fn of(policies: &[SuggestedPolicy], clusters: &[SuggestedCluster]) -> Vec<Table> {
     let mut tables = Vec::from_iter(policies.iter().map(Table::new));
     for end in ENDS {
@@ -73,7 +76,7 @@ fn group(tables: Vec<Table>, members: &[String], end: End) -> Vec<Vec<Table>> {
     groups
 }
 
-/// Returns one table that lists the selectors which the tables of `group` have at `end`.
+/// Merges the tables of `group` into one, which lists all of their selectors at `end`.
 fn join(mut group: Vec<Table>, end: End) -> Table {
     let mut selectors =
         Vec::from_iter(group.iter().filter_map(|table| table.selector(end)).cloned());
@@ -92,6 +95,8 @@ fn join(mut group: Vec<Table>, end: End) -> Table {
     joined
 }
 
+/// Adds the evidence and notes of `other` to `summary`, which then no longer stands for one
+/// existing policy.
 fn add(summary: &mut SuggestedPolicy, mut other: SuggestedPolicy) {
     summary.existing = None;
     summary.evidence = summary.evidence.into_iter().chain(other.evidence).reduce(|a, b| Evidence {

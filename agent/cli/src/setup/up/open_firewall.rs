@@ -12,8 +12,10 @@ use weft_vxlan::PortFilter;
 /// The commands that close the ports again, one per line. A purge runs them.
 const UNDO: &str = "/etc/weft/firewall-undo";
 
-/// Runs the commands that `weft check` prints, for the filters that `select` accepts. `node_add.sh`
-/// selects the messages by their first words.
+/// Opens the cluster ports in each filter that `select` accepts, with the commands that `weft
+/// check` prints. Fails if a port is still closed afterwards.
+///
+/// Keep the first words of the printed messages, because `node_add.sh` matches them.
 pub(super) fn open(
     config: &AgentConfig,
     select: impl Fn(&PortFilter) -> bool,

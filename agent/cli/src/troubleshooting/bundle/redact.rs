@@ -36,19 +36,20 @@ pub(super) fn redact(response: &mut Value) {
     visit(response, "", true);
 }
 
-/// Redacts the `value` of `field`. It `is_safe` if that field and all of its parents are listed.
+/// Redacts the `value` of `field` recursively. `is_safe` means that this field and all of its
+/// parents are listed.
 fn visit(value: &mut Value, field: &str, is_safe: bool) {
     match value {
         Value::String(text) if !is_safe => *text = "…".into(),
         Value::Array(items) => items.iter_mut().for_each(|item| visit(item, field, is_safe)),
         Value::Object(fields) => {
-            let is_safe_finding = is_safe_finding(fields, field);
+            let kind = ObjectKind::of(fields, field);
             for (name, value) in fields.iter_mut() {
-                let is_listed = match (is_safe_finding, name.as_str()) {
-                    (Some(is_listed), "problem" | "remedy" | "state") => is_listed,
-                    _ => [name.clone(), format!("{field}.{name}"), format!("{field}.*")]
-                        .iter()
-                        .any(|entry| lists(FIELDS, entry)),
+                let is_message = matches!(name.as_str(), "problem" | "remedy" | "state");
+                let is_listed = match kind {
+                    ObjectKind::SafeFinding if is_message => true,
+                    ObjectKind::UnsafeFinding if is_message => false,
+                    _ => is_listed_field(field, name),
                 };
                 visit(value, name, is_safe && is_listed);
             }
@@ -57,15 +58,38 @@ fn visit(value: &mut Value, field: &str, is_safe: bool) {
     }
 }
 
-/// If the object is a finding or the event of a finding, returns whether its message is safe.
-fn is_safe_finding(fields: &Map<String, Value>, parent: &str) -> Option<bool> {
-    let text = |name: &str| fields.get(name).and_then(Value::as_str);
-    let id = match (parent, text("kind")) {
-        ("findings", _) => text("id"),
-        (_, Some("finding")) => text("subject"),
-        _ => return None,
-    };
-    Some(id.is_some_and(|id| lists(FINDINGS, id)))
+/// Decides whether an object's message fields are kept. The event of a finding counts as a finding.
+#[derive(Clone, Copy)]
+enum ObjectKind {
+    /// A finding that [`FINDINGS`] lists.
+    SafeFinding,
+    /// A finding whose message may quote a secret.
+    UnsafeFinding,
+    /// Not a finding, so [`FIELDS`] decides.
+    Other,
+}
+
+impl ObjectKind {
+    fn of(fields: &Map<String, Value>, parent: &str) -> Self {
+        let text = |name: &str| fields.get(name).and_then(Value::as_str);
+        let id = match (parent, text("kind")) {
+            ("findings", _) => text("id"),
+            (_, Some("finding")) => text("subject"),
+            _ => return Self::Other,
+        };
+        if id.is_some_and(|id| lists(FINDINGS, id)) {
+            Self::SafeFinding
+        } else {
+            Self::UnsafeFinding
+        }
+    }
+}
+
+/// Returns whether [`FIELDS`] lists the field `name` of `parent`, in any of its three forms.
+fn is_listed_field(parent: &str, name: &str) -> bool {
+    lists(FIELDS, name)
+        || lists(FIELDS, &format!("{parent}.{name}"))
+        || lists(FIELDS, &format!("{parent}.*"))
 }
 
 fn lists(list: &str, entry: &str) -> bool {

@@ -14,15 +14,15 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::LookupPolicies, V0_4, policies::with_lookups),
     (Capability::Learning, V0_4, policies::learning),
     (Capability::PortHandover, V0_4, services::handed_over),
-    // These change only the course of later commands.
+    // These affect only how later commands run, so no existing object changes.
     (Capability::RemoteDrain, V0_4, |_| Vec::new()),
     (Capability::SpreadSubnets, V0_4, |_| Vec::new()),
     (Capability::DrainFallback, V0_5, services::on_drained_hosts),
-    // Every rollback compares the selectors.
+    // This needs no check here, because `selectors::changed` runs for every rollback.
     (Capability::ExactSelectors, V0_5, |_| Vec::new()),
     // Only a further rollback to 0.3.0 needs it, and `services::label_ports` then checks for it.
     (Capability::OverriddenPorts, V0_5, |_| Vec::new()),
-    // The host's file stays, so Compose keeps following the placement.
+    // The placement file stays on the host, so Compose keeps following it.
     (Capability::ComposePlacement, V0_6, |_| Vec::new()),
     (Capability::LastingDrain, V0_6, services::withdrawn),
     // This depends on the paths between hosts, which `hosts::narrow_paths` checks.
@@ -42,6 +42,7 @@ const OTHERS: &[(Release, Check)] = &[
     (V0_5, policies::dismissals),
 ];
 
+/// Compares the selectors, and runs the check of each feature that the rollback removes.
 pub(super) fn of(rollback: &Rollback<'_>) -> Vec<Impact> {
     let capabilities = CAPABILITIES.iter().map(|&(_, release, check)| (release, check));
 

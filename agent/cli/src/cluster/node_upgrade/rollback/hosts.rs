@@ -15,7 +15,7 @@ const OVERHEAD_IPV6: u16 = 102;
 /// The further bytes on a relayed path.
 const RELAY_OVERHEAD: u16 = 56;
 
-/// Describes the return of `node` to the `earlier` address, which a release before 0.6.0 selects.
+/// Reports that `node` would move to the address `earlier`, which a release before 0.6.0 selects.
 pub(in crate::cluster::node_upgrade) fn other_address(
     node: &NodeStatus,
     earlier: IpAddr,
@@ -30,8 +30,9 @@ pub(in crate::cluster::node_upgrade) fn other_address(
     )
 }
 
-/// Finds the `tunnels` from `node` to the containers of an encrypted network that are too narrow for
-/// its packets. Releases before 0.7.0 cannot split them.
+/// Reports the `tunnels` from `node` whose MTU is too small for the encrypted `network`, because
+/// releases before 0.7.0 cannot split packets. Only peers with a container on that network count.
+/// Returns `None` if no tunnel is known to be too small.
 pub(in crate::cluster::node_upgrade) fn narrow_paths(
     node: &NodeStatus,
     tunnels: &[SealedPeer],

@@ -1,4 +1,5 @@
-//! The policies that an earlier release cannot read. Their encodings make it allow less.
+//! Finds the policies that an earlier release cannot read. They are encoded so that such a release
+//! allows less traffic, not more.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +17,18 @@ const MAX_POLICIES_IN_0_3_0: usize = 128;
 /// The maximum number of policies that a remedy splits a range into.
 const MAX_PARTS: usize = 16;
 
+/// Finds the allow policies with port ranges. The remedy lists the ports one by one in several
+/// policies, or allows all ports if that would take too many.
 pub(super) fn with_ranges(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
         let PolicyPorts::Ranges(ranges) = &rule.ports else { return None };
         let ports: Vec<_> = ranges.iter().copied().flat_map(PortRange::ports).collect();
-        let parts = ports.chunks(Policy::MAX_PORTS).map(|part| PolicyPorts::Listed(part.to_vec()));
-        let (remedy, parts) = match parts.len() {
-            ..=MAX_PARTS => ("allow the ports in smaller policies", parts.collect()),
-            _ => ("if the sources may use all ports, allow that", vec![PolicyPorts::All]),
+        let chunks = ports.chunks(Policy::MAX_PORTS);
+        let (remedy, parts) = if chunks.len() <= MAX_PARTS {
+            let lists: Vec<_> = chunks.map(|chunk| PolicyPorts::Listed(chunk.to_vec())).collect();
+            ("allow the ports in smaller policies", lists)
+        } else {
+            ("if the sources may use all ports, allow that", vec![PolicyPorts::All])
         };
 
         let rules =
@@ -33,6 +38,7 @@ pub(super) fn with_ranges(rollback: &Rollback<'_>) -> Vec<Impact> {
     })
 }
 
+/// Finds the allow policies with `--to-host`. The remedy allows the address of every host instead.
 pub(super) fn to_host(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
         if !rule.is_to_host() {
@@ -52,6 +58,8 @@ pub(super) fn to_host(rollback: &Rollback<'_>) -> Vec<Impact> {
     })
 }
 
+/// Finds the allow policies for names that the earlier release would refuse to resolve: those in
+/// `--resolve`, and domains with an underscore.
 pub(super) fn with_lookups(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
         let lookups = status.policy.clone().decode().lookups.into_iter().map(String::from);
@@ -77,17 +85,21 @@ pub(super) fn with_lookups(rollback: &Rollback<'_>) -> Vec<Impact> {
     })
 }
 
+/// Finds the learning policies, which would stop allowing traffic.
 pub(super) fn learning(rollback: &Rollback<'_>) -> Vec<Impact> {
     each_allow(rollback, |status, rule| {
+        if !rule.is_learning() {
+            return None;
+        }
+
         let remedy = "apply the policies for the traffic that it has learned";
-        rule.is_learning().then(|| {
-            Impact::stops(object(status), "the default deny would apply at once", remedy)
-                .with([command!("weft policy suggest {}", status.network)])
-        })
+        let impact = Impact::stops(object(status), "the default deny would apply at once", remedy);
+        Some(impact.with([command!("weft policy suggest {}", status.network)]))
     })
 }
 
-/// A dismissal only silences a finding, so its removal allows nothing.
+/// Finds the dismissals, which are deny policies with `--resolve`. The remedy removes them. That is
+/// safe, because a dismissal only silences a finding.
 pub(super) fn dismissals(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let impact = |status: &PolicyStatus| {
         let problem = "`weft apply` would reject an export that has this deny with --resolve";
@@ -102,6 +114,7 @@ pub(super) fn dismissals(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact>
         .collect()
 }
 
+/// Reports a network that has reached the policy limit of release 0.3.0.
 pub(super) fn over_limit(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let count = network.policies.len();
     if count < MAX_POLICIES_IN_0_3_0 {
@@ -120,7 +133,7 @@ pub(super) fn object(policy: &PolicyStatus) -> String {
     format!("policy {}", policy.name)
 }
 
-/// Returns the commands that add those of `rules` that the network lacks.
+/// Returns a `weft policy` command for each rule that the network does not have yet.
 pub(super) fn additions(
     Rollback { network, .. }: &Rollback<'_>,
     rules: &[PolicyRule],
@@ -152,6 +165,7 @@ fn unless_replaced(
     (!commands.is_empty()).then(|| impact.with(commands))
 }
 
+/// Runs `check` on each of the network's allow policies, and collects the impacts.
 fn each_allow(
     rollback: &Rollback<'_>,
     check: impl Fn(&PolicyStatus, PolicyRule) -> Option<Impact>,

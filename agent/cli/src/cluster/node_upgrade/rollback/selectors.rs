@@ -1,4 +1,4 @@
-//! Finds the policies that select other containers in the earlier release.
+//! Finds the policies that select different containers in the earlier release.
 //!
 //! Release 0.4.0 matches nothing with `weft.project=`. Release 0.3.0 also knows no services of one
 //! project, and no Compose services under Podman.
@@ -59,41 +59,49 @@ struct Connections {
 }
 
 impl Comparison<'_> {
+    /// Describes how the rollback changes the containers that a policy matches, and how to replace
+    /// the policy. Returns `None` if the policy is not enforced, matches the same containers, or
+    /// only loses matches that other policies cover.
     fn impact(&self, status: &PolicyStatus) -> Option<Impact> {
         let rule = status.policy.rule();
         if rule.audit || rule.is_dismissal() || rule.is_learning() {
             return None;
         }
-        let Change { lost, gained, is_void } = self.change(&rule)?;
+        let change = self.change(&rule)?;
         let Replacement { rules, is_exact } = self.replacement(&rule);
         let mut commands = additions(self.rollback, &rules);
 
         // A loss is harmless if the operator has added the replacement, or other policies cover it.
+        // An inexact deny suffices, because it denies more than the original.
         let is_deny = rule.action == PolicyAction::Deny;
         let replacement_suffices = is_exact || (is_deny && !rules.is_empty());
-        let is_replaced = (commands.is_empty() && replacement_suffices) || self.is_covered(&rule);
-        let loses = (is_void || !lost.is_empty()) && !is_replaced;
-        let gains = !gained.is_empty();
-        if !loses && !gains {
+        let is_already_replaced = replacement_suffices && commands.is_empty();
+        let is_loss_harmless = is_already_replaced || self.is_covered(&rule);
+
+        let matches_fewer = (change.is_void || !change.lost.is_empty()) && !is_loss_harmless;
+        let matches_more = !change.gained.is_empty();
+        if !matches_fewer && !matches_more {
             return None;
         }
 
         let mut problems = Vec::new();
-        if loses && is_void {
-            problems.push("weft.project= would match no container".to_owned());
-        } else if loses {
-            problems.push(format!("it would stop matching {}", self.names(&lost)));
+        if matches_fewer {
+            problems.push(self.describe_loss(&change));
         }
-        if gains {
-            problems.push(format!("it would also match {}", self.names(&gained)));
+        if matches_more {
+            problems.push(format!("it would also match {}", self.names(&change.gained)));
         }
-        let lifts_refusal = loses && rule.has_domains();
-        if lifts_refusal {
+        let lifts_dns_filter = matches_fewer && rule.has_domains();
+        if lifts_dns_filter {
             problems.push("DNS may stop refusing other names to its sources".to_owned());
         }
-        let opens = if is_deny { loses } else { gains || lifts_refusal };
+        let opens = match rule.action {
+            PolicyAction::Deny => matches_fewer,
+            PolicyAction::Allow => matches_more || lifts_dns_filter,
+        };
 
-        if gains && !rules.contains(&rule) {
+        // Remove a policy that would match too much, unless it is part of its own replacement.
+        if matches_more && !rules.contains(&rule) {
             commands.push(command!("weft policy rm {} {}", status.network, status.name));
         }
         // An inexact replacement blocks traffic, so offer it only if access would widen otherwise.
@@ -110,7 +118,17 @@ impl Comparison<'_> {
         Some(Impact { opens, ..impact }.with(commands))
     }
 
-    /// Returns `None` if `rule` matches the same containers in both releases.
+    /// Describes the containers that a policy would stop matching.
+    fn describe_loss(&self, change: &Change) -> String {
+        if change.is_void {
+            "weft.project= would match no container".to_owned()
+        } else {
+            format!("it would stop matching {}", self.names(&change.lost))
+        }
+    }
+
+    /// Returns the containers that `rule` would stop or start matching, or `None` if it matches the
+    /// same ones in both releases.
     fn change(&self, rule: &PolicyRule) -> Option<Change> {
         let mut lost = Endpoints::new();
         let mut gained = Endpoints::new();
@@ -148,6 +166,7 @@ impl Comparison<'_> {
         sources.iter().all(|&from| targets.iter().all(|&to| is_matched(from, to)))
     }
 
+    /// Rewrites `rule` with portable selectors, as one rule for each pair of source and target.
     fn replacement(&self, rule: &PolicyRule) -> Replacement {
         let sources = self.portable(&rule.from, rule.action);
         let mut is_exact = self.are_equivalent(&sources, &rule.from);
@@ -181,7 +200,8 @@ impl Comparison<'_> {
         !parts.is_empty() && matched == self.matched_now(original)
     }
 
-    /// Covers the containers of `selector` with selectors that the earlier release understands.
+    /// Returns selectors that the earlier release understands, and that together match the
+    /// containers of `selector` as closely as possible.
     fn portable(&self, selector: &Selector, action: PolicyAction) -> Vec<Selector> {
         let wanted = self.matched_now(selector);
         let mut plain = selector.clone();
@@ -190,9 +210,14 @@ impl Comparison<'_> {
             plain.labels.remove(key);
         }
 
+        if selector.is_any() {
+            return vec![plain];
+        }
+
+        // Use `plain` if it fits, but never replace a specific selector with one that matches all.
         let is_same = self.matched_now(&plain) == wanted && self.matched_after(&plain) == wanted;
         let denies_none = wanted.is_empty() && action == PolicyAction::Deny;
-        if selector.is_any() || (!plain.is_any() && (is_same || denies_none)) {
+        if !plain.is_any() && (is_same || denies_none) {
             return vec![plain];
         }
         self.cover(wanted, &plain, action)
@@ -227,8 +252,8 @@ impl Comparison<'_> {
                 (None, PolicyAction::Allow) => continue,
             };
 
-            // Also cover the further containers of a wider deny, or the rollback would change the
-            // new policy too.
+            // An inexact deny matches further containers. Keep those matched after the rollback
+            // too, or the new policy would itself be reported as changed.
             for further in self.matched_now(chosen) {
                 if wanted.insert(further) {
                     missing.insert(further);
@@ -240,6 +265,8 @@ impl Comparison<'_> {
         selectors
     }
 
+    /// Returns whether `selector` uses `weft.project=` and the earlier release does not understand
+    /// that.
     fn is_unreadable(&self, selector: &Selector) -> bool {
         let (key, no_project) = NO_PROJECT;
         self.rollback.to < V0_5 && selector.labels.get(key).is_some_and(|value| value == no_project)

@@ -80,8 +80,11 @@ fn redeclare(name: &QualifiedName, network: &Label, Keys(keys): Keys) -> Vec<She
     commands
 }
 
-/// Finds the label ports that open because a host with 0.4.0 does not encode [`OverriddenPorts`], or else
-/// those of other services that the encoding closes.
+/// Finds the ports from container labels that a rollback to 0.3.0 would open or close.
+///
+/// A declared service overrides its containers' labels, and [`OverriddenPorts`] keeps their ports
+/// closed under 0.3.0. If a host runs 0.4.0, which does not encode that list, those ports open.
+/// Otherwise they stay closed, but the list may also close the ports of other services.
 pub(super) fn label_ports(rollback: &Rollback<'_>) -> Vec<Impact> {
     let network = rollback.network;
     let overridden = overridden_ports(network);
@@ -136,7 +139,8 @@ fn opened_ports(
     impacts
 }
 
-/// Finds the services from labels that need more than the `remaining` ports.
+/// Finds the services from labels that would stop working if labels could publish only the
+/// `remaining` ports. If no port remains, that affects all of them.
 fn closed_ports(
     rollback: &Rollback<'_>,
     overridden: &OverriddenPorts,
@@ -150,7 +154,8 @@ fn closed_ports(
     for service in rollback.network.services.iter().filter(|service| service.from_labels) {
         let ports = service.published.iter().map(|port| PortRange::of(&port.publication));
         let lost: Vec<_> = ports.filter(|port| !port.is_within(remaining)).collect();
-        if lost.is_empty() && !remaining.is_empty() {
+        let is_affected = remaining.is_empty() || !lost.is_empty();
+        if !is_affected {
             continue;
         }
 
@@ -194,8 +199,11 @@ pub(super) fn stopped(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
         .collect()
 }
 
-/// Under 0.3.0, a restarted Compose container backs every declared service that one of its aliases
-/// names, and its labels define a service of its own.
+/// Finds the services whose backends would change because release 0.3.0 does not recognise Compose
+/// services under Podman.
+///
+/// There, a restarted container backs every declared service that one of its aliases names, and its
+/// labels define a separate service for that container.
 pub(super) fn under_podman(rollback: &Rollback<'_>) -> Vec<Impact> {
     const REMEDY: &str =
         "add the label weft.service to those containers, with their service's name";
@@ -233,10 +241,10 @@ pub(super) fn under_podman(rollback: &Rollback<'_>) -> Vec<Impact> {
 pub(super) fn handed_over(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let has_moved = |service: &&ServiceDetails| {
         let mut backends = network.endpoints.iter().filter(|endpoint| backs(endpoint, service));
-        service.from_labels
-            && service.published.is_empty()
-            && service.backends.iter().all(|backend| backend.state == "draining")
-            && backends.any(|backend| backend.labels.contains_key("weft.publish"))
+        let requests_ports = backends.any(|backend| backend.labels.contains_key("weft.publish"));
+        let has_lost_ports = requests_ports && service.published.is_empty();
+        let is_drained = service.backends.iter().all(|backend| backend.state == "draining");
+        service.from_labels && is_drained && has_lost_ports
     };
 
     let problem = "its drained containers would take their ports back from another network";
@@ -246,6 +254,8 @@ pub(super) fn handed_over(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impac
         .collect()
 }
 
+/// Finds the services that still have a ready backend on a drained host. Releases before 0.5.0
+/// would stop using that backend.
 pub(super) fn on_drained_hosts(&Rollback { network, nodes, .. }: &Rollback<'_>) -> Vec<Impact> {
     let mut impacts = Vec::new();
     for service in &network.services {
@@ -264,7 +274,8 @@ pub(super) fn on_drained_hosts(&Rollback { network, nodes, .. }: &Rollback<'_>) 
     impacts
 }
 
-/// Finds the backends that a host's drain has withdrawn. Only release 0.5.0 would return to them.
+/// Finds the backends that a host's drain has withdrawn. Only release 0.5.0 would send clients to
+/// them again.
 pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> Vec<Impact> {
     if to != V0_5 {
         return Vec::new();
@@ -294,8 +305,9 @@ pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> 
     impacts
 }
 
-/// Before 0.7.0, a stopped agent's backends stay ready on an encrypted network. Only those can be
-/// unreachable on a host that is alive.
+/// Finds the services on an encrypted network with backends on a host whose agent is stopped.
+/// Releases before 0.7.0 would treat those backends as ready. They are the only backends that can
+/// be unreachable while their host is alive.
 pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
     let mut impacts = Vec::new();
     for service in &rollback.network.services {
@@ -322,7 +334,9 @@ pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
     impacts
 }
 
-/// Before 0.5.0, `db.shop` on the network `shop` means `db`, which a client's own project may have.
+/// Finds the DNS names that would become ambiguous because a project has the same name as the
+/// network. Before 0.5.0, `db.shop` on the network `shop` means just `db`, so it may resolve to the
+/// `db` in the client's own project.
 pub(super) fn named_like_network(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let project = &network.name;
     let (in_project, others): (Vec<_>, Vec<_>) = network
@@ -332,13 +346,14 @@ pub(super) fn named_like_network(&Rollback { network, .. }: &Rollback<'_>) -> Ve
     let names = |endpoint: &Endpoint| {
         Vec::from_iter(endpoint.names().chain(endpoint.service.clone().map(Into::into)))
     };
-    let taken: BTreeSet<_> = others.into_iter().flat_map(names).collect_tree();
+    let names_of_others: BTreeSet<_> = others.into_iter().flat_map(names).collect_tree();
 
     let mut shared = BTreeSet::new();
     for endpoint in in_project {
         let service = endpoint.service.as_ref().unwrap_or(&endpoint.name);
         for name in names(endpoint) {
-            if !name.as_str().contains('.') && taken.contains(&name) {
+            let is_unqualified = !name.as_str().contains('.');
+            if is_unqualified && names_of_others.contains(&name) {
                 shared.insert((name, service));
             }
         }
@@ -369,6 +384,7 @@ pub(super) fn replica_names(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Imp
     vec![Impact::stops(format!("names such as {name}-on-NODE"), "they would not resolve", remedy)]
 }
 
+/// Returns the ports that the endpoint's labels publish. Invalid labels publish none.
 fn labelled_ports(endpoint: &Endpoint) -> Vec<PortRange> {
     let labels = ServiceLabels::parse(&endpoint.labels).ok().flatten().unwrap_or_default();
     labels.published.iter().map(PortRange::of).collect()
@@ -384,6 +400,8 @@ fn joins(endpoint: &Endpoint, name: &Label) -> bool {
         || endpoint.service_names().any(|service| service == name.as_str())
 }
 
+/// Returns the impact for a service that would go down. The health check after the rollback accepts
+/// its `service-down` finding.
 fn down(service: &ServiceDetails, problem: &str, remedy: &str) -> Impact {
     Impact {
         service_names: vec![service.name.to_string(), service.name.as_service()],

@@ -59,7 +59,7 @@ fn traefik_keeps_each_visitor_on_a_replica() -> anyhow::Result<()> {
     let traefik = format!(
         "env -i {} --global.checkNewVersion=false --global.sendAnonymousUsage=false \
          --entrypoints.web.address=:80 --providers.docker.exposedByDefault=false \
-         --providers.docker.endpoint=unix:///run/docker-api/docker.sock",
+         --providers.docker.endpoint=unix:///run/weft/docker-api/appnet/docker.sock",
         current_program("bin/traefik")?
     );
     start_proxies(&scene, &traefik)?;

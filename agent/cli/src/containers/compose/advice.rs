@@ -65,7 +65,7 @@ pub(crate) fn join_with_and(items: impl IntoIterator<Item: AsRef<str>>) -> Strin
     }
 }
 
-/// The remedy for every problem that the written file fixes.
+/// The remedy for every problem that the generated override file fixes.
 pub(crate) const WRITE: &str = "spread the project with `weft compose deploy`";
 
 /// Returns each result as `SEVERITY ID SERVICES`.

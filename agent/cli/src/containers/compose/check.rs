@@ -60,7 +60,8 @@ impl Check {
                 if self.write.is_none() {
                     placed::check(&program, files, &project, &state)?
                 } else if files.has_override() {
-                    // Only a new placement needs the agent. Elsewhere, the earlier warning is enough.
+                    // Writing a placement needs the list of hosts, so fail without it. In the other
+                    // cases, the earlier warning about the agent is enough.
                     hosts_read?;
                     let requests = self.place.as_deref();
                     placed::write(agent, &program, files, &project, &state, requests).await?
@@ -78,7 +79,8 @@ impl Check {
         }
     }
 
-    /// Returns the files to write, or else those of an existing placement.
+    /// Returns the files that `--write` updates. Without `--write`, returns the files of the
+    /// existing placement, or `None` if the project has no placement.
     fn files(&self, program: &Program) -> anyhow::Result<Option<Files>> {
         let Some(path) = &self.write else {
             return Ok(Files::find(program)?.filter(Files::is_placed));

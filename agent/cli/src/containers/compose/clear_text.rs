@@ -10,6 +10,7 @@ use super::{
 
 pub(super) const OPTION: &str = "encrypted";
 
+/// Reports each unencrypted weft network in use, if hosts communicate over public addresses.
 pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     if !state.has_public_paths {
         return Vec::new();

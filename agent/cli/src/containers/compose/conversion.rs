@@ -7,7 +7,7 @@ use super::project::{Network, Project};
 pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 pub(super) const NAME_OPTION: &str = "com.docker.network.bridge.name";
 
-/// The effect of a change to weft's driver on one of a network's `driver_opts`.
+/// The effect on one of a network's `driver_opts` when the network switches to weft's driver.
 #[derive(Eq, PartialEq)]
 pub(super) enum OptionSupport {
     Kept,
@@ -16,6 +16,7 @@ pub(super) enum OptionSupport {
     Unsupported,
 }
 
+/// Decides whether the driver option `key` is kept on weft, is dropped, or prevents the conversion.
 pub(super) fn option_support(network: &Network, key: &str, value: &str) -> OptionSupport {
     if key == NAME_OPTION {
         return OptionSupport::Dropped;
@@ -41,7 +42,8 @@ pub(super) fn option_support(network: &Network, key: &str, value: &str) -> Optio
     }
 }
 
-/// Returns the settings for which the network `key` must keep its driver.
+/// Describes the settings that prevent converting the network `key` to weft's driver. The result is
+/// empty if the network can be converted.
 pub(super) fn obstacles(project: &Project, key: &str) -> Vec<String> {
     let network = &project.networks[key];
     let mut obstacles = Vec::new();

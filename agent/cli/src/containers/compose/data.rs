@@ -11,16 +11,18 @@ use super::{
     shared_data,
 };
 
-/// The images that hold state even if the Compose file gives them no volume. The list only makes
-/// a note a problem: the written file runs every service once.
+/// The images that hold state even if the Compose file gives them no volume. The list affects only
+/// the advice: the generated file runs every service once, whether it is listed or not.
 const DATA_STORES: &str = "arangodb cassandra clickhouse cockroach couchdb dragonfly elasticsearch \
     etcd influxdb kafka keydb mariadb meilisearch memcached minio mongo mongodb mssql mysql neo4j \
     opensearch percona pgautoupgrade pgvecto pgvector postgis postgres postgresql qdrant rabbitmq \
     redis scylla solr timescaledb typesense valkey zookeeper";
-/// The words in the name of a store's image that do not make it a tool, as `exporter` does.
+/// The words in an image's name that denote a variant of a data store, as in `redis-stack`. Any
+/// other extra word denotes a tool, as in `redis-exporter`.
 const EDITIONS: &str =
     "alpine cluster community cp enterprise galera ha oss repmgr rs server sharded stack xtradb";
 
+/// Reports the data, dependencies and sockets that behave differently on several hosts.
 pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
     if project.is_spread() && project.services.values().all(Service::is_placed) {
         return Vec::from_iter(engine_socket(project));
@@ -43,13 +45,16 @@ pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
 pub(super) fn data_store(image: &str) -> Option<&str> {
     let mut segments = image.rsplit('/');
     let name = match segments.next()?.split([':', '@']).next()? {
+        // In `mssql/server`, the preceding segment names the product.
         "server" => segments.next()?,
         name => name,
     };
 
     let mut words = name.split(['-', '_']).filter(|word| !has_word(EDITIONS, word));
-    let store = words.next().filter(|word| has_word(DATA_STORES, word))?;
-    words.all(|word| has_word(DATA_STORES, word)).then_some(store)
+    let store = words.next()?;
+    let names_only_stores =
+        has_word(DATA_STORES, store) && words.all(|word| has_word(DATA_STORES, word));
+    names_only_stores.then_some(store)
 }
 
 fn has_word(list: &str, word: &str) -> bool {
@@ -80,7 +85,8 @@ fn stateful(project: &Project, name: &str, is_local: IsLocal<'_>) -> Option<Advi
     Some(Advice::problem("stateful-dependency", &[name], problem, remedy))
 }
 
-/// Describes a service's state, unless it has none or separate copies need no advice.
+/// Describes the data that a service stores, as in "has a writable volume at /data". Returns `None`
+/// if it stores none, or if separate copies on several hosts need no advice here.
 fn describe_state(project: &Project, name: &str, is_local: IsLocal<'_>) -> Option<String> {
     let service = &project.services[name];
     if is_replicated(&service.labels) {
@@ -93,11 +99,11 @@ fn describe_state(project: &Project, name: &str, is_local: IsLocal<'_>) -> Optio
     let mut mounts = Vec::from_iter(service.writable_mounts());
     mounts.retain(|mount| holds_data(mount) && is_on_one_host(project, mount, is_local));
 
-    // Without dependents, a standby is taken for a proxy, which can fail over to other data.
-    // Shared volumes get their own advice.
-    let is_excused =
+    // Skip two kinds of service, unless others depend on them. A standby is assumed to be a proxy,
+    // which can fail over without its data. Shared volumes are reported by `shared_data`.
+    let can_be_skipped =
         is_standby(service) || mounts.iter().all(|mount| is_shared(project, name, mount));
-    if is_excused && project.dependents(name).is_empty() {
+    if can_be_skipped && project.dependents(name).is_empty() {
         return None;
     }
 
@@ -194,12 +200,14 @@ fn required_dependencies(project: &Project, name: &str) -> Option<Advice> {
     Some(Advice::problem("required-dependency", &[name], problem, remedy))
 }
 
+/// Returns whether a host can enable `service` while `other` stays disabled.
 fn can_be_enabled_without(service: &Service, other: &Service) -> bool {
     let has_extra_profile =
         service.profiles.iter().any(|profile| !other.profiles.contains(profile));
     other.is_placed() && (!service.is_placed() || has_extra_profile)
 }
 
+/// Reports the services that mount Docker's socket, which shows only one host's containers.
 fn engine_socket(project: &Project) -> Option<Advice> {
     let names = project.services_where(|_, service| service.has_engine_socket());
     if names.is_empty() {

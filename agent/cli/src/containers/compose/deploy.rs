@@ -135,12 +135,12 @@ impl Deploy {
         let mut rendered =
             placed::render(agent, &program, &files, &placement, Copier::Deploy).await?;
         review::add_advice(&mut rendered.outcome, &state);
-        if earlier
+        let is_same_placement = earlier
             .record
             .as_ref()
-            .is_some_and(|record| record.services == placement.record.services)
-        {
-            // The operator has seen the notes on this placement.
+            .is_some_and(|record| record.services == placement.record.services);
+        if is_same_placement {
+            // Show only the problems, because the operator has already seen this placement's notes.
             rendered.outcome.advice.retain(|advice| advice.severity == Level::Problem);
         }
 
@@ -153,6 +153,8 @@ impl Deploy {
         self.deploy(&proposal, &mut fleet, out).await
     }
 
+    /// Plans the deployment, prints the plan, and applies it unless this is a dry run. If a host is
+    /// unreachable, the command fails after it has deployed on the others.
     async fn deploy<'a>(
         &self,
         proposal: &Proposal<'a>,
@@ -189,6 +191,7 @@ impl Deploy {
             .show(&summary, |out| writeln!(out, "{result} project {}.", fleet.workspace.project))?)
     }
 
+    /// Prepares the hosts, moves the data, switches to the new override and starts the services.
     async fn apply(
         &self,
         deployment: &Deployment<'_>,
@@ -205,7 +208,8 @@ impl Deploy {
         moves::transfer(deployment, fleet)?;
         switch::switch(deployment, fleet)?;
 
-        // A service can have written data even if another has failed.
+        // Record the new volumes even if a service fails to start, because others may already have
+        // written data.
         let mut result = start::start(deployment, fleet, parts, self.timeout).await;
         for host in fleet.hosts.values_mut() {
             let recorded = attachment::record_new_volumes(deployment, host)
@@ -220,6 +224,8 @@ impl Deploy {
         Ok(())
     }
 
+    /// Asks the operator to confirm, unless `--force` is given. Without a terminal, only a
+    /// deployment that moves no data may continue.
     fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
@@ -238,19 +244,23 @@ impl Deploy {
         Ok(())
     }
 
-    /// Returns the values of `--place`, and those of an unfinished deployment that they do not replace.
+    /// Returns this command's `--place` requests, followed by the requests of an unfinished
+    /// deployment that still apply.
     fn requests(&self, layout: &Layout<'_>, fleet: &Fleet<'_>) -> Vec<Request> {
         let mut requests = self.place.clone();
         let Some(pending) = &fleet.local().deployment.pending else { return requests };
 
-        let mut groups = layout.groups();
-        groups.retain(|group| {
+        // A new request for one service replaces the pending requests of its whole group.
+        let mut unnamed_groups = layout.groups();
+        unnamed_groups.retain(|group| {
             self.place.iter().all(|request| !group.contains(request.service.as_str()))
         });
+
         for (service, hosts) in &pending.requests {
-            let are_members =
+            let hosts_exist =
                 hosts.iter().all(|id| layout.state.hosts.iter().any(|host| host.id == *id));
-            if are_members && groups.iter().any(|group| group.contains(service.as_str())) {
+            let still_applies = unnamed_groups.iter().any(|group| group.contains(service.as_str()));
+            if hosts_exist && still_applies {
                 requests.extend(format!("{service}={}", output::list(hosts)).parse::<Request>());
             }
         }
@@ -258,11 +268,12 @@ impl Deploy {
     }
 }
 
-/// Fails unless a plain Compose command would see the same project on every host, with the override.
+/// Finds the project's Compose files, and points `program` at the originals. Fails unless a plain
+/// Compose command would load the override, and see the same project on every host.
 fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     let files = spread::prepare(program, None, Method::Placement)?;
     if files.missing_line().is_some() {
-        return Err(refusal(&placed::not_loaded(program, &files)));
+        return Err(advice_as_error(&placed::not_loaded(program, &files)));
     }
 
     program.sources.file.clone_from(&files.originals);
@@ -270,16 +281,18 @@ fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     Ok(files)
 }
 
+/// Computes the placement for `requests`, and fails if it cannot be deployed.
 fn place<'a>(
     layout: &'a Layout<'a>,
     earlier: &'a Earlier,
     requests: &[Request],
 ) -> anyhow::Result<Placement<'a>> {
-    let placement =
-        Placement::new(layout, earlier, Some(requests).filter(|requests| !requests.is_empty()))?;
+    let requests = if requests.is_empty() { None } else { Some(requests) };
+    let placement = Placement::new(layout, earlier, requests)?;
+
     placed::guards::check_hosts(&placement)?;
     if let Some(advice) = notes::unnamed_duplicates(&placement).first() {
-        return Err(refusal(advice));
+        return Err(advice_as_error(advice));
     }
 
     for (service, hosts) in &placement.record.services {
@@ -291,6 +304,6 @@ fn place<'a>(
     Ok(placement)
 }
 
-fn refusal(advice: &Advice) -> anyhow::Error {
+fn advice_as_error(advice: &Advice) -> anyhow::Error {
     anyhow::anyhow!("{}; {}", advice.problem, advice.remedy)
 }

@@ -11,7 +11,8 @@ use super::{
     project::{Network, Project},
 };
 
-/// Reports a network that is not weft's, unless one of weft's also connects all of its members.
+/// Reports a network that does not use weft's driver. Returns `None` if a weft network also
+/// connects all of its members.
 pub(super) fn foreign_network(project: &Project, key: &str, state: &HostState) -> Option<Advice> {
     let network = &project.networks[key];
     let members = project.members(key);
@@ -114,10 +115,11 @@ fn replacement(project: &Project, key: &str, state: &HostState) -> String {
     format!("{WRITE}. Or run `{create}`, and define {key} as `{{name: NAME, external: true}}`")
 }
 
+/// Returns the `weft network create` command for a network with the same settings.
 fn create_command(network: &Network, state: &HostState) -> ShellCommand {
     let pools = &network.ipam.config;
     let reserved = pools.iter().flat_map(|pool| &pool.aux_addresses);
-    let binding = state.binding_of(network).filter(|_| !network.internal);
+    let binding = if network.internal { None } else { state.binding_of(network) };
 
     command!("weft network create NAME --docker")
         .option("subnet", Vec::from_iter(pools.iter().map(|pool| &pool.subnet)))

@@ -88,6 +88,7 @@ impl HostState {
         project: &Project,
     ) -> anyhow::Result<()> {
         let mut nodes = agent.nodes().await?;
+        // Sort this host first, and the others by name.
         nodes.sort_by(|a, b| b.this.cmp(&a.this).then_with(|| a.name.cmp(&b.name)));
         self.cluster = Some(agent.status().await?.cluster);
         self.hosts = hosts::read(agent, project, &nodes, &self.endpoints).await;
@@ -143,7 +144,8 @@ impl HostState {
         self.drivers.as_ref()?.get(&network.name).map(String::as_str)
     }
 
-    /// An external network counts as weft's if Docker does not respond.
+    /// Returns whether the network uses weft's driver. If Docker does not respond, an external
+    /// network is assumed to use it.
     pub(crate) fn is_weft(&self, network: &Network) -> bool {
         match self.driver(network) {
             Some(driver) => driver == "weft" || driver.starts_with("weft-swarm"),
@@ -155,7 +157,8 @@ impl HostState {
         self.networks.iter().find(|status| status.network.name.as_str() == network.cluster_name())
     }
 
-    /// Returns the address of the network's ports that have none of their own.
+    /// Returns the default host address for the network's published ports. It comes from the
+    /// Compose file, or else the existing network, or else Docker's configuration.
     pub(crate) fn binding_of<'a>(&'a self, network: &'a Network) -> Option<&'a str> {
         let declared = network.driver_opts.get(BINDING_OPTION).map(String::as_str);
         let inspection = self.docker_networks.get(&network.name);
@@ -194,7 +197,8 @@ impl HostState {
         Ok(())
     }
 
-    /// Returns `None` if Docker does not respond.
+    /// Reads the networks, volumes, containers and images from Docker. Returns `None` if Docker
+    /// does not respond.
     fn read_docker(&mut self, project: &Project) -> Option<()> {
         let networks = docker(&["network", "ls", "--format", "{{.Name}} {{.Driver}}"])?;
         self.docker_version =
@@ -229,6 +233,7 @@ impl HostState {
         Some(())
     }
 
+    /// Classifies the mounted host paths by their storage and their content.
     fn read_paths(&mut self, project: &Project) {
         let mounts = project.services.values().flat_map(|service| &service.volumes);
         let binds = mounts.filter(|mount| mount.is_bind()).map(|mount| &mount.source);
@@ -273,7 +278,8 @@ fn has_public_ipv6() -> bool {
     addresses.lines().any(|line| line.starts_with(['2', '3']))
 }
 
-/// Returns `path` with the symbolic links resolved up to each of its components.
+/// Returns the other names of `path`. Each results from resolving the symbolic links in one of its
+/// prefixes.
 fn resolutions(path: &Path) -> BTreeSet<PathBuf> {
     let mut names = BTreeSet::new();
     for ancestor in path.ancestors() {
@@ -290,6 +296,7 @@ fn inspect_container(id: &str) -> Option<ContainerInspect> {
     ContainerInspect::decode(inspect("container", id)?, needs).ok()
 }
 
+/// Returns the output of `docker KIND inspect`, or `None` if the command fails.
 fn inspect(kind: &str, name: &str) -> Option<Value> {
     serde_json::from_str::<Vec<Value>>(&docker(&[kind, "inspect", "--", name])?).ok()?.pop()
 }

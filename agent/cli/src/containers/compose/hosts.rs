@@ -18,7 +18,8 @@ pub(crate) struct Host {
     /// Whether it is alive and not drained.
     pub(crate) is_available: bool,
     pub(crate) readiness: Readiness,
-    /// Unless Docker has responded, it has only the containers that run on weft.
+    /// The project's resources on the host. If the host's Docker has not responded, this has only
+    /// the containers that run on weft networks.
     pub(crate) part: ProjectOnHost,
 }
 
@@ -35,7 +36,7 @@ pub(crate) enum Readiness {
 }
 
 impl Host {
-    /// Returns a member whose records this host lacks.
+    /// Creates an unreachable host for a member whose records have not arrived here.
     pub(crate) fn absent(member: &MemberStatus) -> Self {
         Self {
             id: member.id,
@@ -91,7 +92,7 @@ pub(crate) fn join_names(hosts: &[&Host]) -> String {
     join_with_and(hosts.iter().map(|host| &host.name))
 }
 
-/// Returns the members in the order of `nodes`.
+/// Reads each node's part of the project. The result is in the order of `nodes`.
 pub(crate) async fn read(
     agent: &Client,
     project: &Project,
@@ -164,6 +165,8 @@ pub(crate) fn service_of<'a>(endpoint: &'a EndpointStatus, project: &str) -> Opt
     (label(PROJECT) == project && !is_one_off(&endpoint.labels)).then(|| label(SERVICE))
 }
 
+/// Derives a node's part of the project from its published endpoints, for use when its agent or
+/// Docker does not respond.
 fn part_from_gossip(project: &str, node: NodeId, endpoints: &[EndpointStatus]) -> ProjectOnHost {
     let mut part = ProjectOnHost::default();
     for endpoint in endpoints.iter().filter(|endpoint| endpoint.node_id == node) {

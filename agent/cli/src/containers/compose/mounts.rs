@@ -13,16 +13,17 @@ pub(super) type IsLocal<'a> = &'a dyn Fn(&Path) -> bool;
 const HOST_TREES: &str = "/dev /etc/localtime /etc/ssl/certs /etc/timezone /lib /proc \
     /run/containerd /run/dbus /run/docker /run/log /run/podman /run/systemd /run/udev /run/user \
     /run/weft /sys /tmp/.X11-unix /usr/lib /usr/share /var/lib/docker";
-/// The paths that the host provides, although a project can have its own below them.
+/// The paths that the host provides. Their subdirectories can still belong to a project.
 const HOST_PATHS: [&str; 4] = ["/", "/etc", "/run", "/run/docker.sock"];
 /// The parts of [`HOST_TREES`] in which projects store their own files.
 const PROJECT_STORAGE: [&str; 3] = ["/dev/shm/", "/usr/share/", "/var/lib/docker/volumes/"];
 
-/// Further paths of the host. Services can exchange files there, but must not take them along.
+/// Further system paths. Services can exchange files there, but the paths are never copied when a
+/// service moves.
 const SYSTEM_PATHS: &str = "/boot /etc/group /etc/hostname /etc/hosts /etc/machine-id \
     /etc/os-release /etc/passwd /etc/pki /etc/resolv.conf /etc/shadow /etc/ssl /tmp /usr /var \
     /var/cache /var/lib /var/log /var/tmp";
-/// The same, with everything below them.
+/// The directories that are treated like [`SYSTEM_PATHS`], with everything below them.
 const SYSTEM_TREES: &str = "/bin /run/lock /sbin /usr/bin /usr/sbin /var/log/journal";
 
 /// Returns whether the mount point suggests data, rather than settings, logs or a cache.
@@ -30,7 +31,8 @@ pub(super) fn holds_data(mount: &Mount) -> bool {
     may_hold_data(Path::new(&mount.target), mount.is_bind())
 }
 
-/// Returns whether a mount shows the host's own files, through which services exchange nothing.
+/// Returns whether a mount exposes the host's own files, such as `/proc`. Services that share such
+/// a mount do not exchange data through it.
 pub(super) fn is_of_host(mount: &Mount) -> bool {
     let source = mount.source.replacen("/var/run", "/run", 1);
     let is_storage = PROJECT_STORAGE.iter().any(|prefix| source.starts_with(prefix));
@@ -54,7 +56,8 @@ pub(super) fn stays_on_host(mount: &Mount) -> bool {
         || SYSTEM_TREES.split(' ').any(|tree| source.starts_with(tree))
 }
 
-/// Returns whether a mount is a directory of which each host has its own.
+/// Returns whether a mount is a directory or volume on local storage, so that each host has a
+/// separate copy.
 pub(super) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal<'_>) -> bool {
     if mount.is_bind() {
         return !mount.is_socket() && is_local(Path::new(&mount.source));
@@ -63,8 +66,11 @@ pub(super) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal
         && project.volume_of(mount).is_none_or(|volume| is_local_volume(volume, is_local))
 }
 
+/// Returns whether a volume stores its data on this host, rather than on a server or in a plugin.
 fn is_local_volume(volume: &Volume, is_local: IsLocal<'_>) -> bool {
-    volume.driver.as_deref().is_none_or(|driver| driver == "local")
-        && !is_shared_file_system(volume.option("type"))
-        && volume.bound_path().is_none_or(|path| is_local(Path::new(path)))
+    let driver = volume.driver.as_deref().unwrap_or("local");
+    if driver != "local" || is_shared_file_system(volume.option("type")) {
+        return false;
+    }
+    volume.bound_path().is_none_or(|path| is_local(Path::new(path)))
 }

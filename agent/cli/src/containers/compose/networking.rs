@@ -16,6 +16,7 @@ use super::{
 /// The keys of the networks that can keep their driver, so that weft's limits do not apply to them.
 type Exempt<'a> = BTreeSet<&'a String>;
 
+/// Reports the network settings that behave differently on weft or on several hosts.
 pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     let mut advice = Vec::new();
     let mut exempt = Exempt::new();
@@ -28,19 +29,23 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
             advice.extend(taken_names(project, key, &state.endpoints));
             advice.extend(stray_addresses(project, key, state));
         } else {
-            let objection = drivers::foreign_network(project, key, state);
-            if objection.as_ref().is_none_or(|objection| objection.severity == Level::Note) {
+            let driver_advice = drivers::foreign_network(project, key, state);
+            let must_convert =
+                driver_advice.as_ref().is_some_and(|entry| entry.severity == Level::Problem);
+            if !must_convert {
                 exempt.insert(key);
             }
-            advice.extend(objection);
+            advice.extend(driver_advice);
         }
         advice.extend(drivers::invalid_settings(project, key));
     }
 
     for (name, service) in project.services() {
         advice.extend(fixed_address(name, service, &exempt));
-        // A written file already keeps a service with the others that it needs on its host.
-        if !(project.is_spread() && service.is_placed()) {
+        // Skip this advice if the generated file already places the service together with the
+        // services that it needs on its host.
+        let is_placed_by_weft = project.is_spread() && service.is_placed();
+        if !is_placed_by_weft {
             advice.extend(network_mode(name, service));
             advice.extend(service.links().map(|link| local_link(name, link)));
         }
@@ -131,6 +136,7 @@ fn weft_attachments<'a>(service: &'a Service, exempt: &Exempt<'_>) -> Vec<&'a At
     on_weft.filter_map(|(_, attachment)| attachment.as_ref()).collect()
 }
 
+/// Reports a service with a fixed address that Compose would start on every host.
 fn fixed_address(name: &str, service: &Service, exempt: &Exempt<'_>) -> Option<Advice> {
     let attachments = weft_attachments(service, exempt);
     let addresses = Vec::from_iter(attachments.into_iter().flat_map(Attachment::addresses));
@@ -149,6 +155,8 @@ fn fixed_address(name: &str, service: &Service, exempt: &Exempt<'_>) -> Option<A
     Some(Advice::problem("fixed-address", &[name], problem, remedy))
 }
 
+/// Reports a `network_mode` that keeps a service off weft's networks, or ties it to another
+/// container.
 fn network_mode(name: &str, service: &Service) -> Option<Advice> {
     let mode = service.network_mode.as_deref()?;
     if matches!(mode, "host" | "bridge") {
@@ -179,6 +187,8 @@ fn local_link(name: &str, Link { target, alias }: Link<'_>) -> Advice {
     Advice::problem("link", &[name], problem, remedy)
 }
 
+/// Reports a service's wildcard aliases, interface names and SCTP ports, which weft does not
+/// support.
 fn unsupported(name: &str, service: &Service, exempt: &Exempt<'_>) -> Option<Advice> {
     let attachments = weft_attachments(service, exempt);
     let mut settings = Vec::new();
@@ -206,6 +216,7 @@ fn unsupported(name: &str, service: &Service, exempt: &Exempt<'_>) -> Option<Adv
     Some(Advice::problem("unsupported", &[name], problem, remedy))
 }
 
+/// Reports the services whose `container_name` would exist on several hosts.
 fn container_names(project: &Project) -> Option<Advice> {
     let names = project.services_where(|_, service| {
         service.container_name.is_some() && !service.is_placed() && service.network_mode.is_none()

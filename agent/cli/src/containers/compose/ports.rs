@@ -12,6 +12,7 @@ use super::{
     traefik,
 };
 
+/// Reports the ports and port labels that behave differently on weft or on several hosts.
 pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     let mut advice = Vec::new();
     let mut losing_ipv6 = Vec::new();
@@ -19,19 +20,20 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     for (name, service) in project.services() {
         let networks =
             Vec::from_iter(project.networks_of(service).filter(|network| !network.internal));
-        let is_public =
+        let binds_all_addresses =
             !networks.is_empty() && networks.iter().all(|network| binds_everywhere(network, state));
 
         if !project.is_spread() {
             advice.extend(bound_ports(name, service));
-            if is_public && state.is_weft(networks[0]) {
+            if binds_all_addresses && state.is_weft(networks[0]) {
                 advice.extend(suggest_label(name, service, networks[0]));
             }
         }
         advice.extend(forbidden_label(name, service, &networks, state));
         advice.extend(traefik::check(project, name, state));
 
-        let is_dual_stack = is_public && service.ports.iter().any(|port| port.host_ip.is_empty());
+        let is_dual_stack =
+            binds_all_addresses && service.ports.iter().any(|port| port.host_ip.is_empty());
         if is_dual_stack && !networks.iter().any(|network| has_ipv6(network, state)) {
             losing_ipv6.push(name);
         }
@@ -71,7 +73,8 @@ fn forbidden_label(
     state: &HostState,
 ) -> Option<Advice> {
     let published = match ServiceLabels::parse(&service.labels) {
-        Ok(labels) => labels?.published,
+        Ok(Some(labels)) => labels.published,
+        Ok(None) => return None,
         Err((key, why)) => {
             let problem = format!("the label {key} of {name} is invalid: {why}");
             return Some(Advice::problem("unsupported", &[name], problem, "correct or remove it"));
@@ -97,6 +100,7 @@ fn forbidden_label(
     Some(Advice::problem("published-port", &[name], problem, permission(network, &forbidden)))
 }
 
+/// Returns whether the network lets a `weft.publish` label open the ports in `range`.
 fn allows_label(network: &Network, range: &PortRange, state: &HostState) -> bool {
     match state.in_cluster(network) {
         Some(status) => range.is_within(&status.settings.label_ports),
@@ -105,7 +109,8 @@ fn allows_label(network: &Network, range: &PortRange, state: &HostState) -> bool
     }
 }
 
-/// Reports the ports on one host address. The label `weft.publish` would open them on all hosts.
+/// Reports the ports that are bound to a specific host address other than loopback, because other
+/// hosts lack that address.
 fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
     let mut ports = Vec::new();
     for port in &service.ports {
@@ -181,7 +186,8 @@ impl PortRun {
         runs
     }
 
-    /// Returns `None` if the label has no form for the port, such as any free one out of a range.
+    /// Converts a port to a run of length one. Returns `None` if the label cannot express the port:
+    /// it has no fixed host port, is bound to an address, or uses SCTP.
     fn single(port: &Port) -> Option<Self> {
         let published = port.published.as_ref()?.parse().ok()?;
         if published == 0 || port.address().is_some() || port.protocol == "sctp" {
@@ -191,11 +197,12 @@ impl PortRun {
         Some(Self { suffix, published, target: port.target.into(), length: 1 })
     }
 
-    /// A range in the label cannot translate ports, so only untranslated ones form a run.
+    /// Returns whether `next` extends this run. A range in the label cannot translate ports, so the
+    /// host port must equal the container port in both.
     fn is_continued_by(&self, next: &Self) -> bool {
+        let are_untranslated = self.published == self.target && next.published == next.target;
         self.suffix == next.suffix
-            && self.published == self.target
-            && next.published == next.target
+            && are_untranslated
             && next.published == self.published + self.length
     }
 

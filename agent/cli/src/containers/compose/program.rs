@@ -28,7 +28,8 @@ const OVERRIDES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// A project whose labels show the variables that select Compose's files.
+/// A dummy project for reading `COMPOSE_FILE` and `COMPOSE_PATH_SEPARATOR`. Compose interpolates
+/// their values into its labels.
 const VARIABLES_PROBE: &str = r#"{name: probe, services: {probe: {image: probe, labels: {
     list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}"}}}}"#;
 
@@ -108,6 +109,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
+    /// Finds the first supported Compose command. Reads standard input if that is one of the files.
     pub(crate) fn find(sources: Sources) -> anyhow::Result<Self> {
         for words in COMMANDS {
             let Some(version) = supported_version(words) else { continue };
@@ -196,7 +198,8 @@ impl Program {
             .option("env-file", Vec::from_iter(env_file.iter().map(|file| file.display())))
     }
 
-    /// Returns the start of a command line for the project `name`, with the further file `last`.
+    /// Returns the start of a Compose command for the project `name`, which loads the project's
+    /// files and then `last`.
     pub(crate) fn command_line(&self, name: &str, last: Option<&PathBuf>) -> ShellCommand {
         let mut sources = self.sources.clone();
         sources.file.extend(last.cloned());
@@ -246,6 +249,8 @@ impl Program {
         Ok(project)
     }
 
+    /// Adds the services of each profile to `project`. Skips a profile that does not load, with a
+    /// warning.
     fn add_each_profile(&self, mut project: Project) -> anyhow::Result<Project> {
         for profile in self.run(&["config", "--profiles"])?.lines() {
             match self.parse(&["--profile", profile, "config"]) {

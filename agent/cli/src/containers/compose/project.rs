@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_model::Labels;
 
-/// The start of the profiles that select services in the written file.
+/// The name prefix of the profiles that select services in the generated file.
 pub(crate) const PROFILE_PREFIX: &str = "weft-";
 
 #[derive(Debug, Default, Deserialize)]
@@ -30,7 +30,8 @@ pub(crate) struct Service {
     pub(crate) image: String,
     pub(crate) container_name: Option<String>,
     pub(crate) profiles: Vec<String>,
-    /// Compose adds the services in `links`, `network_mode` and `volumes_from`.
+    /// The declared dependencies, and those that Compose derives from `links`, `network_mode` and
+    /// `volumes_from`.
     pub(crate) depends_on: BTreeMap<String, Dependency>,
     pub(crate) links: Vec<String>,
     pub(crate) network_mode: Option<String>,
@@ -227,7 +228,8 @@ impl Project {
         addresses
     }
 
-    /// Returns whether the project includes a written file.
+    /// Returns whether the project includes a file that weft generated, with a placement or with
+    /// profiles.
     pub(crate) fn is_spread(&self) -> bool {
         self.services.values().any(|service| {
             service.has_hosts

@@ -1,4 +1,5 @@
-//! Decides which services look safe on several hosts. Without evidence, none does. Performs no I/O.
+//! Decides which services look safe to run on several hosts. A service counts as unsafe unless
+//! there is evidence that it is stateless. Performs no I/O.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,8 @@ pub(super) fn verdicts(project: &Project) -> BTreeMap<&str, Verdict> {
     verdicts
 }
 
-/// Reports the doubtful services that would start on every host, except those `reported` already.
+/// Reports the services that would start on every host, but may be unsafe to replicate. Skips the
+/// services that `reported` already covers.
 pub(super) fn check(project: &Project, reported: &[Advice]) -> Option<Advice> {
     let covered =
         Vec::from_iter(reported.iter().flat_map(|advice| &advice.services).map(String::as_str));
@@ -46,7 +48,7 @@ pub(super) fn check(project: &Project, reported: &[Advice]) -> Option<Advice> {
     Some(Advice::note("stateful-service", &names, problem, WRITE))
 }
 
-/// Returns the strongest reason against a second replica of a service.
+/// Returns the strongest reason against a second replica of a service, or `None` if it looks safe.
 fn objection(project: &Project, name: &str) -> Option<String> {
     let service = &project.services[name];
     if service.has_fixed_address() {
@@ -81,17 +83,19 @@ fn objection(project: &Project, name: &str) -> Option<String> {
     Some(reason.into())
 }
 
+/// Returns whether a service may share files, a namespace or Docker's socket with other containers
+/// on its host.
 fn shares_with_neighbours(project: &Project, name: &str) -> bool {
     let service = &project.services[name];
-    // The file with profiles gives the same ones to services that must share a host.
+    // In the generated file, services that must share a host have the same profiles.
     let same_profiles = project.services_where(|_, other| other.profiles == service.profiles);
     let is_grouped = project.is_spread() && !service.has_hosts && same_profiles.len() > 1;
 
-    is_grouped
-        || service.volumes.iter().any(|mount| mount.is_volume())
-        || !service.volumes_from.is_empty()
-        || service.namespaces().next().is_some()
-        || service.has_engine_socket()
+    let has_volumes =
+        service.volumes.iter().any(|mount| mount.is_volume()) || !service.volumes_from.is_empty();
+    let has_namespace_mode = service.namespaces().next().is_some();
+
+    is_grouped || has_volumes || has_namespace_mode || service.has_engine_socket()
 }
 
 fn has_public_port(service: &Service) -> bool {

@@ -13,6 +13,7 @@ use super::{
     project::Project,
 };
 
+/// Reports each group of services that share local storage, but may run on different hosts.
 pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
     let accesses = accesses(project, is_local);
     let mut sources_by_group: BTreeMap<Vec<&str>, Vec<&str>> = BTreeMap::new();
@@ -36,7 +37,7 @@ pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
     advice
 }
 
-/// A service's access to a volume or directory of which each host has its own.
+/// A service's access to a volume or directory on local storage.
 struct Access<'a> {
     service: &'a str,
     /// The path of a directory, or the name or description of a volume.

@@ -34,7 +34,7 @@ pub(super) use self::{
 };
 use super::program::{Program, has_only_podman, release};
 
-/// The first Compose with `!override`.
+/// The oldest Compose version that supports `!override`.
 const MIN_COMPOSE: &str = "2.24.4";
 
 /// The way to select each host's services. An existing placement always stays in use.
@@ -50,7 +50,8 @@ pub(super) fn prepare(
     path: Option<PathBuf>,
     method: Method,
 ) -> anyhow::Result<Files> {
-    // Accept a version such as `dev`. The merged project later shows whether it has the tags.
+    // Accept a version without a number, such as `dev`. The later check of the merged project
+    // reveals whether it supports `!override` and `!reset`.
     let too_old = [1, 0, 0]..release(MIN_COMPOSE);
     ensure!(
         !too_old.contains(&release(&program.version)),

@@ -1,6 +1,9 @@
 //! Finds the label that gives Traefik a service's port. Performs no I/O.
 //!
-//! Without it, Traefik takes the port from Docker, which lists none where weft is the gateway.
+//! Without the label, Traefik reads the port from Docker. Docker lists no ports for a container
+//! whose gateway is a weft network.
+
+use serde_json::Value;
 
 use super::{
     advice::{Advice, WRITE},
@@ -27,6 +30,8 @@ pub(super) fn check(project: &Project, name: &str, state: &HostState) -> Option<
     Some(Advice::problem("unsupported", &[name], problem, remedy))
 }
 
+/// Returns the port label that the service `name` needs, or `None` if Traefik ignores the service
+/// or can already find its port.
 pub(super) fn missing_label(project: &Project, name: &str, state: &HostState) -> Option<PortLabel> {
     let service = &project.services[name];
     if !needs_listed_port(service) || has_docker_api(project, service, state) {
@@ -55,6 +60,7 @@ fn settings(service: &Service) -> impl Iterator<Item = &str> {
     service.labels.keys().filter_map(|key| key.strip_prefix("traefik."))
 }
 
+/// Returns whether Traefik routes to a service, and has no label from which to read its port.
 fn needs_listed_port(service: &Service) -> bool {
     let is_enabled = match service.labels.get("traefik.enable") {
         Some(value) => matches!(value.to_lowercase().as_str(), "1" | "t" | "true"),
@@ -76,10 +82,14 @@ fn has_docker_api(project: &Project, service: &Service, state: &HostState) -> bo
 }
 
 fn lowest_port(service: &Service) -> Option<u16> {
-    // An entry is a number, or a string such as "80/tcp" or "8000-8010".
-    let exposed = service.expose.iter().filter_map(|entry| {
-        entry.to_string().trim_matches('"').split(['/', '-']).next()?.parse().ok()
-    });
+    let exposed = service.expose.iter().filter_map(first_exposed_port);
     let published = service.ports.iter().map(|port| port.target);
     exposed.chain(published).min()
+}
+
+/// Parses an entry of `expose`, which is a number, or a string such as "80/tcp" or "8000-8010".
+fn first_exposed_port(entry: &Value) -> Option<u16> {
+    let text = entry.to_string();
+    let number = text.trim_matches('"').split(['/', '-']).next()?;
+    number.parse().ok()
 }

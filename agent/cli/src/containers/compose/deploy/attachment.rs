@@ -14,17 +14,20 @@ use super::{
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
-/// Renames each parked copy to its place. Returns the services whose containers it has created.
+/// Renames each parked copy on the host to its place. A volume must exist first, so Compose creates
+/// the containers that use it. Returns the services of those containers.
 pub(super) fn attach_all(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
 ) -> anyhow::Result<BTreeSet<String>> {
-    let mut volumes = Vec::new();
+    let mut volume_items = Vec::new();
     let mut services = BTreeSet::new();
     for (index, Surveyed { item, usage, .. }) in deployment.items.iter().enumerate() {
-        // Removing a container for one item also detaches its other anonymous volumes.
+        // Check every item, because removing a container for one item also detaches the container's
+        // other anonymous volumes.
         park_if_detached(host, item);
-        if !usage.after.contains(&host.id) || host.copies[item].parked.is_none() {
+        let must_attach = usage.after.contains(&host.id) && host.copies[item].parked.is_some();
+        if !must_attach {
             continue;
         }
 
@@ -33,9 +36,10 @@ pub(super) fn attach_all(
                 attach_path(host, &deployment.items[index])
             })?;
         } else {
-            volumes.push(index);
+            volume_items.push(index);
             services.extend(usage.services.iter().cloned());
-            // The others may provide a namespace or a volume.
+            // Also create the group's other running services, which may provide a namespace or a
+            // volume to these.
             services.extend(usage.group.intersection(&deployment.running).cloned());
         }
     }
@@ -49,7 +53,8 @@ pub(super) fn attach_all(
             host.refresh()
         })?;
     }
-    for index in volumes {
+
+    for index in volume_items {
         step(host, &format!("attaching {}", deployment.items[index].item), |host| {
             attach_volume(deployment, host, index)
         })?;
@@ -65,9 +70,11 @@ pub(super) fn record_new_volumes(
     let placement = deployment.placement;
     for container in host.poll()?.iter().filter(|container| container.has_run()) {
         let service = container.service();
-        if !placement.record.places(service, host.id)
-            || !placement.layout.project.services[service].volumes_from.is_empty()
-        {
+        if !placement.record.places(service, host.id) {
+            continue;
+        }
+        // With `volumes_from`, the mounted volumes may belong to another service.
+        if !placement.layout.project.services[service].volumes_from.is_empty() {
             continue;
         }
 
@@ -90,12 +97,14 @@ fn attach_path(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     if surveyed.usage.is_own
         && let Some(parent) = Path::new(place).parent().and_then(Path::to_str)
     {
-        // The SSH user must be able to write other files there.
+        // Create the parent as the SSH user rather than as root, so that the user can write other
+        // files there.
         host.connection.user(&["mkdir", "-p", parent])?;
     }
     attach(host, &surveyed.item, &["attach", place])
 }
 
+/// Moves the parked copy of the item at `index` into the volume that Compose has created for it.
 fn attach_volume(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -141,7 +150,8 @@ fn abandon(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
     host.save_copies()
 }
 
-/// Runs `function` with the parked copy as its last argument.
+/// Records that the attach has begun, and then runs `function` of `data.sh` with the parked copy as
+/// its last argument.
 fn attach(host: &mut Host<'_>, item: &Item, function: &[&str]) -> anyhow::Result<()> {
     host.copies_mut(item).begin_attach();
     host.save_copies()?;
@@ -149,7 +159,8 @@ fn attach(host: &mut Host<'_>, item: &Item, function: &[&str]) -> anyhow::Result
     let parked = host.copies_mut(item).parked.take().context("no copy is parked")?;
     host.connection.root(&[function, &[&parked]].concat())?;
 
-    // A detached anonymous volume is now without its directory.
+    // If the parked copy was a detached anonymous volume, remove that volume, because its directory
+    // is now gone.
     if let Some(volume) = host.volumes.keys().find(|name| host.volume_path(name) == parked) {
         host.connection.docker(&["volume", "rm", volume])?;
     }

@@ -18,7 +18,7 @@ use crate::containers::compose::advice::join_with_and;
 
 const PREFIX: &str = ".weft-choice.";
 
-/// Gives each item its plan, or fails with every refusal.
+/// Plans each item. If some items have no safe plan, fails with an explanation for each of them.
 pub(super) fn plan_all(items: &mut [Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<()> {
     let mut refusals = Vec::new();
     for surveyed in items {
@@ -34,12 +34,14 @@ pub(super) fn plan_all(items: &mut [Surveyed], fleet: &Fleet<'_>) -> anyhow::Res
 pub(super) fn remove_answers(fleet: &Fleet<'_>) {
     for entry in fs::read_dir(&fleet.workspace.directory).into_iter().flatten().flatten() {
         if entry.file_name().to_string_lossy().starts_with(PREFIX) {
-            // A file that stays has no effect.
+            // Ignore errors, because a leftover answer does not apply to a later deployment.
             let _ = fs::remove_file(entry.path());
         }
     }
 }
 
+/// Plans one item. If the planner needs a choice between copies, plans again with the operator's
+/// answer. Without an answer, that returns the same error.
 fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, PlanError> {
     let options = match surveyed.situation.plan() {
         Err(PlanError::SeveralCopies(options) | PlanError::OnlyOldCopies(options)) => options,
@@ -56,7 +58,8 @@ fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, PlanError> {
     surveyed.situation.plan()
 }
 
-/// The items of a group share their answers, so that one choice covers a database and its log.
+/// Returns the path of the file that the operator creates to select `choice`. The items of a group
+/// share their answers, so that one choice covers a database and its log.
 fn answer_file(choice: &Choice, surveyed: &Surveyed, fleet: &Fleet<'_>) -> PathBuf {
     let answer = match choice {
         Choice::Keep(hosts) => format!("keep-{}", fleet.sorted_names(hosts).join(",")),
@@ -71,6 +74,7 @@ fn answer_file(choice: &Choice, surveyed: &Surveyed, fleet: &Fleet<'_>) -> PathB
     fleet.workspace.directory.join(format!("{PREFIX}{}.{service}.{answer}", fleet.next_revision()))
 }
 
+/// Returns the message for an item without a safe plan, including how to continue.
 fn explain(error: &PlanError, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
     let item = &surveyed.item;
     let service = surveyed.usage.first_service();
@@ -96,14 +100,14 @@ fn explain(error: &PlanError, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String 
         PlanError::Unnamed(host) => {
             let host = fleet.name(*host);
             let placed = fleet.sorted_names(&surveyed.usage.after).join(",");
-            let settings = if item.is_path() {
+            let read_only_hint = if item.is_path() {
                 ". If the service only reads it, add :ro to its mount"
             } else {
                 ""
             };
             format!(
                 "{item} is on {host}, but {service} is placed on {placed}; move the data with --place \
-                 {service}={placed}, or the service with --place {service}={host}{settings}"
+                 {service}={placed}, or the service with --place {service}={host}{read_only_hint}"
             )
         }
         PlanError::Occupied(host) => {
@@ -128,7 +132,8 @@ pub(super) fn unreachable(host: &str) -> String {
     )
 }
 
-/// A directory itself stays, because it may be a mount point or a volume.
+/// Returns a shell command that moves the content of `path` aside. It empties a directory instead
+/// of renaming it, because the directory may be a mount point or a volume.
 fn set_aside(path: &str, revision: u64, is_file: bool) -> String {
     let old = format!("{path}.old-{revision}");
     if is_file {
@@ -142,6 +147,7 @@ fn set_aside(path: &str, revision: u64, is_file: bool) -> String {
     format!("{} && {find} {{}} +", command!("mkdir {}", old))
 }
 
+/// Describes each option, with the command that selects it.
 fn list_options(options: &[Choice], surveyed: &Surveyed, fleet: &Fleet<'_>) -> String {
     let mut text = String::from("Choose one, and repeat this command. No copy is deleted.");
     for choice in options {
@@ -168,6 +174,7 @@ fn list_options(options: &[Choice], surveyed: &Surveyed, fleet: &Fleet<'_>) -> S
     text
 }
 
+/// Describes the signs that a host's copy is current, to help the operator choose.
 fn evidence(observation: &Observation) -> &'static str {
     let is_recorded = observation.copies.current && observation.copies.parked.is_none();
     match (is_recorded, observation.usage == Usage::HasRun) {

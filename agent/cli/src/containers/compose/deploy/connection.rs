@@ -43,12 +43,14 @@ pub(super) struct Probe {
     /// Whether it is a link, a mount point or network storage, which weft does not retire.
     pub(super) is_fixed: bool,
     pub(super) free_bytes: u64,
-    /// The directory for copies that can be renamed to the path.
+    /// The directory for storing copies. It is on the path's file system, so a copy can be renamed
+    /// to the path.
     pub(super) store: String,
 }
 
 impl Connection {
-    /// Fails unless the host is that of `node`, and no other deployment is using it.
+    /// Logs in to a host and takes its deployment lock. Fails if the host does not run `node`, or
+    /// if another deployment holds the lock.
     pub(super) fn open(shell: Shell, node: NodeId, project: &str) -> anyhow::Result<Self> {
         let scripts = command!("export WEFT_USER_SCRIPT={} WEFT_DATA_SCRIPT={}", USER, DATA);
         let setup = format!("node_variable={}\n{LOGIN}\n{scripts}", node_variable(node));
@@ -100,7 +102,7 @@ impl Connection {
         self.run(&command, &mut |channel| Ok(channel.write(&json)?)).map(drop)
     }
 
-    /// Returns the state of each path. `directory` is the project's.
+    /// Returns the state of each path. `directory` is the project's directory on the host.
     pub(super) fn probe(&self, directory: &str, paths: &[&str]) -> anyhow::Result<Vec<Probe>> {
         let output = self.root(&[&["probe", directory], paths].concat())?;
         let probes: Vec<Probe> = output.lines().filter_map(Probe::parse).collect();
@@ -116,7 +118,8 @@ impl Connection {
         store: &str,
         progress: &mut dyn FnMut(u64),
     ) -> anyhow::Result<()> {
-        // If the copy fails, the sender may still be printing. Dropping its channel then ends it.
+        // Take the channel, and put it back only on success. After a failure the sender may still
+        // be writing, and dropping its channel terminates it.
         let mut source = self.channel.take().context(CLOSED)?;
         source.start(&self.root_command(&["send", path]))?;
         source.close_input()?;
@@ -163,11 +166,14 @@ impl Connection {
 
 type Producer<'a> = &'a mut dyn FnMut(&mut Channel) -> anyhow::Result<()>;
 
-/// Under SSH, bash would read `.bashrc`, whose output would mix with the function's.
+/// The command that runs `user.sh`. Without `--norc`, bash would read `.bashrc` under SSH, and its
+/// output would mix with the function's output.
 const RUN_USER: &str = r#"exec bash --norc -c "$WEFT_USER_SCRIPT" weft"#;
 const CLOSED: &str = "the connection is closed";
 
 impl Probe {
+    /// Parses a line of the form `CONTENT KIND FREE_BYTES STORE`. Returns `None` if it is
+    /// malformed.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.splitn(4, ' ');
         let content = match fields.next()? {

@@ -115,7 +115,8 @@ impl DockerVolume {
 
     /// Returns whether its data is on a device, a server or a plugin, rather than in Docker's directory.
     pub(super) fn is_mounted_storage(&self) -> bool {
-        self.driver != "local" || !self.option("device").is_empty() && !self.is_placeholder()
+        let has_real_device = !self.option("device").is_empty() && !self.is_placeholder();
+        self.driver != "local" || has_real_device
     }
 
     pub(super) fn option(&self, key: &str) -> &str {

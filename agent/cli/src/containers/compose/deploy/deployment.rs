@@ -1,4 +1,4 @@
-//! The plan of a whole deployment. Making it changes nothing on the hosts.
+//! The plan of a whole deployment. Planning changes nothing on the hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,15 +57,20 @@ pub(super) struct Transfer {
 const RESERVE_BYTES: u64 = 16 << 20;
 
 impl<'a> Deployment<'a> {
+    /// Connects to the hosts, locates the data, and plans the transfers and file updates. Fails if
+    /// the deployment would be unsafe, or if a host lacks disk space.
     pub(super) fn plan(proposal: &Proposal<'a>, fleet: &mut Fleet<'a>) -> anyhow::Result<Self> {
         let placement = proposal.placement;
-        fleet.connect(&(&involved_hosts(placement) | &fleet.local().deployment.hosts))?;
+        let known_hosts = &involved_hosts(placement) | &fleet.local().deployment.hosts;
+        fleet.connect(&known_hosts)?;
         guards::check_unreachable(placement, fleet)?;
 
         let mut items = survey(placement, fleet)?;
-        if fleet.connect(&possible_holders(placement, &items))? {
+        let has_more_hosts = fleet.connect(&possible_holders(placement, &items))?;
+        if has_more_hosts {
             items = survey(placement, fleet)?;
         }
+
         guards::check_placements(placement, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_directory(surveyed, fleet.local()))?;
         choices::plan_all(&mut items, fleet)?;
@@ -118,6 +123,8 @@ impl<'a> Deployment<'a> {
         format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), self.id)
     }
 
+    /// Decides which of the project's files to copy to each other host. Data and weft's own files
+    /// are excluded.
     fn plan_files(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         if fleet.hosts.len() == 1 {
             return Ok(());
@@ -138,6 +145,7 @@ impl<'a> Deployment<'a> {
         Ok(())
     }
 
+    /// Fails if a host lacks the disk space for the data and files that it will receive.
     fn check_space(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         for host in fleet.hosts.values() {
             let mut space = Space { host: &host.name, needed_bytes: BTreeMap::new() };
@@ -156,7 +164,7 @@ impl<'a> Deployment<'a> {
 /// The room that a deployment needs on one host.
 struct Space<'a> {
     host: &'a str,
-    /// By store, of which each file system has one.
+    /// The bytes needed on each file system, keyed by the path of its store.
     needed_bytes: BTreeMap<String, u64>,
 }
 
@@ -176,7 +184,7 @@ impl Space<'_> {
     }
 }
 
-/// Returns the hosts that have or get a part.
+/// Returns the hosts in the old or the new placement, and those with containers of the project.
 fn involved_hosts(placement: &Placement<'_>) -> Nodes {
     let mut nodes: Nodes = placement
         .record
@@ -190,13 +198,15 @@ fn involved_hosts(placement: &Placement<'_>) -> Nodes {
     nodes
 }
 
-/// Returns the other hosts that may have data which no record or container has located.
+/// Returns the hosts to search for the items that no record or container has located: hosts with
+/// data in a matching volume of the project, and hosts of earlier placements.
 fn possible_holders(placement: &Placement<'_>, items: &[Surveyed]) -> Nodes {
     let mut nodes = Nodes::new();
     for Surveyed { usage, .. } in items.iter().filter(|surveyed| !surveyed.situation.is_located()) {
         for host in &placement.hosts {
-            let has_volume = usage.aliases.iter().any(|name| volumes::has_content(host, name));
-            if has_volume && usage.is_own || placement.earlier.has_host(host.id) {
+            let has_own_volume =
+                usage.is_own && usage.aliases.iter().any(|name| volumes::has_content(host, name));
+            if has_own_volume || placement.earlier.has_host(host.id) {
                 nodes.insert(host.id);
             }
         }
@@ -204,6 +214,7 @@ fn possible_holders(placement: &Placement<'_>, items: &[Surveyed]) -> Nodes {
     nodes
 }
 
+/// Lists the transfers that the items' plans require, and measures each one on its source.
 fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transfer>> {
     let mut transfers = Vec::new();
     for (item, surveyed) in items.iter().enumerate() {
@@ -226,33 +237,39 @@ fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transf
     Ok(transfers)
 }
 
-/// A path stays data after its service is removed, until a service declares it read-only.
+/// Returns the relative paths in the project's directory that hold data, and so must not be copied
+/// with the project's files.
+///
+/// A path remains data after its service is removed, until a service mounts it read-only.
 fn data_paths(
     placement: &Placement<'_>,
     items: &[Surveyed],
     fleet: &Fleet<'_>,
 ) -> BTreeSet<PathBuf> {
-    let mut paths = volumes::exclusions(placement.layout, &fleet.workspace.directory);
+    let project = placement.layout.project;
+    let directory = &fleet.workspace.directory;
+
+    let mut paths = volumes::exclusions(placement.layout, directory);
     paths.retain(|path| {
-        let absolute = fleet.workspace.directory.join(path);
         !fleet.workspace.is_compose_input(path)
-            && !settings::is_configuration(placement.layout.project, &absolute)
+            && !settings::is_configuration(project, &directory.join(path))
     });
 
-    // Every surveyed item has an entry here, so this also restores configuration that is data.
+    // Add the paths in the hosts' records. Every surveyed item has a record, so this also adds back
+    // a path that looks like configuration but has turned out to be data.
     for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
         let Item::ProjectPath(path) = item else { continue };
-        let mut mounts =
-            placement.layout.project.services.values().flat_map(|service| &service.volumes);
-        let is_mounted =
-            mounts.any(|mount| *fleet.workspace.directory.join(path).as_os_str() == *mount.source);
-        if !is_mounted || items.iter().any(|surveyed| surveyed.item == *item) {
+        let mut mounts = project.services.values().flat_map(|service| &service.volumes);
+        let is_mounted = mounts.any(|mount| *directory.join(path).as_os_str() == *mount.source);
+        let is_surveyed = items.iter().any(|surveyed| surveyed.item == *item);
+        if is_surveyed || !is_mounted {
             paths.insert(path.into());
         }
     }
     paths
 }
 
+/// Returns the services that run now, or that ran before an unfinished deployment began.
 fn running_services(fleet: &Fleet<'_>) -> BTreeSet<String> {
     let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
     for host in fleet.hosts.values() {

@@ -45,12 +45,23 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Update {
     pub(super) copied: Vec<String>,
+    /// The files that the host has edited or created, which are not replaced.
     pub(super) kept: Vec<String>,
-    /// The files that may be a service's data.
+    /// The files that are not copied, because they may be a service's data. Sorted.
     pub(super) withheld: Vec<String>,
     /// The files that are replaced although an edit cannot be ruled out.
     pub(super) backed_up: Vec<String>,
     pub(super) bytes: u64,
+}
+
+/// The treatment of a path that exists both here and on the other host.
+enum FileAction {
+    /// The host already has the same content.
+    Skip,
+    Replace,
+    BackUpAndReplace,
+    /// The host's version is an edit, which must survive.
+    Keep,
 }
 
 const DIRECTORY: &str = "directory";
@@ -90,19 +101,22 @@ impl Tree {
         Ok(tree)
     }
 
-    /// Returns whether the host has edited a file of this tree, or added one to its top, `path`.
+    /// Returns whether the host has edited a file of this tree, or added a file directly in `path`,
+    /// which is the tree's root.
     pub(super) fn is_changed_on(&self, host: &Host<'_>, path: &str) -> anyhow::Result<bool> {
         let listing = host.connection.user(&["list_entries", &host.directory, path])?;
         let has_own_file = listing
             .split_terminator('\0')
-            .any(|path| !self.0.contains_key(path) && !host.files.versions.contains_key(path));
+            .any(|entry| !self.0.contains_key(entry) && !host.files.versions.contains_key(entry));
 
         let edited = self.compare(&self.read_remote(host)?, &host.files, &[]).kept;
         Ok(has_own_file || !edited.is_empty())
     }
 
-    /// `written_on` has the hosts whose services could write the whole directory, also if their
-    /// containers are gone.
+    /// Decides which files to copy to `host`. If a service there can write the whole directory, the
+    /// files that may be its data are withheld.
+    ///
+    /// `written_on` lists the hosts that have had such a service, even if its containers are gone.
     pub(super) fn plan_update(
         &self,
         host: &Host<'_>,
@@ -121,19 +135,21 @@ impl Tree {
         Ok(update)
     }
 
+    /// Copies the files of `update` from `root` to the host, and records their versions there.
     pub(super) fn apply(
         &self,
         update: &Update,
         host: &mut Host<'_>,
         root: &Path,
     ) -> anyhow::Result<()> {
-        let mut during = FilesRecord { versions: host.files.versions.clone() };
-        let mut after = FilesRecord { versions: host.files.versions.clone() };
-        for (path, entry) in
-            self.0.iter().filter(|(path, _)| update.withheld.binary_search(path).is_err())
-        {
-            during.versions.entry(path.clone()).or_default().insert(entry.version());
-            after.versions.insert(path.clone(), [entry.version()].into());
+        let mut both_versions = FilesRecord { versions: host.files.versions.clone() };
+        let mut new_versions = FilesRecord { versions: host.files.versions.clone() };
+        for (path, entry) in &self.0 {
+            if update.withheld.binary_search(path).is_ok() {
+                continue;
+            }
+            both_versions.versions.entry(path.clone()).or_default().insert(entry.version());
+            new_versions.versions.insert(path.clone(), [entry.version()].into());
         }
 
         for path in &update.backed_up {
@@ -147,44 +163,42 @@ impl Tree {
         }
         if !update.copied.is_empty() {
             // Record both versions first, so that neither looks like an edit after an interruption.
-            host.save_files(during)?;
+            host.save_files(both_versions)?;
             host.connection
                 .user_streaming(&["install_files", &host.directory], &mut |channel| {
                     write_archive(root, &update.copied, channel)
                 })?;
         }
-        host.save_files(after)
+        host.save_files(new_versions)
     }
 
-    /// `compose_files` are relative paths without `./`.
+    /// Decides which files to copy to a host that has the files in `remote`. `compose_files` are
+    /// relative paths without `./`.
     fn compare(&self, remote: &Self, record: &FilesRecord, compose_files: &[String]) -> Update {
         let mut update = Update::default();
-        for (path, local) in &self.0 {
-            if update.kept.iter().any(|kept| Path::new(path).starts_with(kept)) {
+        for (path, local_entry) in &self.0 {
+            let is_below_kept_path =
+                update.kept.iter().any(|kept| Path::new(path).starts_with(kept));
+            if is_below_kept_path {
                 continue;
             }
 
-            if let Some(remote) = remote.0.get(path) {
-                let versions = record.versions.get(path);
-                let is_file = local.content != DIRECTORY && remote.content != DIRECTORY;
-                let is_unedited = is_file
-                    && versions.is_some_and(|versions| versions.contains(&remote.version()));
-                if remote.content == local.content && (remote.mode == local.mode || !is_unedited) {
-                    continue;
-                }
-
-                // A directory that was copied by hand has no record, but must get the edited project.
+            if let Some(remote_entry) = remote.0.get(path) {
                 let is_compose_file = compose_files.iter().any(|file| *file == path[2..]);
-                if versions.is_none() && is_compose_file && remote.modified <= local.modified {
-                    update.backed_up.push(path.clone());
-                } else if !is_unedited {
-                    update.kept.push(path.clone());
-                    continue;
+                let versions = record.versions.get(path);
+                match local_entry.action_for(remote_entry, versions, is_compose_file) {
+                    FileAction::Skip => continue,
+                    FileAction::Keep => {
+                        update.kept.push(path.clone());
+                        continue;
+                    }
+                    FileAction::BackUpAndReplace => update.backed_up.push(path.clone()),
+                    FileAction::Replace => {}
                 }
             }
 
             update.copied.push(path.clone());
-            update.bytes += local.bytes;
+            update.bytes += local_entry.bytes;
         }
         update
     }
@@ -203,10 +217,10 @@ impl Tree {
         let (rows, _) = fields.as_chunks::<5>();
 
         let files = rows.iter().filter(|[_, kind, ..]| *kind == "f").map(|[path, ..]| *path);
-        let checksums = query("hash_files", files.collect())?;
-        let checksums = checksums.split('\0').filter_map(|line| line.split_once("  "));
+        let checksum_output = query("hash_files", files.collect())?;
+        let checksum_rows = checksum_output.split('\0').filter_map(|line| line.split_once("  "));
         let checksums: BTreeMap<&str, &str> =
-            checksums.map(|(checksum, path)| (path, checksum)).collect_tree();
+            checksum_rows.map(|(checksum, path)| (path, checksum)).collect_tree();
 
         let mut tree = Self::default();
         for &[path, kind, mode, modified, target] in rows {
@@ -230,8 +244,9 @@ impl Tree {
 }
 
 impl Update {
-    /// Copies only the files that are known to be the project's. Any other may be a service's data, and
-    /// a database would replay a journal from this host.
+    /// Limits the update to the files that Git tracks or Compose reads. Any other file may be a
+    /// service's data: for example, a database would replay a journal that was copied from this
+    /// host.
     fn withhold_possible_data(&mut self, workspace: &Workspace) {
         let mut git = Command::new("git");
         git.args(["ls-files", "-z"]).current_dir(&workspace.directory);
@@ -246,7 +261,8 @@ impl Update {
 }
 
 impl Entry {
-    /// Returns `None` for a socket, a pipe or a device.
+    /// Reads the entry at `path`. Returns `None` for a socket, a pipe or a device, which are not
+    /// copied.
     fn read(path: &Path) -> io::Result<Option<Self>> {
         let metadata = path.symlink_metadata()?;
         let content = if metadata.is_dir() {
@@ -266,6 +282,36 @@ impl Entry {
             modified: metadata.mtime(),
             bytes: metadata.len(),
         }))
+    }
+
+    /// Decides whether this local entry replaces `remote`. `deployed_versions` has the versions
+    /// that deployments have installed at that path, and is `None` if the host has no record of it.
+    fn action_for(
+        &self,
+        remote: &Self,
+        deployed_versions: Option<&BTreeSet<String>>,
+        is_compose_file: bool,
+    ) -> FileAction {
+        let are_files = self.content != DIRECTORY && remote.content != DIRECTORY;
+        let is_unedited = are_files
+            && deployed_versions.is_some_and(|versions| versions.contains(&remote.version()));
+
+        if remote.content == self.content {
+            let needs_new_mode = is_unedited && remote.mode != self.mode;
+            return if needs_new_mode { FileAction::Replace } else { FileAction::Skip };
+        }
+        if is_unedited {
+            return FileAction::Replace;
+        }
+
+        // A directory that was copied by hand has no record. Update its Compose files anyway,
+        // unless they are newer, so that the host runs the edited project.
+        let is_manual_copy = deployed_versions.is_none();
+        if is_manual_copy && is_compose_file && remote.modified <= self.modified {
+            FileAction::BackUpAndReplace
+        } else {
+            FileAction::Keep
+        }
     }
 
     fn version(&self) -> String {

@@ -53,15 +53,16 @@ impl<'a> Fleet<'a> {
         })
     }
 
-    /// Locks and inspects those members in `nodes` that it has not tried yet. Returns whether there were any.
+    /// Locks and inspects the members in `nodes` that have not been tried yet, and records those
+    /// that are unreachable. Returns whether it has tried any new member.
     pub(super) fn connect(&mut self, nodes: &Nodes) -> anyhow::Result<bool> {
-        let mut is_extended = false;
+        let mut has_tried_any = false;
         for member in self.access.members.iter().filter(|member| nodes.contains(&member.id)) {
             if self.hosts.contains_key(&member.id) || self.unreachable.contains(&member.id) {
                 continue;
             }
 
-            is_extended = true;
+            has_tried_any = true;
             match self.inspect(member) {
                 Ok(host) => {
                     self.hosts.insert(member.id, host);
@@ -74,7 +75,7 @@ impl<'a> Fleet<'a> {
                 }
             }
         }
-        Ok(is_extended)
+        Ok(has_tried_any)
     }
 
     pub(super) fn is_dry_run(&self) -> bool {
@@ -119,6 +120,7 @@ impl<'a> Fleet<'a> {
         self.hosts.values().map(|host| host.deployment.revision).max().unwrap_or(0) + 1
     }
 
+    /// Logs in to a member and reads its state. A destination from `--host` takes precedence.
     fn inspect(&self, member: &'a hosts::Host) -> anyhow::Result<Host<'a>> {
         let Access { ssh, destinations, nodes, .. } = &self.access;
         let given = destinations.iter().find(|destination| is_named(member, &destination.node));

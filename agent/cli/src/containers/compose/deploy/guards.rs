@@ -25,18 +25,28 @@ struct Installed {
     modified: i64,
 }
 
+/// Fails if another host has a newer placement, which this deployment would undo by accident.
 pub(super) fn check_placements(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     let workspace = fleet.workspace;
     let local = installed(fleet.local(), fleet)?;
     for host in fleet.hosts.values().filter(|host| host.id != fleet.here) {
         let Some(remote) = installed(host, fleet)? else { continue };
-        let is_known = remote.services == placement.record.services
-            || local.as_ref().is_some_and(|local| local.services == remote.services);
-        let is_intended = host.deployment.revision <= fleet.local().deployment.revision
-            && host.deployment.history.contains(&remote.services)
-            && names_every_change(placement, &remote);
+
+        let matches_new = remote.services == placement.record.services;
+        let matches_local = local.as_ref().is_some_and(|local| local.services == remote.services);
+        if matches_new || matches_local {
+            continue;
+        }
+
+        // The operator may replace a deployed placement by naming every service that changes.
+        let is_up_to_date_here = host.deployment.revision <= fleet.local().deployment.revision;
+        let was_deployed = host.deployment.history.contains(&remote.services);
+        if is_up_to_date_here && was_deployed && names_every_change(placement, &remote) {
+            continue;
+        }
+
         ensure!(
-            is_known || is_intended || !is_newer(&remote, host, local.as_ref(), fleet.local()),
+            !is_newer(&remote, host, local.as_ref(), fleet.local()),
             "{} has a newer placement; run this command there, or copy {} and {} from its directory {}",
             host.name,
             workspace.override_name,
@@ -54,6 +64,8 @@ fn names_every_change(placement: &Placement<'_>, installed: &Installed) -> bool 
     })
 }
 
+/// Reads the placement in a host's override. Returns `None` if the host has no override, and fails
+/// if the file is not one that weft generated for this project.
 fn installed(host: &Host<'_>, fleet: &Fleet<'_>) -> anyhow::Result<Option<Installed>> {
     let name = &fleet.workspace.override_name;
     let Some(file) = host.read_file(name)? else { return Ok(None) };
@@ -69,6 +81,8 @@ fn installed(host: &Host<'_>, fleet: &Fleet<'_>) -> anyhow::Result<Option<Instal
     }
 }
 
+/// Returns whether the `remote` placement on `host` is newer than the `local` one on this host.
+/// `local` is `None` if this host has no override.
 fn is_newer(
     remote: &Installed,
     host: &Host<'_>,
@@ -79,27 +93,28 @@ fn is_newer(
         return true;
     }
 
-    let position = |installed: &Installed| {
+    let position_in_history = |installed: &Installed| {
         host.deployment.history.iter().rposition(|services| *services == installed.services)
     };
-    match position(remote) {
-        // `weft compose check` wrote it, so only the files' times are known.
-        None => local.is_none_or(|local| remote.modified > local.modified),
-        // The host has missed a deployment, or one stopped between two hosts.
-        Some(_)
-            if here.deployment.revision > host.deployment.revision
-                || here.deployment.pending.is_some() =>
-        {
-            false
-        }
-        // Git or a backup can bring an earlier file back.
-        Some(remote) => {
-            local.is_none_or(|local| position(local).is_some_and(|local| local < remote))
-        }
+    let Some(remote_position) = position_in_history(remote) else {
+        // `weft compose check` wrote the remote file and kept no history, so compare the times.
+        return local.is_none_or(|local| remote.modified > local.modified);
+    };
+
+    let has_missed_deployment = host.deployment.revision < here.deployment.revision;
+    let was_interrupted = here.deployment.pending.is_some();
+    if has_missed_deployment || was_interrupted {
+        return false;
     }
+
+    // Both hosts took part in the last deployment, but Git or a backup may since have restored an
+    // earlier file on this host.
+    let Some(local) = local else { return true };
+    position_in_history(local).is_some_and(|local_position| local_position < remote_position)
 }
 
-/// An unreachable host may have anonymous volumes, which no item stands for.
+/// Fails if a service that may have data would leave an unreachable host. The planner cannot check
+/// this, because the anonymous volumes on such a host are missing from the list of items.
 pub(super) fn check_unreachable(
     placement: &Placement<'_>,
     fleet: &Fleet<'_>,
@@ -108,8 +123,8 @@ pub(super) fn check_unreachable(
         for host in
             placement.lost(name).into_iter().filter(|host| fleet.unreachable.contains(&host.id))
         {
-            let is_known = service.has_image || host.part.docker;
-            let may_have_data = volumes::has_data(placement.layout, name) || !is_known;
+            let are_volumes_known = service.has_image || host.part.docker;
+            let may_have_data = volumes::has_data(placement.layout, name) || !are_volumes_known;
             ensure!(
                 !may_have_data,
                 "cannot move the data of {name}, because {}",
@@ -120,7 +135,8 @@ pub(super) fn check_unreachable(
     Ok(())
 }
 
-/// The records describe the data in one directory, so they must not be applied to a second checkout.
+/// Fails if the project keeps an item in another directory on this host. The records describe the
+/// data in one directory, so they must not be applied to a second checkout.
 pub(super) fn check_directory(surveyed: &Surveyed, here: &Host<'_>) -> anyhow::Result<()> {
     let Item::ProjectPath(path) = &surveyed.item else { return Ok(()) };
     let in_use = here.own_containers().map(Container::directory);
@@ -134,7 +150,7 @@ pub(super) fn check_directory(surveyed: &Surveyed, here: &Host<'_>) -> anyhow::R
     Ok(())
 }
 
-/// A container that leaves must use the data that moves, and nothing else of the project may write it.
+/// Fails if the containers on any host make it unsafe to move an item.
 pub(super) fn check_containers(surveyed: &Surveyed, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     for host in fleet.hosts.values() {
         check_leaving_mounts(surveyed, host)?;
@@ -143,17 +159,22 @@ pub(super) fn check_containers(surveyed: &Surveyed, fleet: &Fleet<'_>) -> anyhow
     Ok(())
 }
 
+/// Fails if a service leaves `host`, but its container there does not mount the item. The move
+/// would then miss the service's real data.
 fn check_leaving_mounts(surveyed: &Surveyed, host: &Host<'_>) -> anyhow::Result<()> {
     let Surveyed { item, usage, .. } = surveyed;
     let had_data = usage.before.contains(&host.id) || host.copies[item].current;
-    if !had_data || usage.after.contains(&host.id) || matches!(item, Item::Anonymous { .. }) {
+    let is_leaving = had_data && !usage.after.contains(&host.id);
+    if !is_leaving || matches!(item, Item::Anonymous { .. }) {
         return Ok(());
     }
 
     for container in host.own_containers().filter(|container| container.has_run()) {
+        if !usage.services.contains(container.service()) {
+            continue;
+        }
         ensure!(
-            !usage.services.contains(container.service())
-                || surveyed.is_mounted_by(host.id, container),
+            surveyed.is_mounted_by(host.id, container),
             "{} on {} does not mount {item}, so its data may be elsewhere; make the project's files \
              and .env agree on all hosts, and deploy them before you move the service",
             container.name(),
@@ -163,7 +184,9 @@ fn check_leaving_mounts(surveyed: &Surveyed, host: &Host<'_>) -> anyhow::Result<
     Ok(())
 }
 
-/// Another project's container, such as a backup job, may keep running on the source.
+/// Fails if a running container that the deployment does not stop mounts the item on its source or
+/// destination. Only on the source may another project's container, such as a backup job, keep
+/// running.
 fn check_other_users(surveyed: &Surveyed, host: &Host<'_>, project: &str) -> anyhow::Result<()> {
     let Surveyed { item, plan, places, .. } = surveyed;
     let is_source = plan.has(host.id, |action| matches!(action, Action::HandOver(_)));
@@ -173,7 +196,7 @@ fn check_other_users(surveyed: &Surveyed, host: &Host<'_>, project: &str) -> any
         let is_other_user =
             places[&host.id].other_users.iter().any(|name| name == container.name())
                 && surveyed.is_mounted_by(host.id, container);
-        let must_stop = is_destination || is_source && container.project() == project;
+        let must_stop = is_destination || (is_source && container.project() == project);
         if is_other_user && must_stop {
             bail!(
                 "{item} is in use on {}; run `{}` there, and repeat this command",

@@ -20,13 +20,13 @@ use crate::containers::compose::{hosts, program::release};
 const DEPLOYMENT_RECORD: &str = "deployment.json";
 const DATA_RECORD: &str = "data.json";
 const FILES_RECORD: &str = "files.json";
-/// The first Compose that applies the whole override.
+/// The oldest Compose version that supports everything in the override.
 const MIN_COMPOSE: &str = "2.26";
 
 pub(super) struct Host<'a> {
     pub(super) id: NodeId,
     pub(super) name: String,
-    /// The view of the host's agent.
+    /// The host's state as its agent reports it.
     pub(super) member: &'a hosts::Host,
     pub(super) connection: Connection,
     workspace: &'a Workspace,
@@ -50,20 +50,15 @@ pub(super) struct TextFile {
 }
 
 impl<'a> Host<'a> {
-    /// Reads the host's state. `directory` is the project's, if it is known.
+    /// Reads the host's records, volumes and containers. `directory` is the project's directory, or
+    /// `None` to search for it on the host.
     pub(super) fn inspect(
         member: &'a hosts::Host,
         connection: Connection,
         workspace: &'a Workspace,
         directory: Option<&Path>,
     ) -> anyhow::Result<Self> {
-        let version = connection
-            .user(&["compose", "/", "version", "--short"])
-            .context("cannot run Compose; install its plugin")?;
-        ensure!(
-            !([1, 0, 0]..release(MIN_COMPOSE)).contains(&release(&version)),
-            "it has Compose {version}; install {MIN_COMPOSE} or later"
-        );
+        check_compose_version(&connection)?;
 
         let records =
             connection.root(&["read_records", DEPLOYMENT_RECORD, DATA_RECORD, FILES_RECORD])?;
@@ -104,7 +99,8 @@ impl<'a> Host<'a> {
     pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
         self.containers = parse_lines(&self.connection.user(&["containers", container::FORMAT])?)?;
 
-        // Compose may have run in a link to the directory, so resolve that part of each mounted path.
+        // Compose may have been run through a symbolic link to the project's directory. Replace
+        // that prefix of each mounted path with the real directory, so that paths can be compared.
         let directories: BTreeSet<String> =
             self.own_containers().map(|container| container.directory().to_owned()).collect_tree();
         for directory in directories
@@ -179,6 +175,7 @@ impl<'a> Host<'a> {
         format!("{}/volumes/{name}/_data", self.docker_root)
     }
 
+    /// Reads a file in the project's directory. Returns `None` if it is missing or empty.
     pub(super) fn read_file(&self, name: &str) -> anyhow::Result<Option<TextFile>> {
         let output = self.connection.user(&["read_file", &self.path(name)])?;
         let Some((modified, text)) = output.split_once('\n') else { return Ok(None) };
@@ -194,6 +191,7 @@ impl<'a> Host<'a> {
         self.copies.entry(item.clone()).or_default()
     }
 
+    /// Writes the data record to the host if it has changed. Empty entries are omitted.
     pub(super) fn save_copies(&mut self) -> anyhow::Result<()> {
         let mut copies = self.copies.clone();
         copies.retain(|_, copies| *copies != Copies::default());
@@ -221,6 +219,8 @@ impl<'a> Host<'a> {
         Ok(())
     }
 
+    /// Chooses the project's directory on the host: the one that its containers use, or else the
+    /// recorded one, or else a default. Fails if the SSH user cannot write it.
     fn find_directory(&self) -> anyhow::Result<String> {
         let in_use = self.own_containers().map(|container| container.directory().to_owned()).next();
         let candidates = match in_use.or_else(|| self.deployment.directory.clone()) {
@@ -238,4 +238,18 @@ impl<'a> Host<'a> {
         }
         Ok(directory)
     }
+}
+
+/// Fails if Compose is missing or too old. A version below 1.0 counts as unknown, and is accepted.
+fn check_compose_version(connection: &Connection) -> anyhow::Result<()> {
+    let version = connection
+        .user(&["compose", "/", "version", "--short"])
+        .context("cannot run Compose; install its plugin")?;
+
+    let too_old = [1, 0, 0]..release(MIN_COMPOSE);
+    ensure!(
+        !too_old.contains(&release(&version)),
+        "it has Compose {version}; install {MIN_COMPOSE} or later"
+    );
+    Ok(())
 }

@@ -22,13 +22,18 @@ use crate::containers::compose::{
 pub(super) struct Use {
     /// The services that mount it.
     pub(super) services: BTreeSet<String>,
-    /// Those, and the services that must share their hosts.
+    /// The services that mount it, and the services that must run on the same hosts.
     pub(super) group: BTreeSet<String>,
-    /// The volumes that stand for the path.
+    /// The names of the volumes through which the services mount it.
     pub(super) aliases: BTreeSet<String>,
+    /// The hosts of its services before the deployment.
     pub(super) before: Nodes,
+    /// The hosts of its services after the deployment.
     pub(super) after: Nodes,
+    /// Whether it belongs to the project, unlike an external volume or a path outside the project's
+    /// directory.
     pub(super) is_own: bool,
+    /// Whether it is a volume, or a path that appears to hold data rather than logs or a cache.
     pub(super) is_essential: bool,
 }
 
@@ -46,7 +51,8 @@ impl Use {
     }
 }
 
-/// Fails if a service would leave data that cannot be copied.
+/// Lists the project's items and their uses. Fails if a moving service has data that cannot be
+/// copied.
 pub(super) fn list(
     placement: &Placement<'_>,
     fleet: &Fleet<'_>,
@@ -62,6 +68,7 @@ pub(super) fn list(
     Ok(items)
 }
 
+/// Lists the named volumes and paths that the Compose files mount. Nested paths form one item.
 fn declared(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<BTreeMap<Item, Use>> {
     let project = placement.layout.project;
     let mut mounts = Vec::new();
@@ -75,7 +82,8 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<BTre
 
     let mut items: BTreeMap<Item, Use> = BTreeMap::new();
     for DataMount { service, mount, item } in &mounts {
-        // A directory's copy includes everything below it, and a parent sorts first.
+        // Assign the mount to the outermost item that contains it, because a directory is copied
+        // with everything below it. A parent sorts first, so that item is the minimum.
         let outermost = mounts
             .iter()
             .map(|other| &other.item)
@@ -83,11 +91,11 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<BTre
             .min()
             .unwrap_or(item);
         let volume = project.volume_of(mount);
+        let is_external = volume.is_some_and(|volume| volume.external);
 
         let usage = items.entry(outermost.clone()).or_default();
         usage.add(placement, service);
-        usage.is_own =
-            !matches!(item, Item::OutsidePath(_)) && volume.is_none_or(|volume| !volume.external);
+        usage.is_own = !is_external && !matches!(item, Item::OutsidePath(_));
         usage.is_essential |= mount.is_volume() || holds_data(mount);
         if let Some(volume) = volume {
             usage.aliases.insert(volume.name.clone());
@@ -98,7 +106,8 @@ fn declared(placement: &Placement<'_>, fleet: &Fleet<'_>) -> anyhow::Result<BTre
 
 /// Returns whether a mount is a volume, or a path in which the service can keep its own files.
 pub(super) fn is_storage(mount: &Mount) -> bool {
-    mount.is_volume() || mount.is_bind() && !mount.read_only && !stays_on_host(mount)
+    let is_writable_path = mount.is_bind() && !mount.read_only;
+    mount.is_volume() || (is_writable_path && !stays_on_host(mount))
 }
 
 /// Returns the hosts that have had a service which can write the project's whole `directory`.
@@ -115,7 +124,8 @@ pub(super) fn hosts_that_write(placement: &Placement<'_>, directory: &Path) -> N
     hosts
 }
 
-/// Returns the source of a bind mount, or the path for which a volume stands.
+/// Returns the host path behind a mount: the source of a bind mount, or the path to which a volume
+/// is bound. Returns `None` for any other mount.
 pub(super) fn mounted_path<'a>(project: &'a Project, mount: &'a Mount) -> Option<&'a Path> {
     match project.volume_of(mount) {
         Some(volume) => volume.bound_path().map(Path::new),
@@ -123,6 +133,7 @@ pub(super) fn mounted_path<'a>(project: &'a Project, mount: &'a Mount) -> Option
     }
 }
 
+/// Returns whether `path` resolves to `directory` or to one of its ancestors.
 fn contains(path: &Path, directory: &Path) -> bool {
     path.canonicalize().is_ok_and(|path| directory.starts_with(path))
 }
@@ -133,13 +144,18 @@ struct DataMount<'a> {
     item: Item,
 }
 
+/// Returns the item that `mount` refers to, or `None` if it has no data to move. Anonymous volumes
+/// also yield `None`, because they are listed separately.
+///
+/// Fails if the service moves although the mounted data cannot be copied.
 fn item_of(
     placement: &Placement<'_>,
     fleet: &Fleet<'_>,
     service: &str,
     mount: &Mount,
 ) -> anyhow::Result<Option<Item>> {
-    // Take every path for local storage, because only the marker shows whether hosts share it.
+    // Assume that every path is on local storage. The survey later finds out with a marker file
+    // whether hosts share it.
     let project = placement.layout.project;
     if mount.source.is_empty() || !is_storage(mount) || !is_on_one_host(project, mount, &|_| true) {
         return Ok(None);
@@ -162,14 +178,18 @@ fn item_of(
         return Ok(None);
     }
 
-    Ok(Some(match relative(path, directory) {
-        Some(path) if fleet.workspace.is_compose_input(Path::new(&path)) => return Ok(None),
-        Some(path) => Item::ProjectPath(path),
+    let item = match relative(path, directory) {
+        Some(inside) if fleet.workspace.is_compose_input(Path::new(&inside)) => return Ok(None),
+        Some(inside) => Item::ProjectPath(inside),
         None => Item::OutsidePath(path.components().as_path().display().to_string()),
-    }))
+    };
+    Ok(Some(item))
 }
 
-/// Fails if the volume `name` can neither be copied nor reached, although its service moves.
+/// Returns whether the volume `name` can be copied, which requires its data to be in Docker's
+/// directory rather than on a device or a server.
+///
+/// Fails if the service moves, and the volume can neither be copied nor mounted on the new hosts.
 fn is_copyable(
     placement: &Placement<'_>,
     fleet: &Fleet<'_>,
@@ -198,42 +218,49 @@ fn is_copyable(
     Ok(false)
 }
 
-/// Returns the anonymous volumes that the services will still have.
+/// Returns the anonymous volumes that the services will still have after the deployment.
 fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
-    let services = &placement.layout.project.services;
+    let project = placement.layout.project;
     let mut items = BTreeSet::new();
     for host in fleet.hosts.values() {
         // Use a record only during a move, or if no container shows the service's present volumes.
         for (item, copies) in &host.copies {
             let Item::Anonymous { service, .. } = item else { continue };
-            let mut containers = fleet.hosts.values().flat_map(|host| host.own_containers());
-            let has_run =
-                containers.any(|container| container.service() == service && container.has_run());
-            if !has_run || copies.parked.is_some() || copies.incoming.is_some() {
+            let is_moving = copies.parked.is_some() || copies.incoming.is_some();
+            if is_moving || !has_run_anywhere(fleet, service) {
                 items.insert(item.clone());
             }
         }
 
-        items.extend(mounted_anonymous(placement.layout.project, host));
+        items.extend(mounted_anonymous(project, host));
     }
 
-    // Drop the volumes of removed services, and those that a named volume or a path has replaced.
-    items.retain(|item| {
-        let Item::Anonymous { service, target, .. } = item else { return false };
-        services.get(service).is_some_and(|service| {
-            service.volumes.iter().all(|mount| {
-                mount.source.is_empty() || Path::new(&mount.target) != Path::new(target)
-            })
-        })
-    });
+    items.retain(|item| is_still_anonymous(project, item));
     items
+}
+
+fn has_run_anywhere(fleet: &Fleet<'_>, service: &str) -> bool {
+    let mut containers = fleet.hosts.values().flat_map(|host| host.own_containers());
+    containers.any(|container| container.service() == service && container.has_run())
+}
+
+/// Returns whether an anonymous volume's service still exists, and has not replaced the volume with
+/// a named volume or a path.
+fn is_still_anonymous(project: &Project, item: &Item) -> bool {
+    let Item::Anonymous { service: name, target, .. } = item else { return false };
+    let Some(service) = project.services.get(name) else { return false };
+
+    let mut mounts_at_target =
+        service.volumes.iter().filter(|mount| Path::new(&mount.target) == Path::new(target));
+    mounts_at_target.all(|mount| mount.source.is_empty())
 }
 
 /// Returns the anonymous volumes of the host's containers.
 fn mounted_anonymous(project: &Project, host: &Host<'_>) -> BTreeSet<Item> {
     let services = &project.services;
 
-    // `volumes_from` shows a volume in several containers, so count it for its owner.
+    // `volumes_from` mounts a volume in several containers. Sort the containers that use it last,
+    // so that each volume is attributed to its owner.
     let mut containers: Vec<_> = host
         .own_containers()
         .filter(|container| services.contains_key(container.service()))

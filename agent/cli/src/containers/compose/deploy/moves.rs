@@ -20,7 +20,9 @@ use super::{
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
-/// Brings each item's current copy to its hosts, and clears their places for it.
+/// Copies each item's current data to its new hosts, and clears their places for it. If a step
+/// fails before any handover may have been recorded, the stopped services are restarted on their
+/// old hosts.
 pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     let mut mover = Mover { deployment, fingerprints: BTreeMap::new(), has_committed: false };
     let (copying, committing): (Vec<_>, Vec<_>) =
@@ -35,16 +37,17 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
     if result.is_err() && !mover.has_committed {
         restart_sources(deployment, fleet);
         for host in fleet.hosts.values() {
-            // A fence that stays is safe, and the next deployment lifts it.
+            // Ignore errors: a remaining fence is safe, and the next deployment lifts it.
             let _ = deployment.overrides.install(Stage::Present, host);
         }
     }
     result
 }
 
-/// Keeps a plain `up` from starting the moving services anywhere.
+/// Installs the fenced override, so that a plain `up` cannot start the moving services on any host.
 ///
-/// This host is first, because a copy of its directory would lift the fence elsewhere.
+/// This host is fenced first. Otherwise, copying its directory by hand would lift the fence on
+/// another host.
 fn fence(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     if deployment.items.iter().any(|surveyed| surveyed.plan.needs_fence()) {
         for id in fleet.ids() {
@@ -58,7 +61,7 @@ fn fence(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A step of one item's plan.
+/// A step of one item's plan. Tasks run in their sort order: by action, then by host.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 struct Task {
     action: Action,
@@ -95,13 +98,15 @@ struct Mover<'a> {
 }
 
 impl Mover<'_> {
-    /// The tasks with the same action and host share one write of the record.
+    /// Runs `tasks` in order. A host's record is saved once for each batch of tasks with the same
+    /// action.
     fn run_all(&mut self, tasks: &[Task], fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
         for batch in tasks.chunk_by(|a, b| a.action == b.action && a.host == b.host) {
             for task in batch {
                 self.run(*task, fleet)?;
             }
 
+            // Set this before saving, because a write that reports an error may still have happened.
             self.has_committed |= batch[0].action >= Action::HandOver(Slot::Place);
             let host = fleet.host_mut(batch[0].host);
             host.save_copies()
@@ -110,6 +115,7 @@ impl Mover<'_> {
         Ok(())
     }
 
+    /// Carries out one task. The caller then saves the host's record.
     fn run(&mut self, task: Task, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
         let deployment = self.deployment;
         let surveyed = &deployment.items[task.item];
@@ -117,14 +123,7 @@ impl Mover<'_> {
         let host = fleet.host_mut(task.host);
 
         match task.action {
-            Action::Adopt(slot) => {
-                host.copies_mut(item).adopt(slot);
-                if slot == Slot::Place && item.is_path() && surveyed.usage.is_essential {
-                    host.copies_mut(item).filled =
-                        surveyed.situation.hosts[&task.host].content == Content::Filled;
-                }
-                record_volume(host, surveyed);
-            }
+            Action::Adopt(slot) => adopt(host, surveyed, slot),
             Action::Stop => stop(host, surveyed)?,
             Action::Reject(slot) => step(host, &format!("marking {item} as old"), |host| {
                 self.give_up(host, task, slot)
@@ -153,12 +152,14 @@ impl Mover<'_> {
                 host.copies_mut(item).volume = None;
                 host.copies_mut(item).filled = false;
             }
-            // It needs the new network, so `attach_all` runs later.
+            // Attaching needs the new network, so `attach_all` does it later.
             Action::Attach => {}
         }
         Ok(())
     }
 
+    /// Copies an item into the destination's store, verifies its checksum, and records it as
+    /// incoming.
     fn receive(&mut self, transfer: &Transfer, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
         let surveyed = &self.deployment.items[transfer.item];
         let item = &surveyed.item;
@@ -199,6 +200,8 @@ impl Mover<'_> {
         Ok(())
     }
 
+    /// Marks the host's copy in `slot` as old. Fails if one of the item's services runs again or
+    /// the place has changed, because those writes would be lost.
     fn give_up(&mut self, host: &mut Host<'_>, task: Task, slot: Slot) -> anyhow::Result<()> {
         let surveyed = &self.deployment.items[task.item];
         if let Some(container) =
@@ -232,6 +235,20 @@ impl Mover<'_> {
     }
 }
 
+/// Records the copy in `slot` as the host's current one.
+fn adopt(host: &mut Host<'_>, surveyed: &Surveyed, slot: Slot) {
+    let item = &surveyed.item;
+    host.copies_mut(item).adopt(slot);
+
+    // Remember whether a data path has content, so that a later deployment notices if it is gone.
+    if slot == Slot::Place && item.is_path() && surveyed.usage.is_essential {
+        let is_filled = surveyed.situation.hosts[&host.id].content == Content::Filled;
+        host.copies_mut(item).filled = is_filled;
+    }
+    record_volume(host, surveyed);
+}
+
+/// Records the name of an anonymous volume, so that it can be found once its container is removed.
 fn record_volume(host: &mut Host<'_>, surveyed: &Surveyed) {
     if matches!(surveyed.item, Item::Anonymous { .. }) {
         let volume = surveyed.places[&host.id].volume.clone();
@@ -243,6 +260,7 @@ fn is_running_member(surveyed: &Surveyed, container: &Container) -> bool {
     container.is_running() && surveyed.usage.group.contains(container.service())
 }
 
+/// Stops the host's running containers of the services in the item's group.
 fn stop(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     let is_affected = |container: &Container| is_running_member(surveyed, container);
     let services = host.services_where(is_affected);
@@ -273,7 +291,8 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
         let restarted =
             step(host, &format!("starting {} again", join_with_and(&services)), |host| {
                 host.connection.recover()?;
-                // A container that shares another's namespace starts only once that one runs.
+                // Try twice, because a container that shares another's namespace can start only
+                // once that one runs.
                 host.control("start", &is_stopped).or_else(|_| host.control("start", &is_stopped))
             });
         if let Err(error) = restarted {
@@ -282,6 +301,8 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
     }
 }
 
+/// Moves the old data of the item at `index` from its place to the store. If the services leave the
+/// host, a placeholder is left where possible, so that they cannot start there without their data.
 fn retire(deployment: &Deployment<'_>, host: &mut Host<'_>, index: usize) -> anyhow::Result<()> {
     let surveyed = &deployment.items[index];
     let place = &surveyed.places[&host.id];
@@ -309,7 +330,8 @@ fn retire(deployment: &Deployment<'_>, host: &mut Host<'_>, index: usize) -> any
     Ok(())
 }
 
-/// With Compose's labels, `up` accepts the volume without a warning.
+/// Creates a volume named `name` that Docker cannot mount. It gets Compose's labels, so that `up`
+/// accepts it without a warning.
 fn create_placeholder(
     deployment: &Deployment<'_>,
     host: &Host<'_>,
@@ -339,6 +361,7 @@ fn create_placeholder(
         .map(drop)
 }
 
+/// Removes an item's placeholder, and the containers that mount it.
 fn unblock(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     remove_containers(host, surveyed)?;
     let place = &surveyed.places[&host.id];
@@ -348,7 +371,8 @@ fn unblock(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     }
 }
 
-/// Docker refuses if one of them runs, and keeps their anonymous volumes.
+/// Removes the project's containers that mount the item, but not their anonymous volumes. Fails if
+/// one of the containers is running.
 fn remove_containers(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
     let id = host.id;
     host.control("rm", &|container| surveyed.is_mounted_by(id, container))

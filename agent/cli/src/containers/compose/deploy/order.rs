@@ -1,7 +1,8 @@
 //! Orders the starts of services across hosts. Performs no I/O.
 //!
-//! Compose orders the services within a host. A host starts as a whole once its dependencies on other
-//! hosts have started. If hosts depend on each other, one first starts the part that it can.
+//! Compose orders the services within a host. A host starts all its services at once, after their
+//! dependencies on other hosts have started. If hosts depend on each other, one of them first
+//! starts only the services whose dependencies are met.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +20,8 @@ pub(super) struct Part {
     pub(super) services: BTreeSet<String>,
 }
 
-/// Splits `pending`, which has each host once and the preferred ones first, into a sequence of starts.
+/// Returns the parts to start, in order. `pending` has one part for each host, with the preferred
+/// hosts first.
 pub(super) fn starts(project: &Project, mut pending: Vec<Part>) -> Vec<Part> {
     let mut starts = Vec::new();
     loop {
@@ -28,6 +30,7 @@ pub(super) fn starts(project: &Project, mut pending: Vec<Part>) -> Vec<Part> {
             return starts;
         }
 
+        // Prefer a host that can start all its services, and then one that can start some.
         let ready: Vec<Part> =
             pending.iter().map(|part| ready_part(project, part, &pending)).collect();
         let whole = ready.iter().find(|part| pending.contains(part));
@@ -41,13 +44,15 @@ pub(super) fn starts(project: &Project, mut pending: Vec<Part>) -> Vec<Part> {
     }
 }
 
+/// Returns the subset of `part` that can start now.
 fn ready_part(project: &Project, part: &Part, pending: &[Part]) -> Part {
     let mut ready = part.clone();
     ready.services.retain(|service| can_start(project, service, part, pending));
     ready
 }
 
-/// Compose rejects cycles between services, so the recursion ends.
+/// Returns whether `service` of `part` can start without waiting for a pending service on another
+/// host. The recursion terminates, because Compose rejects dependency cycles.
 fn can_start(project: &Project, service: &str, part: &Part, pending: &[Part]) -> bool {
     project.services[service].depends_on.iter().all(|(name, dependency)| {
         let is_pending_elsewhere =

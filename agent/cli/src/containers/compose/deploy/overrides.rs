@@ -1,4 +1,5 @@
-//! The three overrides of a deployment. Under each, a plain `up` starts no service without its data.
+//! The three overrides that a deployment installs in turn. Each ensures that a plain `up` starts a
+//! service only on a host that has its data.
 
 use super::{
     host::Host,
@@ -20,14 +21,15 @@ use crate::containers::compose::{
 pub(super) enum Stage {
     /// Keeps each service where it is.
     Present,
-    /// Starts a service nowhere while its data changes hosts.
+    /// Prevents a service from starting on its old and new hosts while its data moves between them.
     Fenced,
+    /// Runs each service on its new hosts.
     Final,
 }
 
 pub(super) struct Overrides<'a> {
     workspace: &'a Workspace,
-    /// The placement that the override names until the final one is installed.
+    /// The old placement, which the override file records until the final one is installed.
     pub(super) hint: Assignment,
     /// The hosts on which each service can run before its data moves.
     pub(super) present: Assignment,
@@ -37,11 +39,11 @@ pub(super) struct Overrides<'a> {
     final_files: &'a [NewFile],
 }
 
-/// The positions in the result of [`placed::texts`].
+/// The indices of the selection file and the override file in the result of [`placed::texts`].
 const SELECTION: usize = 0;
 const OVERRIDE: usize = 1;
 
-/// A placement with its files, and the means to write those of another one.
+/// The new placement and its rendered files, with the inputs for rendering the interim overrides.
 pub(super) struct Proposal<'a> {
     pub(super) program: &'a Program,
     pub(super) files: &'a Files,
@@ -50,57 +52,48 @@ pub(super) struct Proposal<'a> {
 }
 
 impl Proposal<'_> {
+    /// Renders one file for the placement `services`. `file` is [`SELECTION`] or [`OVERRIDE`].
     fn text(&self, services: &Assignment, file: usize) -> anyhow::Result<String> {
         let mut record = Record { services: services.clone(), ..self.placement.record.clone() };
-        record
-            .hosts
-            .extend(self.placement.earlier.record.iter().flat_map(|earlier| earlier.hosts.clone()));
-        for host in self
-            .placement
-            .hosts
-            .iter()
-            .filter(|host| services.values().any(|nodes| nodes.contains(&host.id)))
-        {
-            record.hosts.insert(host.id, host.name.clone());
+
+        // `services` can include hosts that the new placement lacks, so add their names.
+        if let Some(earlier) = &self.placement.earlier.record {
+            record.hosts.extend(earlier.hosts.clone());
         }
-        Ok(placed::texts(self.program, self.files, &self.rendered.layout, &record)?
-            .swap_remove(file)
-            .text)
+        for host in &self.placement.hosts {
+            if services.values().any(|nodes| nodes.contains(&host.id)) {
+                record.hosts.insert(host.id, host.name.clone());
+            }
+        }
+
+        let mut texts = placed::texts(self.program, self.files, &self.rendered.layout, &record)?;
+        Ok(texts.swap_remove(file).text)
     }
 }
 
 impl<'a> Overrides<'a> {
+    /// Renders the interim overrides. [`Stage::Present`] limits each service to the old hosts on
+    /// which its data is usable, and [`Stage::Fenced`] to those of them on which it stays.
     pub(super) fn new(
         proposal: &Proposal<'a>,
         items: &[Surveyed],
         workspace: &'a Workspace,
     ) -> anyhow::Result<Self> {
-        let placement = proposal.placement;
-        let mut hint = placement.record.services.clone();
-        for (service, hosts) in &mut hint {
-            // A lost host stays in the hint, so that a repeated command still knows of the loss.
-            let recorded =
-                placement.earlier.record.as_ref().and_then(|record| record.services.get(service));
-            if let Some(before) = placement.before.get(service.as_str()).or(recorded) {
-                hosts.clone_from(before);
-            }
-        }
+        let hint = old_assignment(proposal.placement);
 
         let mut present = hint.clone();
         let mut fenced = hint.clone();
         for Surveyed { usage, plan, situation, .. } in items {
-            if plan.needs_fence() || !plan.usable.is_empty() {
-                let usable = &plan.usable | &situation.unreachable;
-                for service in &usage.group {
-                    present
-                        .entry(service.clone())
-                        .or_default()
-                        .retain(|host| usable.contains(host));
-                    fenced
-                        .entry(service.clone())
-                        .or_default()
-                        .retain(|host| usable.contains(host) && usage.after.contains(host));
-                }
+            let restricts_hosts = plan.needs_fence() || !plan.usable.is_empty();
+            if !restricts_hosts {
+                continue;
+            }
+
+            let usable = &plan.usable | &situation.unreachable;
+            let staying = &usable & &usage.after;
+            for service in &usage.group {
+                present.entry(service.clone()).or_default().retain(|host| usable.contains(host));
+                fenced.entry(service.clone()).or_default().retain(|host| staying.contains(host));
             }
         }
 
@@ -143,4 +136,19 @@ impl<'a> Overrides<'a> {
             .zip(self.final_files)
             .try_for_each(|(name, file)| host.write_file(&name, &file.text))
     }
+}
+
+/// Returns the hosts of each service before the deployment. A new service gets its new hosts.
+fn old_assignment(placement: &Placement<'_>) -> Assignment {
+    let mut assignment = placement.record.services.clone();
+    for (service, hosts) in &mut assignment {
+        // Fall back on the recorded hosts even if they have left the cluster, so that a repeated
+        // command still detects the loss.
+        let recorded =
+            placement.earlier.record.as_ref().and_then(|record| record.services.get(service));
+        if let Some(old_hosts) = placement.before.get(service.as_str()).or(recorded) {
+            hosts.clone_from(old_hosts);
+        }
+    }
+    assignment
 }

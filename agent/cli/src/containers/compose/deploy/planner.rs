@@ -22,12 +22,14 @@ use crate::containers::compose::spread::record::Nodes;
 /// The facts about one item.
 #[derive(Clone, Default)]
 pub(super) struct Situation {
-    /// The hosts of its services according to the override, which is only a hint.
+    /// The old hosts of the item's services, according to the override. This is only a hint of
+    /// where the data is.
     pub(super) before: Nodes,
+    /// The hosts of the item's services after the deployment.
     pub(super) after: Nodes,
     pub(super) hosts: BTreeMap<NodeId, Observation>,
     pub(super) unreachable: Nodes,
-    /// Whether the operator has named one of its services.
+    /// Whether the operator has named one of the item's services with `--place`.
     pub(super) is_named: bool,
     /// Whether its hosts have all left the cluster.
     pub(super) is_lost: bool,
@@ -45,11 +47,11 @@ pub(super) struct Observation {
     pub(super) content: Content,
     pub(super) usage: Usage,
     pub(super) copies: Copies,
-    /// Whether the place is as it was when the host gave it up.
+    /// Whether the host has given up the data in its place, and nothing has written to it since.
     pub(super) is_outdated: bool,
     /// Whether the place is the project's own, and no other container mounts it.
     pub(super) can_retire: bool,
-    /// Whether a placeholder can stand in the place.
+    /// Whether the place can be replaced with a placeholder, which Docker cannot mount.
     pub(super) can_block: bool,
     /// The other hosts whose place is the same storage.
     pub(super) shares_with: Nodes,
@@ -59,15 +61,43 @@ impl Observation {
     /// Returns whether the current data is gone from its place, as when its disk is not mounted.
     fn is_emptied(&self) -> bool {
         let Copies { current, filled, parked, .. } = &self.copies;
-        *current && *filled && parked.is_none() && self.content != Content::Filled
+        let should_be_filled = *current && *filled && parked.is_none();
+        should_be_filled && self.content != Content::Filled
     }
 
-    /// Returns whether an interrupted step may have linked a part of the parked copy into a mount point.
+    /// Returns whether the place may hold a part of the parked copy. A mount point cannot be replaced
+    /// by a rename, so the files are linked into it, and that step can be interrupted.
     fn is_attaching(&self) -> bool {
-        self.copies.current
-            && self.copies.parked.is_some()
-            && !self.can_retire
-            && self.usage != Usage::HasRun
+        let has_begun = self.copies.current && self.copies.parked.is_some();
+        has_begun && !self.can_retire && self.usage != Usage::HasRun
+    }
+
+    /// Returns whether a record or a container shows that the place has been in service.
+    fn is_confirmed(&self) -> bool {
+        self.copies.current || self.usage == Usage::HasRun
+    }
+
+    /// Returns whether the place may hold current data. `waiting` is the slot of the host's current
+    /// copy outside the place, if it has one.
+    fn may_be_current(&self, waiting: Option<Slot>) -> bool {
+        if self.is_emptied() || self.is_attaching() {
+            return false;
+        }
+
+        match self.content {
+            Content::Missing | Content::Placeholder => false,
+            Content::Empty => {
+                let is_superseded = waiting.is_some() || self.copies.outdated.is_some();
+                self.is_confirmed() && !is_superseded
+            }
+            Content::Filled => {
+                // When a container is created for a parked copy, Docker fills its new volume from
+                // the image. Those files are not data.
+                let is_from_image =
+                    waiting == Some(Slot::Parked) && self.usage == Usage::NeverStarted;
+                !is_from_image && !self.is_outdated
+            }
+        }
     }
 }
 
@@ -132,7 +162,7 @@ pub(super) struct Step {
     pub(super) host: NodeId,
 }
 
-/// The variants are in the order in which they run.
+/// An operation on one host. The variants are declared in the order in which they run.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Action {
     /// Records an existing copy as current.
@@ -141,11 +171,10 @@ pub(super) enum Action {
     Stop,
     /// Records a copy that the operator has rejected as old.
     Reject(Slot),
-    /// Copies and verifies the data, outside the place. `slot` is the source's before its adoption.
-    Receive {
-        from: NodeId,
-        slot: Slot,
-    },
+    /// Copies the data to the host's store, and verifies it. `slot` identifies the source's copy as
+    /// it was before [`Self::Adopt`].
+    Receive { from: NodeId, slot: Slot },
+    /// Records on the source that the received copy is now the current one. This commits the move.
     HandOver(Slot),
     /// Records the received copy as current.
     Accept,
@@ -171,8 +200,11 @@ struct Candidate {
 }
 
 impl Situation {
+    /// Plans the steps that bring the current data to the new hosts. Fails if that needs a decision
+    /// by the operator, or a host that is unreachable.
     pub(super) fn plan(&self) -> Result<Plan, PlanError> {
-        if let Some(host) = (&self.before - &self.after).intersection(&self.unreachable).next() {
+        let vacated = &self.before - &self.after;
+        if let Some(host) = vacated.intersection(&self.unreachable).next() {
             return Err(PlanError::Unreachable(*host));
         }
 
@@ -196,12 +228,15 @@ impl Situation {
         Ok(plan)
     }
 
-    /// Returns whether a record or a container shows where the data is.
+    /// Returns whether a record or a container shows where the data is. If the services stay on an
+    /// unreachable host, the data is assumed to be there.
     pub(super) fn is_located(&self) -> bool {
-        let stays_unseen = !(&self.before & &self.after).is_disjoint(&self.unreachable);
-        stays_unseen || self.all_copies().iter().any(|copy| copy.is_confirmed)
+        let staying = &self.before & &self.after;
+        let stays_on_unreachable_host = !staying.is_disjoint(&self.unreachable);
+        stays_on_unreachable_host || self.all_copies().iter().any(|copy| copy.is_confirmed)
     }
 
+    /// Lists each host's copies that may be current, both in and outside its place.
     fn all_copies(&self) -> Vec<Candidate> {
         let mut copies = Vec::new();
         for (&host, observation) in &self.hosts {
@@ -210,44 +245,33 @@ impl Situation {
                 copies.push(Candidate { host, slot, is_confirmed: true });
             }
 
-            let is_confirmed = observation.copies.current || observation.usage == Usage::HasRun;
-            let counts = match observation.content {
-                Content::Missing | Content::Placeholder => false,
-                Content::Empty => {
-                    is_confirmed && waiting.is_none() && observation.copies.outdated.is_none()
-                }
-                // An image fills the volume of the container that is created for a parked copy.
-                Content::Filled
-                    if waiting == Some(Slot::Parked)
-                        && observation.usage == Usage::NeverStarted =>
-                {
-                    false
-                }
-                Content::Filled => !observation.is_outdated,
-            };
-            if counts && !observation.is_emptied() && !observation.is_attaching() {
+            if observation.may_be_current(waiting) {
+                let is_confirmed = observation.is_confirmed();
                 copies.push(Candidate { host, slot: Slot::Place, is_confirmed });
             }
         }
         copies
     }
 
-    /// Returns a host's current copy that is not in its place yet.
+    /// Returns the slot of a host's current copy that is not in its place yet, if there is one. An
+    /// incoming copy is current only if its source recorded the handover in the same deployment.
     fn waiting_copy(&self, observation: &Observation) -> Option<Slot> {
         if observation.copies.parked.is_some() {
             return Some(Slot::Parked);
         }
         let incoming = observation.copies.incoming.as_ref()?;
-        let handover = self.hosts.get(&incoming.from)?.copies.handover.as_ref()?;
-        (*handover == incoming.deployment).then_some(Slot::Incoming)
+        let source = self.hosts.get(&incoming.from)?;
+        let is_handed_over = source.copies.handover.as_ref() == Some(&incoming.deployment);
+        is_handed_over.then_some(Slot::Incoming)
     }
 
-    /// Returns the copies that may be current, and shared storage only once.
+    /// Returns the copies that may be current. Storage that several hosts share counts as one copy.
+    /// Once the data is located, unused copies on uninvolved hosts are ignored.
     fn candidates(&self) -> Vec<Candidate> {
         let is_located = self.is_located();
         let mut candidates: Vec<Candidate> = Vec::new();
         for copy in self.all_copies() {
-            if is_located && !copy.is_confirmed && self.is_bystander(copy.host) {
+            if is_located && !copy.is_confirmed && self.is_uninvolved(copy.host) {
                 continue;
             }
 
@@ -262,39 +286,38 @@ impl Situation {
         candidates
     }
 
-    /// Returns whether nothing suggests that a service has used the host's data. Copying a project's
-    /// directory by hand leaves such data behind.
-    fn is_bystander(&self, host: NodeId) -> bool {
-        // Others may keep writing a place that weft cannot retire, so ask about it only before a move.
+    /// Returns whether a host is neither in the old or new placement, nor the source of an earlier
+    /// move. Such a host can still have data if the project's directory was copied there by hand.
+    fn is_uninvolved(&self, host: NodeId) -> bool {
+        if self.before.contains(&host) || self.after.contains(&host) {
+            return false;
+        }
+
         let observation = &self.hosts[&host];
-        let was_source = observation.copies.outdated.is_some()
-            && (observation.can_retire || self.before != self.after);
-        !was_source && !self.before.contains(&host) && !self.after.contains(&host)
+        let was_source = observation.copies.outdated.is_some();
+        // Other programs may keep writing to a place that weft cannot retire. Ignore such a source
+        // until the next move, or every deployment would ask about it.
+        let is_ignored = !observation.can_retire && self.before == self.after;
+        !was_source || is_ignored
     }
 
-    /// Returns the copies with which the services continue.
+    /// Returns the copies with which the services continue, or no copies if they start empty. Fails
+    /// if the operator must choose and has not done so yet.
     fn select(&self, candidates: &[Candidate]) -> Result<Vec<Candidate>, PlanError> {
-        if self.is_lost || !self.is_located() && self.may_lack_current_copy(candidates) {
-            if let Some(host) = self.unreachable.first() {
-                return Err(PlanError::Unreachable(*host));
-            }
-            let options = self.old_options();
-            if options == [Choice::Empty] && !self.has_vanished() {
-                return Ok(Vec::new());
-            }
-            return self.chosen(&options).ok_or(PlanError::OnlyOldCopies(options));
+        let may_be_missing = !self.is_located() && self.may_lack_current_copy(candidates);
+        if self.is_lost || may_be_missing {
+            return self.select_old_copy();
         }
 
         if self.is_unambiguous(candidates) {
             return Ok(candidates.to_vec());
         }
 
+        // Try again without the copies that removed replicas can leave behind.
         let mut needed = candidates.to_vec();
         needed.retain(|copy| !self.is_spare(copy));
-        if !needed.is_empty()
-            && needed.iter().all(|copy| copy.is_confirmed)
-            && self.is_unambiguous(&needed)
-        {
+        let are_confirmed = !needed.is_empty() && needed.iter().all(|copy| copy.is_confirmed);
+        if are_confirmed && self.is_unambiguous(&needed) {
             return Ok(needed);
         }
 
@@ -305,46 +328,73 @@ impl Situation {
         self.chosen(&options).ok_or(PlanError::SeveralCopies(options))
     }
 
+    /// Selects a copy when the current one may be gone. The operator must choose, unless there is
+    /// nothing to restore and no recorded data has vanished. The services then start empty.
+    fn select_old_copy(&self) -> Result<Vec<Candidate>, PlanError> {
+        if let Some(host) = self.unreachable.first() {
+            return Err(PlanError::Unreachable(*host));
+        }
+
+        let options = self.old_options();
+        if options == [Choice::Empty] && !self.has_vanished() {
+            return Ok(Vec::new());
+        }
+        self.chosen(&options).ok_or(PlanError::OnlyOldCopies(options))
+    }
+
     /// Returns whether anything suggests newer data than the unconfirmed `candidates`.
     fn may_lack_current_copy(&self, candidates: &[Candidate]) -> bool {
         let has_moved = self.hosts.values().any(|host| host.copies.outdated.is_some());
-        // A move by hand leaves no record, and its data may be where weft does not look.
-        let contradicts_hint = self.is_named
-            && !self.before.is_empty()
-            && !candidates.is_empty()
+
+        // Distrust the copies if none is on a host that the override names. A move by hand leaves no
+        // record, and may have put the data where weft does not look.
+        let are_all_elsewhere = !candidates.is_empty()
             && candidates.iter().all(|copy| self.hosts_of(copy).is_disjoint(&self.before));
+        let contradicts_hint = self.is_named && !self.before.is_empty() && are_all_elsewhere;
+
         has_moved || contradicts_hint || self.has_vanished()
     }
 
+    /// Returns whether data that is recorded as current is gone: its place has been emptied, or is
+    /// missing on a host that the services leave.
     fn has_vanished(&self) -> bool {
         self.hosts.iter().any(|(id, host)| {
             let is_missing = host.copies.current && host.content == Content::Missing;
-            host.is_emptied() || is_missing && !self.after.contains(id)
+            host.is_emptied() || (is_missing && !self.after.contains(id))
         })
     }
 
-    /// Several copies are replicas if each has a host of its own, before and after the move.
+    /// Returns whether all `copies` can stay in service, so that the operator need not choose. Each
+    /// needs a host of its own, before and after the move.
     fn is_unambiguous(&self, copies: &[Candidate]) -> bool {
         let hosts: Nodes = copies.iter().map(|copy| copy.host).collect_tree();
-        let leaving = copies.iter().filter(|copy| self.is_leaving(copy)).count();
-        let are_replicas = copies.iter().all(|copy| {
-            copy.slot != Slot::Place
-                || self.before.contains(&copy.host)
-                || self.hosts[&copy.host].copies.current
-        });
+        let are_on_separate_hosts = hosts.len() == copies.len();
+        let leaving_count = copies.iter().filter(|copy| self.is_leaving(copy)).count();
+        let have_destinations = leaving_count <= self.hosts_without(copies).len();
+        if !are_on_separate_hosts || !have_destinations {
+            return false;
+        }
 
-        hosts.len() == copies.len()
-            && leaving <= self.hosts_without(copies).len()
-            && (leaving == 0 || copies.len() == 1 || are_replicas)
+        // Move one of several copies only if all of them are known to be replicas.
+        leaving_count == 0 || copies.len() == 1 || copies.iter().all(|copy| self.is_replica(copy))
     }
 
-    /// Returns whether a removed replica's copy has nothing that the operator must decide on.
+    /// Returns whether a record or the override shows that a copy belongs to a replica.
+    fn is_replica(&self, copy: &Candidate) -> bool {
+        copy.slot != Slot::Place
+            || self.before.contains(&copy.host)
+            || self.hosts[&copy.host].copies.current
+    }
+
+    /// Returns whether a removed replica can leave its copy behind without the operator's decision.
+    /// The copy must be empty, or be a log or cache of services that gain no host.
     fn is_spare(&self, copy: &Candidate) -> bool {
         let is_empty = self.hosts[&copy.host].content == Content::Empty;
         let is_dispensable = self.is_dispensable && self.after.is_subset(&self.before);
         copy.slot == Slot::Place && self.is_leaving(copy) && (is_empty || is_dispensable)
     }
 
+    /// Lists the operator's choices when several `candidates` may be current.
     fn current_options(&self, candidates: &[Candidate]) -> Vec<Choice> {
         let mut options = Vec::new();
         let mut in_place = Nodes::new();
@@ -357,6 +407,8 @@ impl Situation {
             }
         }
 
+        // Before the single copies, offer to keep all copies on the old or on the new hosts as
+        // replicas, if there are enough new hosts for them.
         for replicas in [&in_place & &self.before, &in_place & &self.after] {
             let fits = (2..=self.after.len()).contains(&replicas.len());
             let option = Choice::Keep(replicas);
@@ -367,6 +419,8 @@ impl Situation {
         options
     }
 
+    /// Lists the operator's choices when no copy is known to be current: any remaining copy, or an
+    /// empty start.
     fn old_options(&self) -> Vec<Choice> {
         let mut options = Vec::new();
         for (&host, observation) in &self.hosts {
@@ -383,16 +437,22 @@ impl Situation {
         options
     }
 
+    /// Returns the copies that the operator has chosen, or `None` if no answer matches `options`.
     fn chosen(&self, options: &[Choice]) -> Option<Vec<Candidate>> {
+        let choice = self.choice.as_ref()?;
+        if !options.contains(choice) {
+            return None;
+        }
+
         let copy = |host: &NodeId, slot| Candidate { host: *host, slot, is_confirmed: true };
-        Some(match self.choice.as_ref().filter(|choice| options.contains(choice))? {
+        Some(match choice {
             Choice::Keep(hosts) => hosts.iter().map(|host| copy(host, Slot::Place)).collect(),
             Choice::Restore(host, slot) => vec![copy(host, *slot)],
             Choice::Empty => Vec::new(),
         })
     }
 
-    /// Records which copies are current, and which are not.
+    /// Adds the steps that adopt the `current` copies and reject the other `candidates`.
     fn settle(&self, candidates: &[Candidate], current: &[Candidate], plan: &mut Plan) {
         for copy in current {
             plan.add(copy.host, Action::Adopt(copy.slot));
@@ -402,25 +462,32 @@ impl Situation {
         }
 
         for copy in candidates {
-            let is_rejected =
-                match current.iter().find(|chosen| self.hosts_of(chosen).contains(&copy.host)) {
-                    // Adopting one copy shelves the host's others, apart from that in the place.
-                    Some(chosen) => copy.slot == Slot::Place && chosen.slot != Slot::Place,
-                    None => true,
-                };
+            let chosen_on_host =
+                current.iter().find(|chosen| self.hosts_of(chosen).contains(&copy.host));
+            let is_rejected = match chosen_on_host {
+                // Adopting a copy already retires the host's other copies outside the place, so
+                // only a copy in the place needs a step.
+                Some(chosen) => copy.slot == Slot::Place && chosen.slot != Slot::Place,
+                None => true,
+            };
             if is_rejected {
                 plan.add(copy.host, Action::Reject(copy.slot));
             }
         }
     }
 
-    /// Gives each host that lacks the data a source, unless it is a replica that starts empty.
+    /// Adds a transfer to each new host that lacks the data. The sources are the copies that leave
+    /// their hosts. If none leaves, a new replica either gets a copy of an existing one or starts
+    /// empty.
     fn route(&self, current: &[Candidate], plan: &mut Plan) -> Result<(), PlanError> {
         let mut sources: Vec<_> = current.iter().filter(|copy| self.is_leaving(copy)).collect();
-        match sources.first() {
-            Some(source) if !self.is_named => return Err(PlanError::Unnamed(source.host)),
-            None if self.is_named && self.seeds_replicas => sources.extend(current.first()),
-            _ => {}
+        if let Some(source) = sources.first()
+            && !self.is_named
+        {
+            return Err(PlanError::Unnamed(source.host));
+        }
+        if sources.is_empty() && self.is_named && self.seeds_replicas {
+            sources.extend(current.first());
         }
 
         // Reuse the sources if there are more destinations.
@@ -437,7 +504,8 @@ impl Situation {
         Ok(())
     }
 
-    /// Plans for a host on which the services will run.
+    /// Adds the steps for a host on which the services will run. Unless its place already has the
+    /// current data, the place is cleared, and then gets the host's copy if there is one.
     fn prepare_place(
         &self,
         host: NodeId,
@@ -463,33 +531,37 @@ impl Situation {
         Ok(())
     }
 
-    /// Plans for a host on which the services will not run.
+    /// Adds the steps for a host on which the services will not run. Its old data is retired if
+    /// possible, and otherwise left as it is.
     fn vacate_place(&self, host: NodeId, observation: &Observation, plan: &mut Plan) {
         let gives_up =
             plan.has(host, |action| matches!(action, Action::HandOver(_) | Action::Reject(_)));
-        if !gives_up && (observation.copies.current || plan.usable.contains(&host)) {
+        let counts_as_current = observation.copies.current || plan.usable.contains(&host);
+        if counts_as_current && !gives_up {
             plan.add(host, Action::Forget);
         }
-        if !observation.shares_with.is_disjoint(&self.after) {
+
+        let is_shared_with_new_host = !observation.shares_with.is_disjoint(&self.after);
+        if is_shared_with_new_host {
             return;
         }
 
-        let is_due = match observation.content {
+        let should_retire = match observation.content {
             Content::Placeholder => false,
             Content::Filled => gives_up || observation.is_outdated,
-            // `down -v` removes a placeholder, so put it back.
+            // Retiring an empty place installs the placeholder, which `down -v` may have removed.
             Content::Missing | Content::Empty => {
                 observation.can_block && (gives_up || observation.copies.outdated.is_some())
             }
         };
-        if is_due && observation.can_retire {
+        if should_retire && observation.can_retire {
             plan.add(host, Action::Retire);
         } else if observation.content == Content::Filled {
             plan.left.insert(host);
         }
     }
 
-    /// Returns the hosts that see a copy.
+    /// Returns the hosts that can access a copy: its own host, and those that share its storage.
     fn hosts_of(&self, copy: &Candidate) -> Nodes {
         let mut hosts = Nodes::from([copy.host]);
         if copy.slot == Slot::Place {
@@ -498,11 +570,13 @@ impl Situation {
         hosts
     }
 
+    /// Returns whether a copy is out of reach of every new host.
     fn is_leaving(&self, copy: &Candidate) -> bool {
         self.hosts_of(copy).is_disjoint(&self.after)
     }
 
-    /// Returns the new hosts that see none of `copies`, and only one of those that share storage.
+    /// Returns the new hosts that cannot access any of `copies`. Of hosts that share storage, only
+    /// the first is returned. An unreachable old host is assumed to have its own copy.
     fn hosts_without(&self, copies: &[Candidate]) -> Vec<NodeId> {
         let mut served = &self.before & &self.unreachable;
         served.extend(copies.iter().flat_map(|copy| self.hosts_of(copy)));
@@ -532,6 +606,7 @@ impl Plan {
         self.steps.push(Step { action, host });
     }
 
+    /// Adds a stop of the services on each host whose data is copied, replaced or given up.
     fn add_stops(&mut self) {
         for Step { action, host } in self.steps.clone() {
             match action {

@@ -60,7 +60,8 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
     Ok(())
 }
 
-/// Records that the deployment is complete. This host is last, because its record resumes it.
+/// Records on each host that the deployment is complete. This host is last, because a repeated
+/// command resumes from this host's record.
 pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     for id in fleet.ids().into_iter().rev() {
         let host = fleet.host_mut(id);
@@ -74,7 +75,7 @@ pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
 
 pub(super) fn remove_temporary_files(fleet: &Fleet<'_>) {
     for host in fleet.hosts.values() {
-        // Nothing loads the files, so they may stay on a host that has failed.
+        // Ignore errors. Plain Compose commands do not load these files, so leftovers are harmless.
         let _ = host.connection.user(&[
             "rm",
             "-f",
@@ -84,7 +85,8 @@ pub(super) fn remove_temporary_files(fleet: &Fleet<'_>) {
     }
 }
 
-/// Returns the services that each host will run.
+/// Installs the files, images and external resources on each host. Returns the services that each
+/// host will run.
 pub(super) fn prepare(
     deployment: &Deployment<'_>,
     fleet: &mut Fleet<'_>,
@@ -132,6 +134,7 @@ fn provide_for_services(
     arriving.into_iter().try_for_each(|surveyed| check_mount(host, &project, surveyed))
 }
 
+/// Creates the external volumes and networks that the host lacks.
 fn create_externals(deployment: &Deployment<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
     for arguments in steps::externals(deployment.placement, host.member) {
         let [kind, .., name] = arguments[..] else { continue };
@@ -141,6 +144,7 @@ fn create_externals(deployment: &Deployment<'_>, host: &mut Host<'_>) -> anyhow:
     Ok(())
 }
 
+/// Installs the interim override, the project's files and a temporary copy of the new override.
 fn install_files(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -148,8 +152,8 @@ fn install_files(
 ) -> anyhow::Result<()> {
     let update = deployment.updates.get(&host.id);
 
-    // The override comes first, or a plain `up` on a new host would start every service. A project
-    // that is not spread yet stays as it is on this host.
+    // Install the override first, or a plain `up` on a new host would start every service. This
+    // host needs no interim override if the project is not spread yet.
     if update.is_some() || deployment.placement.earlier.record.is_some() {
         deployment.overrides.install(Stage::Present, host)?;
     }
@@ -159,7 +163,9 @@ fn install_files(
     deployment.overrides.install_next(host)
 }
 
-/// Returns the services that are enabled on the host or have been running, with the new override.
+/// Reads the project as Compose sees it on the host with the new override. The result has the
+/// enabled services, and those that were running under a profile. Fails if it contradicts the
+/// placement.
 fn read_project(
     deployment: &Deployment<'_>,
     host: &Host<'_>,
@@ -198,6 +204,8 @@ fn read_project(
     Ok(project)
 }
 
+/// Fails unless a plain Compose command on the host loads exactly the project's files and the
+/// override.
 fn check_override_is_loaded(host: &Host<'_>, workspace: &Workspace) -> anyhow::Result<()> {
     let mut explicit = workspace.file_options(&workspace.override_name);
     explicit.push("config");
@@ -217,7 +225,8 @@ fn check_override_is_loaded(host: &Host<'_>, workspace: &Workspace) -> anyhow::R
     )
 }
 
-/// Returns `services` with their dependencies, or all enabled services if it is empty.
+/// Reads the host's configuration of `services` and their dependencies, with the new override. An
+/// empty set selects all enabled services.
 fn configuration(host: &Host<'_>, services: &BTreeSet<String>) -> anyhow::Result<Project> {
     let mut arguments = vec!["config", "--format", "json"];
     arguments.extend(services.iter().map(String::as_str));
@@ -228,14 +237,21 @@ fn configuration(host: &Host<'_>, services: &BTreeSet<String>) -> anyhow::Result
     Ok(project)
 }
 
-fn provide_images(
-    host: &mut Host<'_>,
+/// The services whose images a host must obtain.
+struct NeededImages<'a> {
+    to_pull: Vec<&'a str>,
+    to_build: Vec<&'a str>,
+}
+
+/// Decides which images to pull and which to build. An image that any service builds is not pulled.
+fn needed_images<'a>(
+    host: &Host<'_>,
     project: &Project,
-    services: &BTreeSet<String>,
+    services: &'a BTreeSet<String>,
     images: Images,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<NeededImages<'a>> {
     let untagged = |service: &str| project.image_of(service).trim_end_matches(":latest").to_owned();
-    let built: Vec<String> = project
+    let built_images: Vec<String> = project
         .services_where(|_, service| service.build.is_some())
         .into_iter()
         .map(untagged)
@@ -243,22 +259,33 @@ fn provide_images(
 
     let mut to_build = Vec::new();
     let mut to_pull = Vec::new();
-    let mut present = BTreeSet::new();
+    let mut images_on_host = BTreeSet::new();
     for service in services {
-        let image = project.image_of(service);
-        if images == Images::Missing
-            && (present.contains(&image) || image_config(host, project, service)?.is_some())
-        {
-            present.insert(image);
-            continue;
+        if images == Images::Missing {
+            let image = project.image_of(service);
+            if images_on_host.contains(&image) || image_config(host, project, service)?.is_some() {
+                images_on_host.insert(image);
+                continue;
+            }
         }
 
         if project.services[service].build.is_some() {
             to_build.push(service.as_str());
-        } else if !built.contains(&untagged(service)) {
+        } else if !built_images.contains(&untagged(service)) {
             to_pull.push(service.as_str());
         }
     }
+    Ok(NeededImages { to_pull, to_build })
+}
+
+/// Pulls or builds the images of `services` on the host.
+fn provide_images(
+    host: &mut Host<'_>,
+    project: &Project,
+    services: &BTreeSet<String>,
+    images: Images,
+) -> anyhow::Result<()> {
+    let NeededImages { to_pull, to_build } = needed_images(host, project, services, images)?;
 
     if !to_pull.is_empty() {
         let activity = format!("pulling the images of {}", join_with_and(&to_pull));
@@ -270,7 +297,7 @@ fn provide_images(
         step(host, &activity, |host| host.compose_next(&[build, &to_build].concat()))?;
     }
 
-    // Compose skips an image with `pull_policy: never`.
+    // Check that the images have arrived, because Compose skips those with `pull_policy: never`.
     for service in to_pull {
         ensure!(
             image_config(host, project, service)?.is_some(),
@@ -282,17 +309,21 @@ fn provide_images(
     Ok(())
 }
 
+/// Returns the configuration of a service's image, or `None` if the host lacks the image.
 fn image_config(
     host: &Host<'_>,
     project: &Project,
     service: &str,
 ) -> anyhow::Result<Option<Value>> {
-    let config = host.connection.user(&["image_config", &project.image_of(service)]);
-    Ok(serde_json::from_str(&config.with_context(|| failed(&host.name, "checking the images"))?)
-        .ok())
+    let config = host
+        .connection
+        .user(&["image_config", &project.image_of(service)])
+        .with_context(|| failed(&host.name, "checking the images"))?;
+    Ok(serde_json::from_str(&config).ok())
 }
 
-/// The host's own `.env` or image can make a service look for its data elsewhere.
+/// Fails unless a service on the host will mount the arriving item. The host's own `.env` or image
+/// can point the service to another volume or path.
 fn check_mount(host: &Host<'_>, project: &Project, surveyed: &Surveyed) -> anyhow::Result<()> {
     let Surveyed { item, usage, places, .. } = surveyed;
     let mut mounts = usage

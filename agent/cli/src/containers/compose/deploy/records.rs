@@ -75,18 +75,21 @@ pub(super) struct ItemRecord {
 #[derive(Clone, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(default)]
 pub(super) struct Copies {
-    /// Whether the place has the current data, once nothing is `parked`.
+    /// Whether the place has the current data. While a copy is `parked`, it means that attaching
+    /// the copy has begun.
     pub(super) current: bool,
     /// The path of current data that is not in its place yet.
     pub(super) parked: Option<String>,
     pub(super) incoming: Option<Incoming>,
     /// The deployment in which this host handed its data over.
     pub(super) handover: Option<String>,
-    /// The fingerprint of the place when this host gave it up. Another one means a later write.
+    /// The fingerprint of the place when this host gave up its copy. If the fingerprint has
+    /// changed, something has written to the place since.
     pub(super) outdated: Option<String>,
     /// The paths of old copies, newest last.
     pub(super) retired: Vec<String>,
-    /// The name of an anonymous volume, which Docker forgets with the container.
+    /// The name of an anonymous volume. Once the container is removed, only this record links the
+    /// volume to its service.
     pub(super) volume: Option<String>,
     /// Whether the item is a single file.
     pub(super) file: bool,
@@ -134,14 +137,16 @@ impl Copies {
         self.retired.iter().chain(&self.parked).chain(self.path(Slot::Incoming))
     }
 
-    /// Drops the paths that do not exist. A rename is recorded first, so that it is complete by itself.
+    /// Drops the paths that do not exist. A rename is recorded before it is carried out, so this
+    /// corrects the record whether or not the rename happened.
     pub(super) fn retain(&mut self, exists: impl Fn(&str) -> bool) {
         self.parked.take_if(|path| !exists(path));
         self.incoming.take_if(|incoming| !exists(&incoming.path));
         self.retired.retain(|path| exists(path));
     }
 
-    /// Makes a copy this host's only current one.
+    /// Records the copy in `slot` as this host's only current one, and parks it if it is outside
+    /// the place. Any other parked or incoming copy is recorded as retired.
     pub(super) fn adopt(&mut self, slot: Slot) {
         let path = self.take(slot);
         self.shelve(Slot::Parked);
@@ -149,10 +154,14 @@ impl Copies {
 
         self.parked = path;
         self.handover = None;
-        // An attach that has begun stays begun.
-        self.current = slot == Slot::Place || slot == Slot::Parked && self.current;
-        if slot == Slot::Place {
-            self.outdated = None;
+        match slot {
+            Slot::Place => {
+                self.current = true;
+                self.outdated = None;
+            }
+            // Keep `current`, which records whether attaching this copy has begun.
+            Slot::Parked => {}
+            Slot::Incoming | Slot::Retired => self.current = false,
         }
     }
 
@@ -174,6 +183,7 @@ impl Copies {
         self.outdated = None;
     }
 
+    /// Records the copy in `slot` as retired, if there is one outside the place.
     fn shelve(&mut self, slot: Slot) {
         if let Some(path) = self.take(slot) {
             self.retired.push(path);
@@ -197,7 +207,8 @@ pub(super) struct DeploymentRecord {
     /// Counts the deployments that have begun.
     pub(super) revision: u64,
     pub(super) directory: Option<String>,
-    /// The hosts that have a part, or may have one if the deployment is pending.
+    /// The hosts that run services of the project. While a deployment is pending, it also includes
+    /// every host that the deployment has connected to.
     pub(super) hosts: Nodes,
     /// The placements of the last deployments, newest last.
     pub(super) history: Vec<Assignment>,
@@ -212,7 +223,7 @@ pub(super) struct DeploymentRecord {
 pub(super) struct Pending {
     /// The values of `--place`.
     pub(super) requests: Assignment,
-    /// The services that ran before it began.
+    /// The services that ran before the deployment began.
     pub(super) running: BTreeSet<String>,
 }
 

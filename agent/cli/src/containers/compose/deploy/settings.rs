@@ -1,8 +1,9 @@
 //! Recognises configuration that is mounted without `:ro`, such as `./nginx.conf`.
 //!
-//! A writable path is data, so a move would take it out of the operator's directory, and later edits
-//! would reach no host. Configuration is deployed like any other file instead. The names are only a
-//! first test: a path is data after all once a host that the service leaves has changed it.
+//! A writable path normally counts as data, so a move would take it out of the operator's
+//! directory, and later edits would reach no host. Configuration is deployed like any other file
+//! instead. It is recognised by its file name, but still counts as data if it was changed on a host
+//! that the service leaves.
 
 use std::{
     collections::BTreeSet,
@@ -21,12 +22,14 @@ use super::{
 };
 use crate::containers::compose::project::Project;
 
-/// JSON and XML are missing, because applications also store their state in them.
+/// The name endings of configuration files. JSON and XML are omitted, because applications also
+/// store their state in them.
 const ENDINGS: [&str; 9] =
     [".cfg", ".cnf", ".conf", ".ini", ".properties", ".toml", ".yaml", ".yml", "Caddyfile"];
 const READABLE_BY_OTHERS: u32 = 0o004;
 
-/// Returns whether an item is configuration that loses nothing if it is copied from this host.
+/// Returns whether an item is configuration that can be copied from this host without losing
+/// changes from another host. `false` means that it must be moved as data.
 pub(super) fn is_project_file(
     project: &Project,
     item: &Item,
@@ -61,14 +64,16 @@ pub(super) fn is_project_file(
     Ok(true)
 }
 
-/// Returns whether a mounted path is a configuration file, or a directory of them for `/etc`.
+/// Returns whether a mounted path is configuration. A directory qualifies if it contains only
+/// configuration files, and every writable mount maps it as a whole to a path below `/etc`.
 pub(super) fn is_configuration(project: &Project, path: &Path) -> bool {
     if !path.is_dir() || path.is_symlink() {
         return is_configuration_file(path);
     }
 
-    let mounts = project.services.values().flat_map(|service| service.writable_mounts());
-    let mounts = Vec::from_iter(mounts.filter(|mount| Path::new(&mount.source).starts_with(path)));
+    let writable = project.services.values().flat_map(|service| service.writable_mounts());
+    let mounts =
+        Vec::from_iter(writable.filter(|mount| Path::new(&mount.source).starts_with(path)));
     let is_for_etc = !mounts.is_empty()
         && mounts
             .iter()
@@ -80,8 +85,9 @@ pub(super) fn is_configuration(project: &Project, path: &Path) -> bool {
         && entries.all(|entry| entry.is_ok_and(|entry| is_configuration_file(&entry.path())))
 }
 
-/// A private file does not count. Its copy would belong to the SSH user, so the service might be
-/// unable to read it.
+/// Returns whether `path` is a world-readable file with the name of a configuration file. A private
+/// file does not count: its copy would belong to the SSH user, so the service might be unable to
+/// read it.
 fn is_configuration_file(path: &Path) -> bool {
     let name = path.to_string_lossy();
     let Ok(metadata) = path.symlink_metadata() else { return false };

@@ -17,9 +17,11 @@ use super::{
 };
 use crate::containers::compose::{advice::join_with_and, project::Project};
 
-/// A container without a health check must run for this long, so that a crash at its start shows.
+/// The time between two polls of the containers. A new container must keep running for this long,
+/// which reveals a crash on startup even without a health check.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The state of a service to wait for. The stricter goal sorts last.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 enum Goal {
     /// Healthy, or a job that has succeeded.
@@ -29,7 +31,8 @@ enum Goal {
 
 type Goals<'a> = BTreeMap<&'a str, Goal>;
 
-/// Stopped services start first, because others may need them without declaring it.
+/// The order in which hosts start, most urgent first. Stopped services precede updates, because
+/// other services may need them without declaring it.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 enum Urgency {
     StoppedForMove,
@@ -50,6 +53,8 @@ impl Urgency {
     }
 }
 
+/// Starts `parts` in the order of their dependencies, and waits until all are ready. Then removes
+/// the containers of the services that have left each host.
 pub(super) async fn start(
     deployment: &Deployment<'_>,
     fleet: &mut Fleet<'_>,
@@ -75,9 +80,11 @@ pub(super) async fn start(
             |host| host.compose(&arguments),
         )?;
 
-        // A service cannot be expected to recover while one that it may need is still down.
+        // Before the next start, wait for this host's previously healthy services to recover. Skip
+        // that while another service is still down, because they may need it.
         let later = &starts[index + 1..];
-        if !later.is_empty() && !later.iter().any(|part| ends_outage(deployment, fleet, part)) {
+        let is_any_down = later.iter().any(|later_part| ends_outage(deployment, fleet, later_part));
+        if !later.is_empty() && !is_any_down {
             let host = &fleet.hosts[&part.host];
             let healthy_before = &host.services_where(Container::is_healthy) & &part.services;
             wait(host, &ready(&healthy_before), timeout).await?;
@@ -107,7 +114,8 @@ fn ready<'a>(services: impl IntoIterator<Item = &'a String>) -> Goals<'a> {
     services.into_iter().map(|service| (service.as_str(), Goal::Ready)).collect_tree()
 }
 
-/// Returns the conditions that `part` puts on the services of `earlier`. Compose checks its own.
+/// Returns the goals that the services of `earlier` must reach before `part` starts. Dependencies
+/// within `part` are omitted, because Compose waits for those.
 fn dependencies<'a>(project: &'a Project, part: &Part, earlier: &Part) -> Goals<'a> {
     let mut goals = Goals::new();
     for (name, dependency) in
@@ -118,10 +126,8 @@ fn dependencies<'a>(project: &'a Project, part: &Part, earlier: &Part) -> Goals<
             COMPLETED => Goal::Completed,
             _ => continue,
         };
-        if dependency.is_required()
-            && earlier.services.contains(name)
-            && !part.services.contains(name)
-        {
+        let is_on_other_host = earlier.services.contains(name) && !part.services.contains(name);
+        if dependency.is_required() && is_on_other_host {
             goals.entry(name).and_modify(|known| *known = goal.max(*known)).or_insert(goal);
         }
     }
@@ -137,16 +143,15 @@ async fn wait(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::
     poll_until(host, goals, timeout).await.with_context(|| failed(&host.name, &activity))
 }
 
+/// Polls the host until its containers have reached `goals`. The timeout applies from the second
+/// poll, because a new container needs two polls to count as ready.
 async fn poll_until(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::Result<()> {
     let started = Instant::now();
     let mut previous: Option<Vec<Container>> = None;
     loop {
         let containers = host.poll()?;
-        let Some(pending) =
-            first_pending(&containers, previous.as_ref().unwrap_or(&host.containers), goals)?
-        else {
-            return Ok(());
-        };
+        let last_seen = previous.as_ref().unwrap_or(&host.containers);
+        let Some(pending) = first_pending(&containers, last_seen, goals)? else { return Ok(()) };
         ensure!(
             previous.is_none() || started.elapsed() < timeout,
             "{} is {} after {} s; run `{}` there, or raise --timeout",
@@ -161,7 +166,9 @@ async fn poll_until(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> an
     }
 }
 
-/// Returns a container that has not reached its goal. Fails if one never will.
+/// Returns the first container that has not reached its goal, or `None` if all have. A running
+/// container is ready if it is healthy and has not restarted since the `previous` poll. Fails if a
+/// container has exited with an error.
 fn first_pending<'a>(
     containers: &'a [Container],
     previous: &[Container],
@@ -173,15 +180,17 @@ fn first_pending<'a>(
         let is_steady = previous.iter().any(|old| {
             old.name() == container.name() && old.state.started_at == container.state.started_at
         });
-        match container.exit_code() {
-            Some(0) => {}
+        let has_reached_goal = match container.exit_code() {
+            Some(0) => true,
             Some(code) => bail!(
                 "{} has exited with status {code}; run `{}` there",
                 container.name(),
                 command!("docker logs {}", container.name())
             ),
-            None if *goal == Goal::Ready && container.is_healthy() && is_steady => {}
-            None => pending = pending.or(Some(container)),
+            None => *goal == Goal::Ready && container.is_healthy() && is_steady,
+        };
+        if !has_reached_goal && pending.is_none() {
+            pending = Some(container);
         }
     }
     Ok(pending)

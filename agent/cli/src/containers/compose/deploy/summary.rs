@@ -15,7 +15,7 @@ use super::{
     fleet::Fleet,
     host::Host,
     inventory,
-    planner::{Action, Content, Usage},
+    planner::{Action, Content, Observation, Usage},
     progress::{report, size},
     records::{Item, Slot},
     survey::Surveyed,
@@ -40,7 +40,7 @@ pub(super) struct Summary<'a> {
     pub(super) dry_run: bool,
     hosts: &'a Hosts,
     moves: Vec<Move>,
-    /// Sentences on the other effects.
+    /// The deployment's other effects, as text for the operator.
     effects: Vec<String>,
     findings: &'a [Advice],
     #[serde(skip)]
@@ -116,20 +116,20 @@ impl<'a> Summary<'a> {
     }
 }
 
+/// Describes the steps of an item's plan that the operator should know about, apart from transfers.
 fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     let Surveyed { item, situation, plan, .. } = surveyed;
     let mut lines = Vec::new();
     for step in &plan.steps {
         let host = fleet.name(step.host);
         let observation = &situation.hosts[&step.host];
+        let is_in_this_directory = step.host == fleet.here && matches!(item, Item::ProjectPath(_));
+
         match step.action {
             Action::Adopt(slot) if slot != Slot::Place => {
-                lines.extend(
-                    observation
-                        .copies
-                        .path(slot)
-                        .map(|path| format!("{item} will continue from {path} on {host}.")),
-                );
+                if let Some(path) = observation.copies.path(slot) {
+                    lines.push(format!("{item} will continue from {path} on {host}."));
+                }
             }
             Action::Retire if observation.content == Content::Filled => {
                 lines.push(format!(
@@ -143,16 +143,10 @@ fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
                     fleet.names(&observation.shares_with)
                 ));
             }
-            Action::Open
-                if !observation.copies.current
-                    || observation.copies.filled
-                    || observation.usage == Usage::NoContainer =>
-            {
-                lines.push(format!("{item} will start empty on {host}."))
+            Action::Open if !is_already_empty(observation) => {
+                lines.push(format!("{item} will start empty on {host}."));
             }
-            Action::HandOver(_)
-                if step.host == fleet.here && matches!(item, Item::ProjectPath(_)) =>
-            {
+            Action::HandOver(_) if is_in_this_directory => {
                 lines.push(format!(
                     "{item} counts as data. If you edit it here, add :ro to its mount instead."
                 ));
@@ -163,6 +157,14 @@ fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     lines
 }
 
+/// Returns whether containers already use a current place for which no content is recorded. An empty
+/// start then changes nothing.
+fn is_already_empty(observation: &Observation) -> bool {
+    let copies = &observation.copies;
+    copies.current && !copies.filled && observation.usage != Usage::NoContainer
+}
+
+/// Warns of the unused copies of an item that stay in their places.
 fn data_left(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for host in &surveyed.plan.left {
@@ -181,6 +183,7 @@ fn data_left(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     lines
 }
 
+/// Describes the effects on each host's jobs, networks, containers and files.
 fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
     let layout = deployment.placement.layout;
     let mut lines = Vec::new();
@@ -249,6 +252,7 @@ fn file_effects(update: &Update, host: &Host<'_>) -> Vec<String> {
     lines
 }
 
+/// States for each network that spans hosts whether it will be encrypted.
 fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
     let layout = &rendered.layout;
     let mut lines = Vec::new();
@@ -260,6 +264,7 @@ fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
     lines
 }
 
+/// Prints the services that run on each host, to show the state after a failure.
 pub(super) fn report_running(fleet: &Fleet<'_>) {
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
@@ -315,7 +320,7 @@ fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> 
 
     let mut excluded = vec![String::from("./.git")];
     if deployment.placement.before.values().any(|hosts| hosts.contains(&host)) {
-        // The host's own variables can select its volumes and paths.
+        // Keep the host's own `.env`, because its variables can select its volumes and paths.
         excluded.push("./.env".into());
     }
     excluded.extend(deployment.data_paths.iter().map(|path| format!("./{}", path.display())));

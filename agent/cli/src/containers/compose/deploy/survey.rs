@@ -35,10 +35,11 @@ pub(super) struct Place {
     /// The name of the volume, if it exists.
     pub(super) volume: Option<String>,
     pub(super) probe: Probe,
-    /// The containers that mount it, and are not those of its services.
+    /// The containers outside the item's group of services that mount the path or a parent of it.
     pub(super) other_users: Vec<String>,
 }
 
+/// Lists the items of data, and reads their state on every connected host.
 pub(super) fn survey(
     placement: &Placement<'_>,
     fleet: &mut Fleet<'_>,
@@ -98,6 +99,7 @@ fn planned_situation(
     }
 }
 
+/// Adds the host's place and observation to each item. All paths are probed in one command.
 fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()> {
     let mut paths = Vec::new();
     for surveyed in items.iter_mut() {
@@ -118,8 +120,8 @@ fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()
         let place = surveyed.places.get_mut(&host.id).expect("the first loop has added it");
         place.probe = probes[place.path.as_str()].clone();
 
-        // Drop a vanished parked copy first, because it would hide a detached volume. That volume may
-        // be gone too.
+        // Drop missing paths twice: first because a vanished parked copy would hide a detached
+        // volume, and then because that volume may be gone too.
         host.copies_mut(&surveyed.item).retain(exists);
         park_if_detached(host, &surveyed.item);
         host.copies_mut(&surveyed.item).retain(exists);
@@ -129,29 +131,36 @@ fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()
     Ok(())
 }
 
+/// Returns an item's place on the host, which has not been probed yet.
 fn locate(host: &Host<'_>, item: &Item) -> Place {
     let volume = match item {
         Item::ProjectPath(path) => return Place { path: host.path(path), ..Place::default() },
         Item::OutsidePath(path) => return Place { path: path.clone(), ..Place::default() },
         Item::Volume(name) => name.clone(),
-        Item::Anonymous { .. } => {
-            let old = host
-                .copies
-                .get(item)
-                .filter(|copies| copies.outdated.is_some())
-                .and_then(|copies| copies.volume.clone());
-            // Without a volume, use an impossible name, whose path is on the right file system.
-            anonymous_volume(host, item)
-                .map(|(_, name)| name.to_owned())
-                .or(old)
-                .unwrap_or_else(|| ".none".into())
-        }
+        Item::Anonymous { .. } => anonymous_volume_name(host, item),
     };
     Place {
         path: host.volume_path(&volume),
         volume: host.volumes.contains_key(&volume).then_some(volume),
         ..Place::default()
     }
+}
+
+/// Returns the volume that is the place of an anonymous item: the one that its container mounts, or
+/// else the one that the host has given up.
+fn anonymous_volume_name(host: &Host<'_>, item: &Item) -> String {
+    if let Some((_, name)) = anonymous_volume(host, item) {
+        return name.to_owned();
+    }
+    if let Some(copies) = host.copies.get(item)
+        && copies.outdated.is_some()
+        && let Some(name) = &copies.volume
+    {
+        return name.clone();
+    }
+
+    // No volume can have this name, but probing its path still finds the right file system.
+    ".none".into()
 }
 
 /// Returns the container of an anonymous item, and the name of its volume.
@@ -172,12 +181,17 @@ pub(super) fn anonymous_volume<'a>(
 
 /// Treats a current anonymous volume as parked if its container was removed, and no other has run since.
 pub(super) fn park_if_detached(host: &mut Host<'_>, item: &Item) {
-    let copies = host.copies.get(item).filter(|copies| copies.current && copies.parked.is_none());
-    let Some(recorded) = copies.and_then(|copies| copies.volume.as_ref()) else { return };
+    let Some(copies) = host.copies.get(item) else { return };
+    let Some(recorded) = &copies.volume else { return };
+    if !copies.current || copies.parked.is_some() {
+        return;
+    }
 
-    if anonymous_volume(host, item)
-        .is_none_or(|(container, volume)| volume != recorded && !container.has_run())
-    {
+    let is_detached = match anonymous_volume(host, item) {
+        None => true,
+        Some((container, mounted)) => mounted != recorded && !container.has_run(),
+    };
+    if is_detached {
         let path = host.volume_path(recorded);
         host.copies_mut(item).parked = Some(path);
     }
@@ -192,22 +206,20 @@ impl Surveyed {
         })
     }
 
+    /// Adds the item's state on `host` to the planner's input. The place must have been probed.
     fn observe(&mut self, host: &mut Host<'_>) -> anyhow::Result<()> {
         let other_users = self.other_users(host);
-        let containers =
-            host.own_containers().filter(|container| self.is_mounted_by(host.id, container));
-        let usage = containers
-            .map(|container| if container.has_run() { Usage::HasRun } else { Usage::NeverStarted })
-            .max();
+        let container_usage = self.container_usage(host);
 
         let place = self.places.get_mut(&host.id).expect("the host is probed");
         place.other_users = other_users;
-        let is_blocked = place
+        let is_placeholder_volume = place
             .volume
             .as_ref()
             .and_then(|name| host.volumes.get(name))
             .is_some_and(DockerVolume::is_placeholder);
-        let content = if is_blocked { Content::Placeholder } else { place.probe.content };
+        let content =
+            if is_placeholder_volume { Content::Placeholder } else { place.probe.content };
 
         let copies = host.copies_mut(&self.item);
         if content.exists() {
@@ -223,10 +235,11 @@ impl Surveyed {
 
         let observation = Observation {
             content,
-            usage: usage.unwrap_or_default(),
+            usage: container_usage,
             is_outdated,
             can_retire: self.usage.is_own && !place.probe.is_fixed && place.other_users.is_empty(),
-            // rsync would put the placeholder of a file over the live one, but it keeps a directory.
+            // A single file gets no placeholder, because an rsync of the project would copy it over
+            // the live file on the new host. rsync does not replace a filled directory that way.
             can_block: !copies.file && !matches!(self.item, Item::Anonymous { .. }),
             copies,
             shares_with: Nodes::new(),
@@ -235,9 +248,20 @@ impl Surveyed {
         Ok(())
     }
 
+    /// Returns whether the project's containers mount the place on `host`, and whether one has run.
+    fn container_usage(&self, host: &Host<'_>) -> Usage {
+        host.own_containers()
+            .filter(|container| self.is_mounted_by(host.id, container))
+            .map(|container| if container.has_run() { Usage::HasRun } else { Usage::NeverStarted })
+            .max()
+            .unwrap_or(Usage::NoContainer)
+    }
+
+    /// Returns the containers outside the item's group that can access its place on `host`.
     fn other_users(&self, host: &Host<'_>) -> Vec<String> {
         let place = Path::new(&self.places[&host.id].path);
-        // A backup job can mount a parent. Monitors mount `/` or Docker's directory, and do not count.
+        // Count a mount of a parent directory, as in a backup job. Ignore parents of Docker's
+        // volume directory, such as `/`, which monitoring tools mount.
         let is_parent = |mount: &Mount| {
             place.starts_with(&mount.source)
                 && !Path::new(&host.volume_path("")).starts_with(&mount.source)
@@ -259,15 +283,20 @@ impl Surveyed {
         users
     }
 
+    /// Finds the hosts on which the item's path is the same storage, such as one NFS export. A
+    /// shared place is never retired.
     fn find_shared_storage(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         let Situation { hosts, after, .. } = &self.situation;
         let mut untested: Nodes =
             hosts.keys().copied().filter(|id| hosts[id].content.exists()).collect_tree();
-        if untested == *after && untested.iter().all(|id| hosts[id].copies.current) {
+        let is_settled = untested == *after && untested.iter().all(|id| hosts[id].copies.current);
+        if is_settled {
             return Ok(());
         }
 
-        while let Some(first) = untested.pop_first().filter(|_| !untested.is_empty()) {
+        while let Some(first) = untested.pop_first()
+            && !untested.is_empty()
+        {
             let sharing = if fleet.is_dry_run() {
                 self.hosts_with_same_inode(fleet, first, &untested)?
             } else {
@@ -285,8 +314,9 @@ impl Surveyed {
         Ok(())
     }
 
-    /// Predicts the marker's result without a write. A cloned disk also passes this test, so a real
-    /// deployment must not rely on it.
+    /// Returns `first`, and those of `others` whose place has the same inode and change time. This
+    /// predicts the marker test for a dry run, without writing. A cloned disk also matches, so a
+    /// real deployment must not rely on it.
     fn hosts_with_same_inode(
         &self,
         fleet: &Fleet<'_>,

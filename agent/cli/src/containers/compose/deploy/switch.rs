@@ -12,13 +12,16 @@ use crate::containers::compose::{
     advice::join_with_and, project::Service, spread::placed::placement::Placement,
 };
 
+/// Removes the old bridges and conflicting containers, attaches the moved data, and installs the
+/// final override. Starts no service.
 pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     let placement = deployment.placement;
     for id in fleet.ids() {
         let host = fleet.host_mut(id);
         leave_bridges(placement, host)?;
 
-        // Other services keep running until their successors do.
+        // Remove a leaving service now only if it writes data, or holds an address or port that may
+        // be needed. The others keep running until their replacements have started.
         remove_leaving(placement, host, &|service| {
             let has_storage = service.writable_mounts().any(is_storage);
             has_storage || service.has_fixed_address() || blocks_port(placement, service, id)
@@ -30,8 +33,9 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         created.insert(id, attachment::attach_all(deployment, fleet.host_mut(id))?);
     }
 
-    // This host is last. Until another has the new override, a plain `up` there removes the containers
-    // that hold the anonymous volumes, and a copy of this host's override would then start empty ones.
+    // Install the override on this host last, so that it cannot be copied by hand to a host that
+    // still has the old one. A plain `up` with the old override removes the containers that hold
+    // the anonymous volumes, and the copied override would then start with empty volumes.
     for id in fleet.ids().into_iter().rev() {
         step(fleet.host_mut(id), "installing the override", |host| {
             deployment.overrides.install(Stage::Final, host)
@@ -65,7 +69,7 @@ pub(super) fn remove_leaving(
     })
 }
 
-/// Returns whether a service of `host` may need a port of the `leaving` one.
+/// Returns whether the `leaving` service may hold a port that a service placed on `host` needs.
 fn blocks_port(placement: &Placement<'_>, leaving: &Service, host: NodeId) -> bool {
     let staying =
         placement.layout.project.services().filter(|(name, _)| placement.record.places(name, host));
@@ -75,36 +79,36 @@ fn blocks_port(placement: &Placement<'_>, leaving: &Service, host: NodeId) -> bo
         || ports.any(|port| leaving.ports.iter().any(|other| other.published == port.published))
 }
 
+/// Stops the project on the host and removes its bridge networks, if weft networks replace them.
 fn leave_bridges(placement: &Placement<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
     let bridges = placement.layout.bridges(host.member);
     if bridges.is_empty() {
         return Ok(());
     }
 
-    step(
-        host,
-        &format!("stopping the project to replace the bridge {}", join_with_and(&bridges)),
-        |host| {
-            host.deployment.left_bridge = true;
-            host.save_deployment()?;
+    let activity =
+        format!("stopping the project to replace the bridge {}", join_with_and(&bridges));
+    step(host, &activity, |host| {
+        host.deployment.left_bridge = true;
+        host.save_deployment()?;
 
-            // Compose stops each service before those that it depends on.
-            let mut running = host.services_where(Container::is_running);
-            running.retain(|name| placement.layout.project.services.contains_key(name));
-            host.compose_next(&Vec::from_iter(
-                ["stop"].into_iter().chain(running.iter().map(String::as_str)),
-            ))?;
-            host.refresh()?;
+        // Use Compose rather than Docker, because it stops each service before its dependencies.
+        let mut running = host.services_where(Container::is_running);
+        running.retain(|name| placement.layout.project.services.contains_key(name));
+        let mut arguments = vec!["stop"];
+        arguments.extend(running.iter().map(String::as_str));
+        host.compose_next(&arguments)?;
+        host.refresh()?;
 
-            bridges
-                .iter()
-                .try_for_each(|bridge| host.connection.docker(&["network", "rm", bridge]).map(drop))
-        },
-    )
+        for bridge in &bridges {
+            host.connection.docker(&["network", "rm", bridge])?;
+        }
+        Ok(())
+    })
 }
 
-/// Recreates the containers that refer to a removed network, and those of `services`, whose labels
-/// name the temporary override.
+/// Recreates the containers that refer to a removed network or lack a new one. Also recreates the
+/// containers of `services`, because their labels refer to the temporary override.
 fn recreate(
     placement: &Placement<'_>,
     host: &mut Host<'_>,

@@ -14,11 +14,13 @@ use crate::containers::compose::{
     spread::Files,
 };
 
-/// The new override and the file that it includes, while plain commands must not load them yet.
+/// Temporary names for the new override and the file that it includes. Plain Compose commands do
+/// not load them.
 pub(super) const NEXT_OVERRIDE: &str = ".weft-next.yaml";
 pub(super) const NEXT_SELECTION: &str = ".weft-next.hosts.yaml";
 
-/// The variables that every login has, or that only select the programs.
+/// The variables on which a project may depend, because every login sets them, or because they only
+/// select the Docker client and daemon.
 const LOGIN_VARIABLES: [&str; 7] =
     ["PATH", "HOME", "PWD", "USER", "LOGNAME", "DOCKER_CONFIG", "DOCKER_HOST"];
 
@@ -29,11 +31,13 @@ pub(super) struct Workspace {
     pub(super) originals: Vec<String>,
     pub(super) override_name: String,
     pub(super) selection_name: String,
-    /// The options that the operator's plain commands need too.
+    /// The `-p` and `--env-file` options for every Compose command, each followed by its value.
     pub(super) options: Vec<String>,
 }
 
 impl Workspace {
+    /// Resolves the project's files relative to its directory. Fails if one is outside the
+    /// directory, unless it is an env file with an absolute path.
     pub(super) fn new(program: &Program, files: &Files, project: &str) -> anyhow::Result<Self> {
         let directory = files.directory()?;
         let inside = |file: &PathBuf| {
@@ -86,64 +90,84 @@ impl Workspace {
             .collect()
     }
 
-    /// Returns the paths that the directory may have on a new host. A relative one is in the user's home.
+    /// Returns the candidates for the project's directory on a new host: the same path as here, and
+    /// then possibly a path relative to the SSH user's home.
     pub(super) fn remote_directories(&self) -> Vec<String> {
-        let in_home = match self.directory.strip_prefix("/home") {
-            Ok(below) => Some(below.components().skip(1).collect()),
-            Err(_) => env::home_dir()
-                .and_then(|home| Some(self.directory.strip_prefix(home).ok()?.to_owned())),
-        };
-        let in_home = in_home.filter(|path: &PathBuf| path.file_name().is_some());
-        [&self.directory]
-            .into_iter()
-            .chain(&in_home)
-            .map(|path| path.display().to_string())
-            .collect()
+        let mut candidates = vec![self.directory.display().to_string()];
+        if let Some(path) = self.path_in_home()
+            && path.file_name().is_some()
+        {
+            candidates.push(path.display().to_string());
+        }
+        candidates
+    }
+
+    /// Returns the project's directory relative to the home directory that contains it, if any.
+    fn path_in_home(&self) -> Option<PathBuf> {
+        if let Ok(below) = self.directory.strip_prefix("/home") {
+            // Skip the user's name.
+            return Some(below.components().skip(1).collect());
+        }
+        let home = env::home_dir()?;
+        self.directory.strip_prefix(home).ok().map(Path::to_path_buf)
     }
 }
 
-/// Returns the part of `path` below `directory`, which is canonical. The path need not exist.
+/// Returns the part of `path` below `directory`, or `None` if the path is outside it or is not
+/// UTF-8. `directory` must be canonical, but `path` need not exist.
 pub(super) fn relative(path: &Path, directory: &Path) -> Option<String> {
     let path = path::absolute(path).ok()?;
-    let base =
-        path.ancestors().find(|base| base.canonicalize().is_ok_and(|base| base == directory))?;
-    let below = path.strip_prefix(base).ok().filter(|below| !below.starts_with(".."))?;
-    Some(below.to_str()?.into())
+    let base = path
+        .ancestors()
+        .find(|ancestor| ancestor.canonicalize().is_ok_and(|real| real == directory))?;
+
+    let below = path.strip_prefix(base).ok()?;
+    if below.starts_with("..") {
+        return None;
+    }
+    below.to_str().map(String::from)
 }
 
 /// Fails if the project depends on this shell, whose variables the other hosts do not get.
 pub(super) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
+    let docker_host = env::var("DOCKER_HOST").unwrap_or_default();
     ensure!(
-        env::var("DOCKER_HOST")
-            .ok()
-            .is_none_or(|host| host.is_empty() || host.starts_with("unix://")),
+        docker_host.is_empty() || docker_host.starts_with("unix://"),
         "DOCKER_HOST selects another machine; unset it, and run this command on a host of the cluster"
     );
 
-    let names: Vec<String> =
+    let all_names: Vec<String> =
         env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
-    let names: Vec<&str> =
-        names.iter().map(String::as_str).filter(|name| !LOGIN_VARIABLES.contains(name)).collect();
-    let mut culprits = culprits(program, &configuration(program, &[]), &names);
+    let names: Vec<&str> = all_names
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !LOGIN_VARIABLES.contains(name))
+        .collect();
+    let mut in_use = variables_in_use(program, &configuration(program, &[]), &names);
 
-    // The comparison passes the files and enables all profiles, so it cannot show these two.
+    // Check these two separately. The comparison cannot detect them, because it names the files
+    // explicitly and enables all profiles.
     for name in ["COMPOSE_FILE", "COMPOSE_PROFILES"] {
-        if env::var_os(name).is_some_and(|value| !value.is_empty()) && !culprits.contains(&name) {
-            culprits.push(name);
+        if env::var_os(name).is_some_and(|value| !value.is_empty()) && !in_use.contains(&name) {
+            in_use.push(name);
         }
     }
 
-    if !culprits.is_empty() {
+    if !in_use.is_empty() {
         bail!(
             "the project depends on {} in this shell, which other hosts do not get; move each value to .env",
-            join_with_and(culprits)
+            join_with_and(in_use)
         );
     }
     Ok(())
 }
 
 /// Returns the variables without which the configuration differs from `expected`, by bisection.
-fn culprits<'a>(program: &Program, expected: &Option<String>, names: &[&'a str]) -> Vec<&'a str> {
+fn variables_in_use<'a>(
+    program: &Program,
+    expected: &Option<String>,
+    names: &[&'a str],
+) -> Vec<&'a str> {
     if names.is_empty() || configuration(program, names) == *expected {
         return Vec::new();
     }
@@ -152,11 +176,15 @@ fn culprits<'a>(program: &Program, expected: &Option<String>, names: &[&'a str])
     }
 
     let (first, second) = names.split_at(names.len() / 2);
-    let found = [culprits(program, expected, first), culprits(program, expected, second)].concat();
+    let found =
+        [variables_in_use(program, expected, first), variables_in_use(program, expected, second)]
+            .concat();
     // Variables can be each other's defaults, so that neither half makes a difference by itself.
     if found.is_empty() { names.to_vec() } else { found }
 }
 
+/// Returns the output of `docker compose config` with the variables in `without` unset, or `None`
+/// if the command fails.
 fn configuration(program: &Program, without: &[&str]) -> Option<String> {
     let compose = program
         .plain_command()

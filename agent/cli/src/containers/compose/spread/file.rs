@@ -22,7 +22,8 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    /// Each kind has its own title, so that release 0.5.0 replaces only the file with profiles.
+    /// Returns the start of the header. Each kind has its own title, so that release 0.5.0
+    /// recognises and replaces only the file with profiles.
     fn title(self) -> &'static str {
         match self {
             Self::Profiles => "# Written by weft compose check --write.",
@@ -44,7 +45,8 @@ impl Kind {
             .find(|line| line.starts_with(self.title()))
     }
 
-    /// Returns the body that weft wrote, unless more than its format and comments have changed.
+    /// Recovers the body that weft wrote from `text`, and verifies its checksum. Returns `None` if
+    /// the file is not weft's, or if more than its format and comments have changed.
     fn body_of(self, text: &str, record: Option<&Record>) -> Option<String> {
         let header = self.header_in(text)?;
         let (_, below_first_line) = text.split_once('\n')?;
@@ -72,12 +74,14 @@ pub(crate) struct OwnFile {
 }
 
 impl OwnFile {
-    /// Fails unless the file is missing, or as weft wrote it.
+    /// Reads the file at `path`, which may be missing. Fails if weft did not write it, or if its
+    /// content has been edited.
     pub(crate) fn open(kind: Kind, path: PathBuf) -> anyhow::Result<Self> {
         Self::open_with_record(kind, path, None)
     }
 
-    /// Opens a file that can be restored only with the `record` of its override.
+    /// Like [`Self::open`], but can also recognise a reformatted selection file, which takes the
+    /// `record` from its override.
     pub(super) fn open_with_record(
         kind: Kind,
         path: PathBuf,
@@ -101,7 +105,8 @@ impl OwnFile {
         bail!("{} is not weft's file, or has been edited; {remedy}", path.display())
     }
 
-    /// Returns the file with `body`. If that is no change, it keeps the user's format and comments.
+    /// Returns the file's next content, with `body` below the header. If the body is unchanged, the
+    /// user's format and comments are kept.
     pub(crate) fn with_body(&self, body: &str) -> NewFile {
         let text = if self.body.as_deref() == Some(body) {
             self.text.clone()
@@ -173,7 +178,8 @@ pub(crate) fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into()
 }
 
-/// Reads a regular file. Anything else, such as a symbolic link, has no text and so is not weft's.
+/// Reads a regular file. Returns an empty text for anything else, such as a symbolic link, so that
+/// it never counts as weft's file.
 fn read(path: &Path) -> io::Result<String> {
     if !path.symlink_metadata()?.is_file() {
         return Ok(String::new());

@@ -29,7 +29,8 @@ pub(crate) struct Files {
 }
 
 impl Files {
-    /// Returns `None` if the project has no files of its own.
+    /// Separates the project's own Compose files from those that weft generated. Returns `None` if
+    /// the project comes from standard input, or has no files of its own.
     pub(crate) fn find(program: &Program) -> anyhow::Result<Option<Self>> {
         if program.is_piped() {
             return Ok(None);
@@ -61,15 +62,18 @@ impl Files {
         Ok(Some(Self { originals, profiles, placed, given, defaults }))
     }
 
-    /// Adds the file that `--write` creates. `path` is its value.
+    /// Opens the file that `--write` creates or updates. `path` is the option's value. An existing
+    /// override stays in use, and naming a second one is an error.
     pub(super) fn choose(&mut self, path: Option<PathBuf>, method: Method) -> anyhow::Result<()> {
         let mut new_override = None;
-        match path {
-            Some(path) if self.placed.as_ref().is_some_and(|file| is_same(&file.path, &path)) => {}
-            Some(path) if method == Method::Profiles || Kind::Profiles.matches(&path) => {
+        if let Some(path) = path
+            && !self.is_override_at(&path)
+        {
+            if method == Method::Profiles || Kind::Profiles.matches(&path) {
                 self.profiles = Some(OwnFile::open(Kind::Profiles, path)?);
+            } else {
+                new_override = Some(path);
             }
-            path => new_override = path,
         }
 
         if let Some(placed) = &self.placed {
@@ -111,7 +115,8 @@ impl Files {
         body.and_then(|body| parse_comment(body, HOSTS)).unwrap_or_default()
     }
 
-    /// Returns the text of the file with which the project may be running.
+    /// Returns the body of the existing override, or else of the file with profiles. The project
+    /// may be running with that file. The result is empty if neither exists.
     pub(crate) fn earlier(&self) -> &str {
         self.written().find_map(|file| file.body.as_deref()).unwrap_or_default()
     }
@@ -141,8 +146,9 @@ impl Files {
         self.placed.as_ref().is_some_and(|placed| includes(&self.given, &placed.path))
     }
 
-    /// Returns the line that `.env` needs, unless plain commands load exactly the project's files,
-    /// and then the override.
+    /// Returns the `COMPOSE_FILE` line that `.env` needs to load the override. Returns `None` if
+    /// there is no override, or if plain commands already load exactly the project's files and then
+    /// the override.
     pub(crate) fn missing_line(&self) -> Option<String> {
         let placed = &self.placed.as_ref()?.path;
         let needed = Vec::from_iter(self.originals.iter().chain([placed]));
@@ -161,10 +167,15 @@ impl Files {
 
     /// Returns the user's override if Compose loads it instead of weft's.
     pub(crate) fn hiding_file(&self) -> Option<&Path> {
-        if !includes(&self.defaults.hidden_overrides, &self.placed.as_ref()?.path) {
+        let placed = self.placed.as_ref()?;
+        if !includes(&self.defaults.hidden_overrides, &placed.path) {
             return None;
         }
         self.defaults.files.last().map(PathBuf::as_path)
+    }
+
+    fn is_override_at(&self, path: &Path) -> bool {
+        self.placed.as_ref().is_some_and(|file| is_same(&file.path, path))
     }
 
     fn written(&self) -> impl Iterator<Item = &OwnFile> {
@@ -190,6 +201,8 @@ impl Files {
         Ok(())
     }
 
+    /// Opens the override at `path`, or at its default path. Fails if it places another Compose
+    /// file.
     fn open_override(&self, path: Option<PathBuf>) -> anyhow::Result<OwnFile> {
         let file = OwnFile::open(Kind::Override, path.unwrap_or_else(|| self.override_name()))?;
         ensure!(
@@ -200,6 +213,7 @@ impl Files {
         Ok(file)
     }
 
+    /// Returns the default path of a new override, preferring one that Compose loads automatically.
     fn override_name(&self) -> PathBuf {
         match &self.defaults.free_override {
             Some(path) if self.given.is_empty() => path.clone(),
@@ -208,6 +222,7 @@ impl Files {
     }
 }
 
+/// Opens a file that weft generated. Returns `None` if it is missing, edited or of another kind.
 fn existing(kind: Kind, path: &Path) -> Option<OwnFile> {
     OwnFile::open(kind, path.into()).ok().filter(|file| file.body.is_some())
 }
@@ -216,12 +231,14 @@ fn record_in(file: &OwnFile) -> Option<Record> {
     Record::parse(file.body.as_ref()?)
 }
 
-/// Also accepts a missing override, because `COMPOSE_FILE` can list it before it is written.
+/// Returns whether `path` is weft's override. A missing file named [`LISTED_OVERRIDE`] also counts,
+/// because `COMPOSE_FILE` can list it before it is written.
 fn is_override(path: &Path) -> bool {
-    Kind::Override.matches(path) || path.ends_with(LISTED_OVERRIDE) && !path.exists()
+    Kind::Override.matches(path) || (path.ends_with(LISTED_OVERRIDE) && !path.exists())
 }
 
-/// Finds an override for the Compose file `first` that Compose does not load.
+/// Searches the directory of the Compose file `first` for its override. If there are several,
+/// returns the first by name.
 fn override_beside(first: &Path) -> Option<OwnFile> {
     let entries = fs::read_dir(first.with_file_name(".")).ok()?.flatten();
     entries

@@ -1,4 +1,4 @@
-//! Tells this installation of a project from others with the same name. Performs no I/O.
+//! Distinguishes this installation of a project from others with the same name. Performs no I/O.
 
 use weft_model::CollectTree as _;
 
@@ -11,8 +11,8 @@ use crate::containers::compose::hosts::{Host, join_names};
 pub(super) const REMEDY: &str = "if it is separate, set another COMPOSE_PROJECT_NAME in the .env of the \
     one whose data you do not need. If it is the same, copy its directory here, or run the command there";
 
-/// Returns the hosts whose containers belong to another installation. `is_recorded` tests whether a
-/// written file has a host.
+/// Returns the hosts whose containers belong to another installation. `is_recorded` tests whether
+/// one of this installation's generated files lists a host.
 pub(super) fn foreign<'a>(
     layout: &Layout<'a>,
     is_recorded: impl Fn(&Host) -> bool,
@@ -23,19 +23,19 @@ pub(super) fn foreign<'a>(
     let is_spread = has_joined(layout, here)
         || others.iter().any(|host| is_recorded(host) && has_joined(layout, host));
 
-    others
-        .iter()
-        .filter(|host| host.has_containers() && !is_recorded(host))
-        .filter(|host| !(is_spread && has_joined(layout, host)))
-        .collect()
+    let is_member = |host: &Host| is_recorded(host) || (is_spread && has_joined(layout, host));
+    others.iter().filter(|host| host.has_containers() && !is_member(host)).collect()
 }
 
-/// Returns whether `record` has the host, or one that it replaces.
+/// Returns whether `record` lists the host, or a removed node with the same name that it replaces.
 pub(super) fn is_recorded(layout: &Layout<'_>, record: &Record, host: &Host) -> bool {
     let members = ids(&layout.state.hosts);
     record.hosts.iter().any(|(id, name)| {
-        let is_same_host = *id == host.id || *name == host.name && !members.contains(id);
-        // A former host that is on a bridge again has started an installation of its own.
+        let is_replacement = *name == host.name && !members.contains(id);
+        let is_same_host = *id == host.id || is_replacement;
+
+        // Exclude a host that has no services in the record and is on a bridge again, because it
+        // has started an installation of its own.
         let has_services = record.services.values().any(|nodes| nodes.contains(id));
         is_same_host && (has_services || !layout.is_on_bridge(host))
     })
@@ -49,6 +49,7 @@ pub(super) fn ids<'a>(hosts: impl IntoIterator<Item = &'a Host>) -> Nodes {
     hosts.into_iter().map(|host| host.id).collect_tree()
 }
 
+/// Returns whether the project runs on weft on the host, and none of its old bridges remains.
 fn has_joined(layout: &Layout<'_>, host: &Host) -> bool {
     host.is_on_weft() && !layout.is_on_bridge(host)
 }

@@ -14,12 +14,12 @@ use crate::containers::compose::{
     project::{Link, Mount, Network, Project, Service},
 };
 
-/// A project in its cluster, with the networks that a written file changes.
+/// A project, the state of its cluster, and the networks that the generated file converts to weft.
 #[derive(Clone)]
 pub(crate) struct Layout<'a> {
     pub(crate) project: &'a Project,
     pub(crate) state: &'a HostState,
-    /// The text of the written file with which the project may be running.
+    /// The body of the previously generated file, with which the project may be running.
     pub(crate) earlier: &'a str,
     /// The keys of the networks whose driver changes.
     pub(crate) converted: BTreeSet<&'a str>,
@@ -45,7 +45,7 @@ impl<'a> Layout<'a> {
         self.converted_names()
             .filter(|name| {
                 let has_other_driver = host.driver_of(name).is_some_and(|driver| driver != "weft");
-                has_other_driver || is_here && self.is_local_bridge(name)
+                has_other_driver || (is_here && self.is_local_bridge(name))
             })
             .collect()
     }
@@ -59,8 +59,9 @@ impl<'a> Layout<'a> {
         self.converted_names().filter(|name| self.is_local_bridge(name)).collect()
     }
 
-    /// Returns whether the service `name` has a container on `host` that runs after `up`, but lacks
-    /// one of its weft networks.
+    /// Returns whether a container of the service `name` on `host` lacks one of its weft networks.
+    /// A stopped container is ignored if the service has a profile, because a plain `up` does not
+    /// start it.
     pub(crate) fn lacks_network(&self, name: &str, host: &Host) -> bool {
         let Some(service) = self.project.services.get(name) else { return false };
         let keys = service.networks.keys().filter(|key| self.spans_hosts(key));
@@ -87,7 +88,7 @@ impl<'a> Layout<'a> {
     pub(crate) fn replaces_links(&self, service: &Service) -> bool {
         let is_replaceable = |Link { target, alias }: Link<'_>| {
             let fits_label = target.parse::<Label>().is_ok() && alias.parse::<Label>().is_ok();
-            target == alias || fits_label && service.external_links.is_empty()
+            target == alias || (fits_label && service.external_links.is_empty())
         };
 
         !service.networks.is_empty()
@@ -95,8 +96,9 @@ impl<'a> Layout<'a> {
             && service.links().all(is_replaceable)
     }
 
-    /// Returns the other containers that a change of the network's driver would cut off from this
-    /// project, or join to it.
+    /// Returns the containers outside the project that converting the network would affect. Those
+    /// on the Docker network would be cut off, and those on a weft network with the same name would
+    /// be connected. The result is empty if the network is already converted.
     pub(crate) fn outside_containers(&self, network: &Network) -> Vec<&'a str> {
         let mut endpoints = Vec::from_iter(&self.state.endpoints);
         endpoints.retain(|endpoint| endpoint.network.as_str() == network.name);
@@ -120,6 +122,7 @@ impl<'a> Layout<'a> {
         names
     }
 
+    /// Returns whether the generated file switches the network `key` to weft's drivers.
     fn should_convert(&self, key: &str) -> bool {
         let network = &self.project.networks[key];
         let has_replaceable_driver = match network.driver.as_deref() {
@@ -127,13 +130,17 @@ impl<'a> Layout<'a> {
             Some("weft") => network.ipam.driver.as_deref() != Some("weft"),
             Some(_) => false,
         };
-        let was_converted = read_entry(self.earlier, "networks", key).is_some();
+        let is_used = !self.project.members(key).is_empty();
+        if !has_replaceable_driver || network.external || !is_used {
+            return false;
+        }
+        if !obstacles(self.project, key).is_empty() {
+            return false;
+        }
 
-        has_replaceable_driver
-            && !network.external
-            && !self.project.members(key).is_empty()
-            && obstacles(self.project, key).is_empty()
-            && (was_converted || self.outside_containers(network).is_empty())
+        // Other containers prevent a new conversion, but do not undo an earlier one.
+        let was_converted = read_entry(self.earlier, "networks", key).is_some();
+        was_converted || self.outside_containers(network).is_empty()
     }
 
     fn converted_names(&self) -> impl Iterator<Item = &'a String> {
@@ -155,10 +162,10 @@ impl<'a> Layout<'a> {
 
     /// Returns whether `docker compose stop` covers a container. It skips orphans and one-offs.
     fn is_stopped_by_compose(&self, id: &str) -> bool {
-        self.project.service_names().flat_map(|name| self.state.containers_of(name)).any(
-            |container| {
-                container.id == id && !container.config.labels.as_ref().is_some_and(is_one_off)
-            },
-        )
+        self.project
+            .service_names()
+            .flat_map(|name| self.state.containers_of(name))
+            .filter(|container| !container.config.labels.as_ref().is_some_and(is_one_off))
+            .any(|container| container.id == id)
     }
 }

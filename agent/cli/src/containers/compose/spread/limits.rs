@@ -1,4 +1,4 @@
-//! Reports the differences that no written file can remove. Performs no I/O.
+//! Reports the changes in behaviour that remain even with a generated file. Performs no I/O.
 
 use std::collections::BTreeSet;
 
@@ -38,6 +38,7 @@ pub(super) fn all(layout: &Layout<'_>, hosts: &Hosts) -> Vec<Advice> {
     advice
 }
 
+/// Reports a custom bridge interface name, which the network loses on weft.
 fn lost_interface(layout: &Layout<'_>, key: &str) -> Option<Advice> {
     let name = layout.project.networks[key].driver_opts.get(NAME_OPTION)?;
     let problem = format!(
@@ -47,6 +48,7 @@ fn lost_interface(layout: &Layout<'_>, key: &str) -> Option<Advice> {
     Some(Advice::problem("unsupported", &layout.project.members(key), problem, remedy))
 }
 
+/// Reports a network that is not converted, because containers outside the project use it.
 fn kept_driver(layout: &Layout<'_>, key: &str) -> Option<Advice> {
     let network = &layout.project.networks[key];
     let containers = layout.outside_containers(network);
@@ -63,7 +65,8 @@ fn kept_driver(layout: &Layout<'_>, key: &str) -> Option<Advice> {
     Some(Advice::problem("network-not-weft", &layout.project.members(key), problem, remedy))
 }
 
-/// Names the ranges outside Docker's that the new networks bring.
+/// Reports the address ranges outside Docker's default range that the new networks will use,
+/// because firewall rules and applications may not trust them.
 fn new_ranges(layout: &Layout<'_>, hosts: &BTreeSet<&String>) -> Option<Advice> {
     let new_keys = layout.converted.iter().filter(|key| is_new(layout, key));
     let networks = Vec::from_iter(new_keys.map(|key| &layout.project.networks[*key]));
@@ -101,6 +104,7 @@ fn has_ipv4_subnet(network: &Network) -> bool {
     network.subnets().iter().any(|subnet| subnet.addr().is_ipv4())
 }
 
+/// Reports the known bugs of this host's Docker version that affect a spread project.
 fn docker_faults(version: &str, host_count: usize) -> Vec<Advice> {
     let [major, minor, _] = release(version);
     let mut advice = Vec::new();

@@ -1,7 +1,8 @@
 //! Writes the networks of an override. Performs no I/O.
 //!
-//! Compose replaces a network whose definition has changed. The settings that weft adds therefore stay
-//! as they are in the earlier file, or else in Docker.
+//! Compose recreates a network whose definition has changed. To avoid that, the settings that weft
+//! adds keep their values from the previously generated file, or else from Docker's existing
+//! network.
 
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
@@ -29,7 +30,7 @@ pub(super) fn text(layout: &Layout<'_>) -> String {
 
 /// Returns whether neither a written file nor the cluster has the network.
 pub(super) fn is_new(layout: &Layout<'_>, key: &str) -> bool {
-    !exists(layout, key) && earlier(layout, key).is_none()
+    !exists(layout, key) && previous_settings(layout, key).is_none()
 }
 
 /// Returns whether no host has the network on weft, and no file has decided on its encryption.
@@ -47,15 +48,18 @@ pub(crate) fn will_encrypt(layout: &Layout<'_>, key: &str) -> bool {
         || adds_encryption(layout, key)
 }
 
+/// Returns whether the generated file sets the option `encrypted` on the network.
 fn adds_encryption(layout: &Layout<'_>, key: &str) -> bool {
-    was_encrypted(layout, key)
-        || layout.encrypts_new && layout.converted.contains(key) && is_undecided(layout, key)
+    if was_encrypted(layout, key) {
+        return true;
+    }
+    layout.encrypts_new && layout.converted.contains(key) && is_undecided(layout, key)
 }
 
 /// Returns whether an earlier run chose encryption, and the project does not override that.
 fn was_encrypted(layout: &Layout<'_>, key: &str) -> bool {
     !layout.project.networks[key].driver_opts.contains_key(clear_text::OPTION)
-        && earlier(layout, key)
+        && previous_settings(layout, key)
             .is_some_and(|settings| settings["driver_opts"][clear_text::OPTION] == "true")
 }
 
@@ -66,8 +70,9 @@ fn exists(layout: &Layout<'_>, key: &str) -> bool {
         || layout.state.existing_driver(network) == Some("weft")
 }
 
-/// Returns the `driver_opts`, and the IPAM `options` and `config`, that the network had on weft.
-fn earlier(layout: &Layout<'_>, key: &str) -> Option<Value> {
+/// Returns the network's previous `driver_opts`, and its IPAM `options` and `config`. They come
+/// from the generated file, or else from Docker. Returns `None` if neither has the network on weft.
+fn previous_settings(layout: &Layout<'_>, key: &str) -> Option<Value> {
     if let Some(settings) = read_entry(layout.earlier, "networks", key) {
         return Some(settings);
     }
@@ -101,6 +106,7 @@ fn lines(layout: &Layout<'_>, key: &str) -> Vec<String> {
     lines
 }
 
+/// Returns the YAML value of the network's `driver_opts` in the generated file.
 fn driver_options(layout: &Layout<'_>, key: &str) -> String {
     let network = &layout.project.networks[key];
     let mut options = Map::new();
@@ -110,7 +116,8 @@ fn driver_options(layout: &Layout<'_>, key: &str) -> String {
         }
     }
 
-    // Compose merges the options, so repeat the project's only if one of them has to go.
+    // Compose merges these options with the project's own. Dropping one requires `!override`, so
+    // repeat the kept options only in that case.
     let drops_any = options.len() < network.driver_opts.len();
     if !drops_any {
         options.clear();
@@ -130,15 +137,16 @@ fn driver_options(layout: &Layout<'_>, key: &str) -> String {
     format!("{tag}{}", json!(options))
 }
 
-/// Returns the default address for ports. The file states it, because other hosts' daemons may have
-/// another default.
+/// Returns the default address for published ports to put in the file, because Docker on other
+/// hosts may have another default. Returns `None` if there is no such address, if the project sets
+/// its own, or if the network already exists on weft without one.
 fn inherited_binding(layout: &Layout<'_>, key: &str) -> Option<String> {
     let network = &layout.project.networks[key];
     if network.driver_opts.contains_key(BINDING_OPTION) {
         return None;
     }
 
-    if let Some(settings) = earlier(layout, key) {
+    if let Some(settings) = previous_settings(layout, key) {
         let recorded = settings["driver_opts"][BINDING_OPTION].as_str();
         if recorded.is_some() || exists(layout, key) {
             return recorded.map(Into::into);
@@ -147,10 +155,12 @@ fn inherited_binding(layout: &Layout<'_>, key: &str) -> Option<String> {
     layout.state.binding_of(network).map(Into::into)
 }
 
-/// Returns the network's name for the IPAM driver. Docker requests a subnet before it names the
-/// network, so without this, other hosts would show another subnet.
+/// Returns the network name to pass to the IPAM driver. Docker requests a subnet before it sends
+/// the network's name, so without this option, Docker on other hosts would show a different subnet.
+///
+/// Returns `None` for an existing network without the option, because Compose would recreate it.
 fn name_for_ipam(layout: &Layout<'_>, key: &str) -> Option<String> {
-    let was_named = earlier(layout, key)
+    let was_named = previous_settings(layout, key)
         .is_some_and(|settings| settings["options"]["weft.network"].is_string());
     if !was_named && !is_new(layout, key) {
         return None;
@@ -163,7 +173,8 @@ fn name_for_ipam(layout: &Layout<'_>, key: &str) -> Option<String> {
     Some(name.into())
 }
 
-/// Returns the network's pools if they need a change.
+/// Returns the network's IPAM pools, with allocation ranges added and unused IPv6 subnets removed.
+/// Returns `None` if that changes nothing, or if a pool has no valid subnet.
 fn changed_pools(layout: &Layout<'_>, key: &str) -> Option<Value> {
     let network = &layout.project.networks[key];
     let mut pools = Vec::new();
@@ -187,20 +198,26 @@ fn changed_pools(layout: &Layout<'_>, key: &str) -> Option<Value> {
     (pools != json!(network.ipam.config)).then_some(pools)
 }
 
-/// Returns the part of `subnet` to allocate from. A bridge allocates its lowest addresses, but
-/// hosts take blocks from anywhere, and could take the fixed address of a service that starts later.
+/// Returns the part of `subnet` for dynamic addresses, or `None` to use all of it.
+///
+/// The range excludes the fixed addresses. A bridge allocates its lowest addresses, but weft's hosts
+/// take blocks from anywhere, and could take the fixed address of a service that starts later.
 fn dynamic_range(layout: &Layout<'_>, key: &str, subnet: IpNet) -> Option<IpNet> {
     let status = layout.state.in_cluster(&layout.project.networks[key]);
-    let mut pools_in_use = status.iter().flat_map(|status| &status.network.pools);
-
-    if pools_in_use.any(|pool| pool.subnet.net() == subnet)
-        && let Some(settings) = earlier(layout, key)
-    {
-        let pools = settings["config"].as_array()?;
-        let pool = pools.iter().find(|pool| parse_range(&pool["subnet"]) == Some(subnet))?;
-        return parse_range(&pool["ip_range"]);
+    let mut cluster_pools = status.iter().flat_map(|status| &status.network.pools);
+    let is_in_use = cluster_pools.any(|pool| pool.subnet.net() == subnet);
+    if is_in_use && let Some(settings) = previous_settings(layout, key) {
+        return previous_range(&settings, subnet);
     }
+
     free_range(subnet, &layout.project.fixed_addresses(key)).filter(|range| *range != subnet)
+}
+
+/// Returns the `ip_range` of `subnet` in the result of [`previous_settings`], if it has one.
+fn previous_range(settings: &Value, subnet: IpNet) -> Option<IpNet> {
+    let pools = settings["config"].as_array()?;
+    let pool = pools.iter().find(|pool| parse_range(&pool["subnet"]) == Some(subnet))?;
+    parse_range(&pool["ip_range"])
 }
 
 fn parse_range(value: &Value) -> Option<IpNet> {

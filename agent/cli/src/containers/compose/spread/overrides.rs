@@ -13,8 +13,9 @@ use crate::containers::compose::{
     traefik::{self, PortLabel},
 };
 
-/// Returns the services and networks. `first_lines` adds settings to a service. They must include
-/// the dependencies that its dropped links imply.
+/// Renders the `services` and `networks` sections. `first_lines` returns further settings for a
+/// service. If the service's links are dropped, those settings must declare the dependencies that
+/// the links implied.
 pub(super) fn text(layout: &Layout<'_>, first_lines: &dyn Fn(&str) -> Vec<String>) -> String {
     let mut entries = Vec::new();
     for (name, service) in layout.project.services() {
@@ -47,6 +48,8 @@ pub(super) fn drops_links(layout: &Layout<'_>, service: &Service) -> bool {
     !service.links.is_empty() && layout.replaces_links(service)
 }
 
+/// Returns the labels to add to a service: the aliases of its dropped links, and its port for
+/// Traefik.
 fn labels(layout: &Layout<'_>, name: &str) -> Map<String, Value> {
     let service = &layout.project.services[name];
     let mut labels = Map::new();
@@ -65,7 +68,8 @@ fn labels(layout: &Layout<'_>, name: &str) -> Map<String, Value> {
     labels
 }
 
-/// Falls back on the earlier file, because only the hosts that have the image know its ports.
+/// Returns the value of a service's Traefik port label. If the port is unknown, it comes from the
+/// previously generated file, because only the hosts that have the image know its ports.
 fn traefik_port(layout: &Layout<'_>, name: &str, label: &PortLabel) -> Option<Value> {
     match label.port {
         Some(port) => Some(port.to_string().into()),

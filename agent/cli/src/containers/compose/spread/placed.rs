@@ -58,8 +58,9 @@ pub(crate) struct Rendered<'a> {
     pub(crate) outcome: Outcome,
 }
 
-/// Writes nothing unless the placement is safe, and Compose accepts it. `requests` are the values
-/// of `--place`.
+/// Writes the files for a placement, and returns the advice and the steps that apply them.
+/// `requests` are the values of `--place`. Fails before writing if the placement is unsafe or
+/// Compose rejects it.
 pub(crate) async fn write(
     agent: &Client,
     program: &Program,
@@ -196,6 +197,7 @@ fn lacks_override(files: &Files) -> bool {
     files.missing_line().is_some() && !files.is_override_given()
 }
 
+/// Returns the lines that report the written files, and explain how Compose loads them.
 fn describe_files(program: &Program, files: &Files) -> anyhow::Result<Vec<String>> {
     let written = format!(
         "Wrote {} and {}.",
@@ -230,7 +232,8 @@ fn whole_project(
     Ok(Outcome { project, hosts, advice, plan: None })
 }
 
-/// Loads the new files in Compose, because some releases ignore tags or further documents.
+/// Loads drafts of the new files in Compose, and fails unless it applies them completely. Some
+/// releases silently ignore YAML tags, or every document after the first.
 fn verify(
     program: &Program,
     files: &Files,
@@ -250,6 +253,7 @@ fn verify(
     Ok(())
 }
 
+/// Returns whether the `merged` project reflects every part of the override.
 fn is_applied(merged: &Project, layout: &Layout<'_>, record: &Record) -> bool {
     let here = layout.state.hosts[0].id;
     let has_no_templates = merged.services.keys().eq(layout.project.services.keys());

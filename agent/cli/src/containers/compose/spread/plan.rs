@@ -57,6 +57,8 @@ pub(crate) struct Plan {
 }
 
 impl Plan {
+    /// Creates a plan without commands. It lists the services that stay on this host with their
+    /// data, and the outside paths that the other services read.
     pub(crate) fn new(layout: &Layout<'_>, hosts: &Hosts, file: &Path, directory: &Path) -> Self {
         let staying = services_on(hosts, layout.state.here());
         let mut plan = Self { file: file.display().to_string(), ..Self::default() };
@@ -73,7 +75,7 @@ impl Plan {
         plan
     }
 
-    /// Returns the text for people, in which consecutive hosts share a command that is the same.
+    /// Returns the plan as text. Consecutive steps that differ only in their host are merged.
     pub(crate) fn lines(&self) -> Vec<String> {
         let mut lines = vec![String::new()];
         lines.extend_from_slice(&self.introduction);
@@ -88,6 +90,7 @@ impl Plan {
     }
 }
 
+/// Returns whether a mount reads the user's files from outside the project's `directory`.
 fn is_outside_input(mount: &Mount, directory: &Path) -> bool {
     mount.is_bind()
         && mount.read_only

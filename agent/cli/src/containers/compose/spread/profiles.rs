@@ -27,6 +27,8 @@ use crate::containers::compose::{
     project::Project,
 };
 
+/// Proposes each service's hosts, writes the file with profiles, and returns the advice and
+/// commands. There are no commands if they would join this installation to a separate one.
 pub(crate) fn write(
     program: &Program,
     files: &Files,
@@ -53,8 +55,9 @@ pub(crate) fn write(
     };
 
     // Later runs follow the recorded hosts, so record a proposal only if it had all the facts.
-    let is_informed =
-        state.hosts.len() > 1 && state.drivers.is_some() && (is_separate || foreign.is_empty());
+    let knows_hosts_and_docker = state.hosts.len() > 1 && state.drivers.is_some();
+    let may_be_new_checkout = !foreign.is_empty() && !is_separate;
+    let is_informed = knows_hosts_and_docker && !may_be_new_checkout;
     let recorded = if is_informed { &hosts } else { &earlier };
     let merged = write_verified(program, file, &profiles, recorded)?;
 

@@ -1,8 +1,8 @@
 //! Restores the text that weft wrote from a reformatted file. Performs no I/O.
 //!
-//! The checksum in a header covers exact bytes, and every release must agree on it. To see through
-//! a formatter or a comment, this module parses the file and prints it again in weft's style. It
-//! prints every value that it has read, so the checksum still exposes a real edit.
+//! The checksum in a header covers exact bytes, and every release must agree on it. To tolerate
+//! reformatting and added comments, this module parses the file and prints it again in weft's
+//! style. It prints every value that it has read, so the checksum still exposes a real edit.
 
 use serde_json::{Value, json};
 
@@ -11,8 +11,8 @@ use super::{
     syntax::{self, Node},
 };
 
-/// Returns the body of `text` in weft's style. `record` has the hosts that the included file names
-/// in its comments.
+/// Returns the body of `text` in weft's style, or `None` if its syntax or structure is unexpected.
+/// Pass `record` only for the included file, to restore the host names in its comments.
 pub(super) fn body(text: &str, record: Option<&Record>) -> Option<String> {
     let mut printer = Printer { record, text: String::new() };
     for line in text.lines().filter(|line| line.starts_with(RECORD) || line.starts_with(HOSTS)) {
@@ -30,6 +30,8 @@ pub(super) fn body(text: &str, record: Option<&Record>) -> Option<String> {
     Some(printer.text)
 }
 
+/// Prints parsed YAML in weft's style. Its methods return `None` if an expected mapping is another
+/// kind of node.
 struct Printer<'a> {
     record: Option<&'a Record>,
     text: String,

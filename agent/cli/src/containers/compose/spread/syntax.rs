@@ -1,4 +1,4 @@
-//! Parses the YAML into which a formatter can turn weft's files. Performs no I/O.
+//! Parses weft's generated files after a YAML formatter has rewritten them. Performs no I/O.
 //!
 //! It reads block and flow collections, tags, comments and the three styles of inline scalars. That
 //! is not all of YAML, but the caller compares the result with a checksum. A file that is misread
@@ -39,6 +39,7 @@ enum Context {
     Flow,
 }
 
+/// A recursive descent parser. Its methods return `None` on a syntax error.
 #[derive(Clone)]
 struct Parser<'a> {
     text: &'a str,
@@ -137,6 +138,7 @@ impl<'a> Parser<'a> {
         Some(Vec::from_iter(lines).join(" "))
     }
 
+    /// Consumes an unquoted scalar, up to the first terminator on its line.
     fn plain(&mut self, context: Context) -> Option<&'a str> {
         let mut terminators = vec!["\n", " #", ": ", ":\n"];
         if context == Context::Flow {

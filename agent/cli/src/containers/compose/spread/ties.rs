@@ -17,7 +17,7 @@ impl<'a> Layout<'a> {
         self.groups_with(&|_, _| false)
     }
 
-    /// Returns the groups if a service also needs each one for which `needs` is true.
+    /// Like [`Self::groups`], but also ties each pair of services for which `needs` returns true.
     pub(super) fn groups_with(&self, needs: &dyn Fn(&str, &str) -> bool) -> Vec<BTreeSet<&'a str>> {
         let mut groups: Vec<BTreeSet<&str>> = Vec::new();
         for name in self.project.service_names() {
@@ -41,16 +41,9 @@ impl<'a> Layout<'a> {
         let mut explained = Vec::from_iter(group.first().copied());
         let mut reasons = Vec::new();
 
-        for _ in 1..group.len() {
-            for &name in group {
-                if !explained.contains(&name)
-                    && let Some(reason) = explained.iter().find_map(|other| self.tie(name, other))
-                {
-                    explained.push(name);
-                    reasons.push(reason);
-                    break;
-                }
-            }
+        while let Some((name, reason)) = self.next_tie(group, &explained) {
+            explained.push(name);
+            reasons.push(reason);
         }
         reasons.join(", and ")
     }
@@ -67,6 +60,23 @@ impl<'a> Layout<'a> {
         "remove that from the project"
     }
 
+    /// Returns the first other member of `group` that is tied to an `explained` one, and the reason.
+    fn next_tie<'g>(
+        &self,
+        group: &BTreeSet<&'g str>,
+        explained: &[&'g str],
+    ) -> Option<(&'g str, String)> {
+        for &name in group {
+            if !explained.contains(&name)
+                && let Some(reason) = explained.iter().find_map(|other| self.tie(name, other))
+            {
+                return Some((name, reason));
+            }
+        }
+        None
+    }
+
+    /// Returns the reason why two services must share a host, or `None` if they need not.
     fn tie(&self, name: &str, other: &str) -> Option<String> {
         self.need(name, other).or_else(|| self.need(other, name))
     }
@@ -126,7 +136,8 @@ impl<'a> Layout<'a> {
             && service.image.trim_end_matches(":latest") == built.trim_end_matches(":latest")
     }
 
-    /// Returns a network that connects two services, if none of those that do spans hosts.
+    /// Returns a host-local network that two services share. Returns `None` if they share no
+    /// network, or one that spans hosts.
     fn only_local_network(&self, name: &str, other: &str) -> Option<&'a String> {
         let mut common = Vec::from_iter(self.project.services[name].networks.keys());
         common.retain(|key| self.project.services[other].networks.contains_key(*key));
@@ -145,7 +156,8 @@ impl<'a> Layout<'a> {
         mounts
     }
 
-    /// Returns a shared mount that works only within one host. A socket does so on any storage.
+    /// Returns a shared mount that works only within one host: one on local storage, or a socket on
+    /// any storage.
     fn local_shared_mount(&self, name: &str, other: &str) -> Option<&'a Mount> {
         let mut mounts = self.shared_mounts(name, other).into_iter();
         mounts.find(|mount| mount.is_socket() || !self.is_network_storage(mount))
@@ -162,7 +174,8 @@ impl<'a> Layout<'a> {
         }
     }
 
-    /// Returns whether `inner` is a part of `outer` that one of the two can change.
+    /// Returns whether two mounts can exchange data: `inner` is at or below `outer`, and is either
+    /// a socket or writable through one of them.
     fn exchanges(&self, inner: &Mount, outer: &Mount) -> bool {
         // A socket counts even if both mounts are read-only, because it still accepts connections.
         let is_written = !inner.read_only || !outer.read_only || inner.is_socket();
@@ -172,7 +185,8 @@ impl<'a> Layout<'a> {
             && self.location(inner).starts_with(self.location(outer))
     }
 
-    /// Returns the path or the volume's name, because several keys can stand for one volume.
+    /// Returns the host path or volume name that identifies a mount's storage. The mount's source
+    /// is not enough, because several keys can refer to one volume.
     fn location<'b>(&'b self, mount: &'b Mount) -> &'b Path {
         let Some(volume) = self.project.volume_of(mount) else { return Path::new(&mount.source) };
         let device = volume.device().filter(|device| device.contains('/'));
@@ -180,6 +194,8 @@ impl<'a> Layout<'a> {
     }
 }
 
+/// Returns whether sharing a mount can tie services. Anonymous volumes, the host's own files and
+/// Docker's socket cannot.
 fn can_tie(mount: &Mount) -> bool {
     !mount.source.is_empty() && !is_of_host(mount) && !mount.source.ends_with("/docker.sock")
 }

@@ -25,7 +25,8 @@ pub(super) fn section<'a>(title: &str, entries: impl IntoIterator<Item = Entry<'
     if text.is_empty() { text } else { format!("{title}:\n{text}") }
 }
 
-/// Returns the JSON values in an entry of a [`section`], by their keys at any depth.
+/// Reads the entry `name` in the [`section`] `title` as one flat object, which includes the nested
+/// keys. Values that are not JSON are skipped. Returns `None` if the entry is missing.
 pub(super) fn read_entry(body: &str, title: &str, name: &str) -> Option<Value> {
     let title_line = format!("{title}:");
     let mut lines = body.lines();

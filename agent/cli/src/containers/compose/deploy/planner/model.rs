@@ -146,7 +146,7 @@ impl World {
         states
     }
 
-    /// Answers a refusal as an operator who knows where the rows are.
+    /// Plans a move to `destination`. If the planner needs a choice, picks the copy with all rows.
     fn plan(&self, destination: NodeId) -> Plan {
         let mut situation = Situation {
             before: [self.hint].into(),
@@ -171,7 +171,7 @@ impl World {
         situation.plan().unwrap_or_else(|refusal| panic!("{refusal:?} in {self:#?}"))
     }
 
-    /// Adds the states in the middle of the step to `states`.
+    /// Applies one step, and adds each state in which it can be interrupted to `states`.
     fn apply(
         &mut self,
         Step { action, host: id }: Step,
@@ -217,6 +217,7 @@ impl World {
         }
     }
 
+    /// Returns the states that one command other than a deployment can produce.
     fn after_other_commands(&self) -> Vec<Self> {
         let mut states = Vec::new();
         for (&id, host) in &self.hosts {
@@ -266,8 +267,8 @@ impl World {
         host.mark_written();
     }
 
-    /// Keeps the states finite. Retired copies are dropped, so no row may depend on one, and the IDs of
-    /// deployments keep only whether they match.
+    /// Keeps the number of states finite. Drops the retired copies, so no row may depend on one,
+    /// and reduces each deployment ID to whether it matches the source's handover.
     fn normalise(&mut self) {
         let earlier = self.hosts.clone();
         for Host { copies, .. } in self.hosts.values_mut() {

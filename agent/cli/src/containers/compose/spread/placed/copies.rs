@@ -29,10 +29,12 @@ pub(super) struct Transfer<'a> {
     pub(super) from: &'a Host,
     pub(super) to: &'a Host,
     pub(super) items: Vec<Item<'a>>,
-    /// The settings and logs outside the project of which the new host may have its own.
+    /// The settings and logs outside the project that are not copied, because the new host may have
+    /// its own.
     pub(super) skipped: Vec<Item<'a>>,
 }
 
+/// Lists the data to copy for each group and each of its new hosts.
 pub(super) fn transfers<'a>(placement: &'a Placement<'a>, directory: &Path) -> Vec<Transfer<'a>> {
     let mut transfers = Vec::new();
     let mut planned = BTreeSet::new();
@@ -41,7 +43,8 @@ pub(super) fn transfers<'a>(placement: &'a Placement<'a>, directory: &Path) -> V
         for Route { from, to } in group.routes() {
             let mut transfer = Transfer { group, from, to, items: Vec::new(), skipped: Vec::new() };
             for item in group.items_on(from) {
-                // Another group that only reads a volume may bring it along, or use it already.
+                // Several groups can read one volume. Skip it if another group's transfer already
+                // copies it to that host, or if it is in use there.
                 let is_in_use = to.users_of(item.stored.source).any(|user| user.is_running());
                 let is_new = planned.insert((item.stored.source, to.id));
                 if is_new && !is_in_use {
@@ -54,6 +57,7 @@ pub(super) fn transfers<'a>(placement: &'a Placement<'a>, directory: &Path) -> V
     transfers
 }
 
+/// Returns the steps that stop the remaining writers and copy the data.
 pub(super) fn steps(
     placement: &Placement<'_>,
     compose: &ShellCommand,
@@ -67,18 +71,19 @@ pub(super) fn steps(
 
         // Copy paths and external volumes first. Creating the containers could fill them from the
         // image, or put a directory in the place of a file.
-        let (later, first): (Vec<_>, Vec<_>) =
+        let (created_by_compose, independent): (Vec<_>, Vec<_>) =
             transfer.items.iter().partition(|item| is_created_by_compose(project, &item.stored));
-        steps.extend(first.iter().map(|item| transfer.copy(item, directory)));
-        if !later.is_empty() {
+        steps.extend(independent.iter().map(|item| transfer.copy(item, directory)));
+        if !created_by_compose.is_empty() {
             steps.push(transfer.create_volumes(compose));
-            steps.extend(later.iter().map(|item| transfer.copy(item, directory)));
+            steps.extend(created_by_compose.iter().map(|item| transfer.copy(item, directory)));
         }
     }
     steps
 }
 
-/// Returns the command after which `host` no longer holds the group's data. It deletes no file.
+/// Returns the command that removes the group's containers from `host`, and moves its data there to
+/// the [`aside_volume`]. The host then no longer counts as a holder.
 pub(super) fn give_up(group: Group<'_>, host: &Host) -> String {
     let mut commands = Vec::new();
 
@@ -102,6 +107,8 @@ pub(super) fn aside_volume(project: &Project) -> String {
 }
 
 impl<'a> Transfer<'a> {
+    /// Adds an item to the transfer. Settings and logs outside the project are skipped, unless
+    /// their path on the new host is known to be empty.
     fn add(&mut self, item: Item<'a>, directory: &Path) {
         let layout = self.group.placement.layout;
         let is_free = volumes::is_path_filled(layout, self.to, item.stored.source) == Some(false);
@@ -116,7 +123,9 @@ impl<'a> Transfer<'a> {
         self.group.placement.layout.project
     }
 
-    /// Stops the services that write only settings or logs. The others have had to stop already.
+    /// Returns the step that stops the group's containers which still use the items, or `None` if
+    /// there are none. They write only settings or logs, because services with data must have
+    /// stopped already.
     fn stop_users(&self) -> Option<Step> {
         let mut names = BTreeSet::new();
         for user in self.items.iter().flat_map(|item| self.from.users_of(item.stored.source)) {
@@ -132,6 +141,8 @@ impl<'a> Transfer<'a> {
         Some(Step::new(&self.from.name, "keep the files from changing", stop))
     }
 
+    /// Returns the step that creates the group's containers, and thereby their volumes, on the new
+    /// host. A service with a profile is included only if it has data to copy.
     fn create_volumes(&self, compose: &ShellCommand) -> Step {
         let names = self.project().services_where(|name, service| {
             let has_item = self.items.iter().any(|item| item.service == name);
@@ -142,6 +153,7 @@ impl<'a> Transfer<'a> {
         Step::new(&self.to.name, format!("create the volumes of {}", join_with_and(names)), create)
     }
 
+    /// Returns the step that pipes an archive of one item from the old host to the new one.
     fn copy(&self, item: &Item<'_>, directory: &Path) -> Step {
         let project = self.project();
         let source = Place::source_of(&item.stored);
@@ -229,7 +241,8 @@ impl<'a> Place<'a> {
         Self { label: path, mounted: quote(&format!("{parent}/")), file: Some(name) }
     }
 
-    /// Looks up the volume's name. `--volumes-from` would also expose the mounts below `target`.
+    /// Returns the anonymous volume that `container` mounts at `target`. The shell command looks up
+    /// the volume's name, because `--volumes-from` would also expose the mounts below `target`.
     fn anonymous(container: &str, target: &'a str) -> Self {
         let template = "{{range .Mounts}}{{if eq .Destination TARGET}}{{.Name}}{{end}}{{end}}"
             .replace("TARGET", &serde_json::json!(target).to_string());

@@ -13,6 +13,8 @@ use crate::containers::compose::{
     hosts::{Host, join_names},
 };
 
+/// Returns the instructions for copying the project's directory to the other hosts, if there are
+/// any.
 pub(super) fn instructions(placement: &Placement<'_>, directory: &Path) -> Vec<String> {
     let mut hosts = hosts_in_order(placement);
     hosts.retain(|host| host.id != placement.here().id);
@@ -54,6 +56,7 @@ fn is_writable(placement: &Placement<'_>, directory: &Path) -> bool {
         .any(|path| directory.starts_with(path))
 }
 
+/// Returns the command that copies the directory to `host`, without Git's files and `exclusions`.
 fn update(directory: &Path, host: &Host, exclusions: &BTreeSet<PathBuf>) -> String {
     let patterns = Vec::from_iter(exclusions.iter().map(|path| exact_pattern(path)));
     let rsync = command!("rsync -as --exclude .git").option("exclude", patterns);
@@ -82,18 +85,20 @@ fn initial_files(placement: &Placement<'_>, host: &Host, directory: &Path) -> BT
 
     for group in Group::all(placement) {
         let gets_copy = group.routes().iter().any(|route| route.to.id == host.id);
-        if !group.is_placed_on(host) || group.has_run(host) || gets_copy {
+        let is_new_replica = group.is_placed_on(host) && !group.has_run(host);
+        if !is_new_replica || gets_copy {
             continue;
         }
 
         for item in group.services.iter().flat_map(|name| volumes::declared(layout, name)) {
-            // Unless the group also runs here, this host's data may be left over from a move.
+            let Some(path) = item.path(layout.project) else { continue };
+
+            // Copy essential data only if the group also runs here. Otherwise, it may be left over
+            // from a move.
             let is_current = !item.is_essential || group.is_placed_on(placement.here());
-            if let Some(path) = item.path(layout.project)
-                && is_current
-                && layout.state.stored.contains(path)
-                && volumes::is_path_filled(layout, host, path) != Some(true)
-            {
+            let is_available_here = is_current && layout.state.stored.contains(path);
+            let is_filled_there = volumes::is_path_filled(layout, host, path) == Some(true);
+            if is_available_here && !is_filled_there {
                 paths.extend(volumes::names_below(layout, path, directory));
             }
         }
@@ -101,7 +106,8 @@ fn initial_files(placement: &Placement<'_>, host: &Host, directory: &Path) -> BT
     paths
 }
 
-/// Returns the pattern that matches only `path`. rsync honours escapes only beside a wildcard.
+/// Returns the rsync pattern that matches only `path`. rsync treats a backslash as an escape only
+/// in a pattern that contains a wildcard, so other paths are not escaped.
 fn exact_pattern(path: &Path) -> String {
     let mut pattern = format!("/{}", path.display());
     if pattern.contains(['*', '?', '[']) {

@@ -13,8 +13,8 @@ use crate::containers::compose::{
 
 const REWRITE: &str = "run `weft compose deploy`, or this command with --write and then its steps";
 
-/// Reports a changed project name. Compose would apply the override to that other installation,
-/// whose data nothing has checked.
+/// Reports a project name that differs from the override's. Under another name, Compose would apply
+/// the override to a separate installation, whose data weft has not checked.
 pub(super) fn of_name(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
     let name = &layout.project.name;
     if *name == record.project {
@@ -71,12 +71,12 @@ pub(super) fn of_containers(
     record: &Record,
     compose: &ShellCommand,
 ) -> Vec<Advice> {
-    let foreign =
+    let foreign_hosts =
         installation::foreign(layout, |host| installation::is_recorded(layout, record, host));
-    let foreign = installation::ids(foreign);
+    let foreign_ids = installation::ids(foreign_hosts);
 
     let mut advice = Vec::new();
-    for host in layout.state.hosts.iter().filter(|host| !foreign.contains(&host.id)) {
+    for host in layout.state.hosts.iter().filter(|host| !foreign_ids.contains(&host.id)) {
         for name in layout.project.service_names() {
             advice.extend(unmoved_data(layout, record, name, host));
         }
@@ -88,8 +88,11 @@ pub(super) fn of_containers(
     advice
 }
 
-/// Returns the command that frees the names and subnets of a host's bridges. `down` would detach
-/// anonymous volumes, and older releases of Compose keep a network whose driver has changed.
+/// Returns the command that stops the project and removes its bridges, to free their names and
+/// subnets. Returns `None` if the host has no such bridge.
+///
+/// Compose cannot do this itself: `down` would detach anonymous volumes, and older releases keep a
+/// network whose driver has changed.
 pub(super) fn leave_bridges(
     layout: &Layout<'_>,
     host: &Host,
@@ -108,6 +111,7 @@ pub(super) fn leave_bridges(
     Some(format!("{compose} stop && {}", command!("docker network rm {}", bridges)))
 }
 
+/// Reports the project's services that the override does not place.
 fn added_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
     let added = layout.project.services_where(|name, _| !record.services.contains_key(name));
     let first = added.first()?;
@@ -119,6 +123,7 @@ fn added_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
     Some(Advice::problem("stateful-service", &added, problem, place_again(first)))
 }
 
+/// Reports the services that the override places, but the project no longer has.
 fn removed_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
     let mut removed = Vec::from_iter(record.services.keys().map(String::as_str));
     removed.retain(|name| !layout.project.services.contains_key(*name));
@@ -133,6 +138,7 @@ fn removed_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
     Some(Advice::problem("unsupported", &removed, problem, REWRITE))
 }
 
+/// Reports a group of services that must share their hosts, but are placed on different ones.
 fn split_group(layout: &Layout<'_>, record: &Record, group: &BTreeSet<&str>) -> Option<Advice> {
     let mut placements = group.iter().filter_map(|name| record.services.get(*name));
     let first = placements.next()?;
@@ -171,6 +177,7 @@ fn remaining_bridges(layout: &Layout<'_>, host: &Host, compose: &ShellCommand) -
     Some(Advice::problem("network-not-weft", &[], problem, remedy))
 }
 
+/// Reports the services that run on `host`, although the override places them elsewhere.
 fn misplaced_services(record: &Record, host: &Host, compose: &ShellCommand) -> Option<Advice> {
     let mut misplaced = Vec::from_iter(record.services.keys().map(String::as_str));
     misplaced.retain(|name| host.runs(name) && !record.places(name, host.id));

@@ -16,7 +16,11 @@ use crate::{
     },
 };
 
-/// Returns whether to encrypt the new networks, or the advice on a failed test.
+/// Returns whether to encrypt the project's new networks, after testing the tunnels between its
+/// hosts.
+///
+/// If the test fails, returns advice instead. That is a problem if the test found a fault and a
+/// network is already set to be encrypted, and otherwise a note.
 pub(super) async fn decide(
     agent: &Client,
     layout: &Layout<'_>,
@@ -43,15 +47,18 @@ pub(super) async fn decide(
     let test = match test_tunnels(agent, scope).await {
         Ok(test) => test,
         Err(_) if candidates.is_empty() => return Ok(false),
-        Err(error) => return Err(stays_plain(&Chain(error.as_ref()).to_string())),
+        Err(error) => return Err(unencrypted_note(&Chain(error.as_ref()).to_string())),
     };
 
-    // An unreachable host matters only to a new decision. Otherwise another note names it.
+    // Ignore unreachable hosts unless a new network needs a decision. Another note already reports
+    // them.
     let ignores_unreachable = candidates.is_empty();
     match test.obstacles(ignores_unreachable) {
         None => Ok(!candidates.is_empty()),
-        Some(reason) if !encrypted.is_empty() && !test.faults.is_empty() => Err(is_broken(&reason)),
-        Some(reason) => Err(stays_plain(&reason)),
+        Some(reason) if !encrypted.is_empty() && !test.faults.is_empty() => {
+            Err(broken_tunnels_problem(&reason))
+        }
+        Some(reason) => Err(unencrypted_note(&reason)),
     }
 }
 
@@ -60,11 +67,11 @@ fn is_candidate(layout: &Layout<'_>, key: &str) -> bool {
     layout.state.has_public_paths && layout.converted.contains(key) && is_undecided(layout, key)
 }
 
-fn is_broken(reason: &str) -> Advice {
+fn broken_tunnels_problem(reason: &str) -> Advice {
     Advice::problem("unsupported", &[], failure(reason), "fix that before you start the project")
 }
 
-fn stays_plain(reason: &str) -> Advice {
+fn unencrypted_note(reason: &str) -> Advice {
     let remedy = "fix that, and repeat this command before the first start";
     Advice::note("unsupported", &[], failure(reason), remedy)
 }

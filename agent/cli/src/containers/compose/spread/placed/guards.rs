@@ -47,6 +47,7 @@ pub(super) fn check_copies(
         check_stopped(placement, host, compose)?;
     }
 
+    // In this case the only step is `weft compose deploy`, which has its own checks.
     if Group::all(placement).any(Group::needs_deploy) {
         return Ok(());
     }
@@ -59,6 +60,8 @@ pub(super) fn check_copies(
     Group::all(placement).try_for_each(check_one_source)
 }
 
+/// Fails if several hosts may have the group's current data. The error lists the command that sets
+/// each copy aside.
 fn check_one_source(group: Group<'_>) -> anyhow::Result<()> {
     if !group.is_ambiguous() {
         return Ok(());
@@ -78,7 +81,9 @@ fn check_one_source(group: Group<'_>) -> anyhow::Result<()> {
     bail!(message)
 }
 
-/// A host that keeps its services may be down, but it must be able to read the files.
+/// Fails if `host` cannot follow the placement. A host that is new to the project or gains a
+/// service must support placements, and one that gains a service must also run Docker. An
+/// unreachable host passes.
 fn check_readiness(placement: &Placement<'_>, host: &Host) -> anyhow::Result<()> {
     let record = &placement.record;
     let gains_service = record.services.keys().any(|name| placement.gains(name, host));
@@ -102,7 +107,8 @@ fn check_readiness(placement: &Placement<'_>, host: &Host) -> anyhow::Result<()>
     }
 }
 
-/// The services with data that leave `host` must have stopped, or their copy would be inconsistent.
+/// Fails unless the services with data that leave `host` are known to have stopped there. A copy of
+/// a running service's data would be inconsistent.
 fn check_stopped(
     placement: &Placement<'_>,
     host: &Host,
@@ -139,18 +145,20 @@ fn check_stopped(
     bail!("{message}. `weft compose deploy` stops and moves it for you")
 }
 
-/// Returns whether `host` runs another host's service because it fell back to a bridge. The data of
-/// that second copy does not move.
+/// Returns whether `host` runs a duplicate of another host's service, because the project has
+/// fallen back to a bridge there. The duplicate's data does not move, so it need not stop.
 fn is_stray_copy(placement: &Placement<'_>, service: &str, host: &Host) -> bool {
-    !placement.is_named(service)
-        && !placement.was_on(service, host)
-        && placement.layout.is_on_bridge(host)
-        && placement
-            .hosts
-            .iter()
-            .any(|other| placement.was_on(service, other) && other.runs(service))
+    if placement.is_named(service) || placement.was_on(service, host) {
+        return false;
+    }
+
+    let runs_on_its_own_host =
+        placement.hosts.iter().any(|other| placement.was_on(service, other) && other.runs(service));
+    runs_on_its_own_host && placement.layout.is_on_bridge(host)
 }
 
+/// Fails if an orphaned container uses `source` on the old host, or if the new host has a volume
+/// with that name which may belong to another installation.
 fn check_transfer(
     placement: &Placement<'_>,
     transfer: &Transfer<'_>,

@@ -1,9 +1,10 @@
 //! Finds the hosts that hold a group's data, for the printed steps. Performs no I/O.
 //!
-//! The override cannot tell where the data is, because its steps may never have run. The hosts can.
-//! A container that has run marks the copy in use, since `up` removes it from a former host. After
-//! `down` only content remains, which may also be left over from an earlier move. If that allows
-//! more than one answer, the operator has to give up the outdated copies first.
+//! The override does not show where the data is, because its steps may never have run, so this
+//! module uses the state of the hosts. A container that has run identifies the copy in use, because
+//! `up` removes the containers from a former host. After `down`, only the content of volumes and
+//! paths remains, and that may be left over from an earlier move. If several hosts could then have
+//! the current data, the operator must first set the outdated copies aside.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -53,19 +54,26 @@ impl<'a> Group<'a> {
             return false;
         }
 
-        let placed = Vec::from_iter(holders.into_iter().filter(|host| self.is_placed_on(host)));
-        if placed.is_empty() {
+        let placed_holders =
+            Vec::from_iter(holders.into_iter().filter(|host| self.is_placed_on(host)));
+        if placed_holders.is_empty() {
+            // Any host that needs a copy would have several possible sources.
             return !self.targets().is_empty();
         }
+        if self.has_run_anywhere() {
+            // The holders have the group's containers, so the placed ones keep their own data.
+            return false;
+        }
 
-        // A host that has the group's containers keeps its data. Without containers, a move to a
-        // host with content may return to an outdated copy, or cancel a move that never happened.
-        let is_leaving = self.placement.hosts.iter().any(|host| self.was_on(host))
-            && !placed.iter().any(|host| self.was_on(host));
-        is_leaving && !self.has_run_anywhere()
+        // Only content remains. A move to another host with content could either return to an
+        // outdated copy, or cancel a move whose steps never ran.
+        let had_hosts = self.placement.hosts.iter().any(|host| self.was_on(host));
+        let stays_on_holder = placed_holders.iter().any(|host| self.was_on(host));
+        had_hosts && !stays_on_holder
     }
 
-    /// Returns whether data moves of which `deploy` keeps records. A copy by hand would falsify them.
+    /// Returns whether the group's data moves in a project that `weft compose deploy` manages. Only
+    /// that command may move it, because a copy by hand would invalidate its records.
     pub(super) fn needs_deploy(self) -> bool {
         let is_deployed = self.placement.hosts.iter().any(|host| host.part.deployed);
         is_deployed && self.has_data() && (!self.routes().is_empty() || self.is_ambiguous())
@@ -75,7 +83,8 @@ impl<'a> Group<'a> {
     pub(super) fn routes(self) -> Vec<Route<'a>> {
         let mut sources = self.holders();
         if sources.len() > 1 {
-            // Each replica hands its data on. Any other copy is a leftover.
+            // Use only the hosts on which the group was placed. A copy on any other host is a
+            // leftover.
             sources.retain(|host| self.was_on(host));
         }
         sources.retain(|host| host.part.docker && !self.is_placed_on(host));
@@ -89,7 +98,8 @@ impl<'a> Group<'a> {
             .collect()
     }
 
-    /// Returns the data that `host` may have. A directory stands for everything below it.
+    /// Returns the group's data that `host` may have. A path inside another item's directory is
+    /// merged into that item.
     pub(super) fn items_on<'h>(self, host: &'h Host) -> Vec<Item<'h>>
     where
         'a: 'h,
@@ -135,8 +145,9 @@ impl<'a> Group<'a> {
         self.services.iter().any(|name| self.placement.was_on(name, host))
     }
 
-    /// Returns the hosts that need a copy. Only a request replaces a volume with content. A path's
-    /// content is no obstacle, because it may have come with the project's directory.
+    /// Returns the group's new hosts that need a copy. A host whose volumes may have content gets
+    /// one only if the operator has named the group. Content in a path is ignored, because it may
+    /// have been copied with the project's directory.
     fn targets(self) -> Vec<&'a Host> {
         let holders = self.holders();
         self.placement.hosts_where(|host| {
@@ -154,23 +165,30 @@ impl<'a> Group<'a> {
         self.placement.hosts.iter().any(|host| self.has_run(host))
     }
 
-    /// Returns whether `host` has essential data. If it cannot tell, assume so where the group was.
+    /// Returns whether `host` has essential data of the group. If the host cannot be inspected, it is
+    /// assumed to have the data if the group was placed there.
     fn has_content(self, host: &Host) -> bool {
         if !host.part.docker {
             return self.was_on(host) && self.has_data();
         }
 
+        self.items_on(host)
+            .iter()
+            .any(|item| item.stored.is_essential && self.is_filled_on(host, &item.stored))
+    }
+
+    /// Returns whether one volume or path on `host` has content that the group may have written.
+    fn is_filled_on(self, host: &Host, stored: &Stored<'_>) -> bool {
         let layout = self.placement.layout;
-        self.items_on(host).iter().filter(|item| item.stored.is_essential).any(|item| {
-            let Some(path) = item.stored.path(layout.project) else {
-                return !host.part.empty_volumes.contains(item.stored.source);
-            };
-            match volumes::is_path_filled(layout, host, path) {
-                // On a host that never had a part, a path has only files that were copied there.
-                Some(is_filled) => is_filled && self.may_have_used(host),
-                None => self.was_on(host),
-            }
-        })
+        let Some(path) = stored.path(layout.project) else {
+            return !host.part.empty_volumes.contains(stored.source);
+        };
+
+        match volumes::is_path_filled(layout, host, path) {
+            // Ignore a path on a host that never ran the project. Its files were only copied there.
+            Some(is_filled) => is_filled && self.may_have_used(host),
+            None => self.was_on(host),
+        }
     }
 
     fn may_have_used(self, host: &Host) -> bool {

@@ -1,4 +1,4 @@
-//! Lists everything but volumes and ports that a service takes from its host. Performs no I/O.
+//! Lists the host resources that a service uses, other than volumes and ports. Performs no I/O.
 
 use std::path::Path;
 
@@ -17,7 +17,9 @@ pub(crate) enum Copier {
     Deploy,
 }
 
-/// Omits the paths that `deploy` copies, because a second copy by hand could overwrite data.
+/// Describes each host resource that the service `name` uses, such as a path, a GPU or a local
+/// network. With [`Copier::Deploy`], omits the paths that `deploy` copies, because a second copy by
+/// hand could overwrite data.
 pub(super) fn describe(
     layout: &Layout<'_>,
     name: &str,
@@ -72,6 +74,7 @@ fn relative(path: &str, directory: &Path) -> Option<String> {
     Some(format!("./{}", inside.display()))
 }
 
+/// Returns the host paths behind a service's mounts, secrets, configs and devices.
 fn paths<'a>(project: &'a Project, service: &'a Service) -> Vec<&'a str> {
     let mut paths = Vec::new();
     for mount in &service.volumes {
@@ -96,11 +99,14 @@ fn file_of<'a>(reference: &Value, definitions: &'a Value) -> Option<&'a str> {
     definitions[reference["source"].as_str()?]["file"].as_str()
 }
 
-/// Compose prints a device as `SOURCE:TARGET` or as an object, depending on its release.
+/// Returns a device's path on the host. Compose prints a device as `SOURCE:TARGET` or as an object,
+/// depending on its release.
 fn device_path(device: &Value) -> Option<&str> {
-    device.get("source").unwrap_or(device).as_str()?.split(':').next()
+    let mapping = device.get("source").unwrap_or(device).as_str()?;
+    mapping.split(':').next()
 }
 
+/// Describes where a service sends its logs. Returns `None` if Docker stores or discards them.
 fn log_destination(service: &Service) -> Option<String> {
     let options = service.logging["options"].as_object().into_iter().flatten();
     let address = options

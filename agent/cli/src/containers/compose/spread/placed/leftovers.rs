@@ -28,12 +28,16 @@ fn left_behind(group: Group<'_>) -> Option<Advice> {
     let routes = group.routes();
     let holders = group.holders();
     let former_hosts = placement.hosts_where(|host| {
-        let is_holder = holders.iter().any(|holder| holder.id == host.id);
-        // Mention a mere leftover only if the operator has named the group.
-        let is_relevant =
-            group.was_on(host) || group.has_run(host) || is_holder && group.is_named();
         let is_copied = routes.iter().any(|route| route.from.id == host.id);
-        is_relevant && !is_copied && !group.is_placed_on(host) && !group.items_on(host).is_empty()
+        if is_copied || group.is_placed_on(host) {
+            return false;
+        }
+
+        // Report a leftover from an earlier move only if the operator has named the group.
+        let was_in_use = group.was_on(host) || group.has_run(host);
+        let is_holder = holders.iter().any(|holder| holder.id == host.id);
+        let is_relevant = was_in_use || (is_holder && group.is_named());
+        is_relevant && !group.items_on(host).is_empty()
     });
     if former_hosts.is_empty() {
         return None;
@@ -58,7 +62,8 @@ fn left_behind(group: Group<'_>) -> Option<Advice> {
     Some(Advice::note("stateful-service", &names, problem, remedy))
 }
 
-/// Reports a group that has lost all its hosts, and falls back on a copy from before their time.
+/// Reports a named group whose hosts have all left the cluster, and which would continue with a
+/// possibly older copy from another host.
 fn older_than_lost_host(group: Group<'_>) -> Option<Advice> {
     let names = Vec::from_iter(group.services.iter().copied());
     let earlier = group.placement.earlier.record.as_ref()?;
@@ -80,6 +85,7 @@ fn older_than_lost_host(group: Group<'_>) -> Option<Advice> {
     Some(Advice::note("stateful-service", &names, problem, "restore a backup before you start it"))
 }
 
+/// Reports the settings and logs that a transfer does not copy.
 fn skipped(transfer: &Transfer<'_>) -> Option<Advice> {
     let service = transfer.skipped.first()?.service;
     let paths = join_with_and(transfer.skipped.iter().map(|item| item.stored.source));

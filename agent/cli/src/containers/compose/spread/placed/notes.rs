@@ -38,8 +38,8 @@ pub(crate) fn all(placement: &Placement<'_>, directory: &Path, copier: Copier) -
     advice
 }
 
-/// Names the containers that the first `up` with the override replaces. `changed` has the services
-/// whose settings differ.
+/// Reports which containers the first `up` with the override recreates. `changed` lists the
+/// services whose settings differ. Returns `None` if the project has no containers yet.
 pub(super) fn recreated(placement: &Placement<'_>, changed: &[&str]) -> Option<Advice> {
     if !placement.hosts.iter().any(|host| host.has_containers()) {
         return None;
@@ -98,6 +98,8 @@ pub(crate) fn unnamed_duplicates(placement: &Placement<'_>) -> Vec<Advice> {
     advice
 }
 
+/// Returns whether a service that the operator has not named gets more hosts, each with separate
+/// data.
 fn is_unnamed_duplicate(placement: &Placement<'_>, name: &str) -> bool {
     let copies_before = placement.before.get(name).map_or(0, BTreeSet::len);
     placement.record.services[name].len() > copies_before
@@ -120,6 +122,8 @@ fn followers(placement: &Placement<'_>, group: &BTreeSet<&str>) -> Option<Advice
     Some(Advice::note("shared-volume", &Vec::from_iter(group.iter().copied()), problem, remedy))
 }
 
+/// Reports a service that has separate data on several hosts, unless [`unnamed_duplicates`] reports
+/// it.
 fn duplicate(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     if !splits_data(placement, name) || is_unnamed_duplicate(placement, name) {
         return None;
@@ -133,6 +137,8 @@ fn duplicate(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     Some(Advice::note("stateful-service", &[name], problem, remedy))
 }
 
+/// Returns whether a service with data is placed on several hosts without being labelled as
+/// replicated.
 fn splits_data(placement: &Placement<'_>, name: &str) -> bool {
     placement.record.services[name].len() > 1
         && volumes::has_data(placement.layout, name)
@@ -151,6 +157,7 @@ fn own_profile(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     Some(Advice::note("shared-profile", &[name], problem, remedy))
 }
 
+/// Reports the host resources that a moved service needs on its new hosts.
 fn resources(
     placement: &Placement<'_>,
     name: &str,
@@ -171,6 +178,7 @@ fn resources(
     Some(Advice::note("writable-config", &[name], problem, remedy))
 }
 
+/// Reports a moved service's ports, unless it runs on every host.
 fn ports(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let service = &placement.layout.project.services[name];
     let mut ports = Vec::new();
@@ -195,6 +203,8 @@ fn ports(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     Some(Advice::note("published-port", &[name], problem, remedy))
 }
 
+/// Reports a service's ports that another container already publishes on a host where it will
+/// start.
 fn taken_ports(placement: &Placement<'_>, name: &str) -> Vec<Advice> {
     let service = &placement.layout.project.services[name];
     let starting_hosts = placement.hosts_where(|host| {
@@ -205,10 +215,10 @@ fn taken_ports(placement: &Placement<'_>, name: &str) -> Vec<Advice> {
     for host in starting_hosts {
         for port in &service.ports {
             let Some(published) = &port.published else { continue };
-            let port = format!("{published}/{}", port.protocol);
-            if host.part.taken_ports.contains(&port) {
+            let host_port = format!("{published}/{}", port.protocol);
+            if host.part.taken_ports.contains(&host_port) {
                 let problem = format!(
-                    "{name} cannot start on {}, where another container publishes {port}",
+                    "{name} cannot start on {}, where another container publishes {host_port}",
                     host.name
                 );
                 let remedy = "change the port, or name another host";
@@ -219,7 +229,8 @@ fn taken_ports(placement: &Placement<'_>, name: &str) -> Vec<Advice> {
     advice
 }
 
-/// Reports the services that `name` no longer finds through its host.
+/// Reports the services that `name` can no longer reach through Docker's socket or the host's
+/// network.
 fn lost_sight(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let project = placement.layout.project;
     let lost = project.services_where(|other, _| loses_sight_of(placement, name, other));
@@ -239,6 +250,7 @@ fn lost_sight(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     Some(Advice::note(id, &services, problem, "if it needs them, place them on the same host"))
 }
 
+/// Returns whether `name` could reach `other` through their host, and a move now separates them.
 fn loses_sight_of(placement: &Placement<'_>, name: &str, other: &str) -> bool {
     let services = &placement.layout.project.services;
     let observer = &services[name];
@@ -248,7 +260,7 @@ fn loses_sight_of(placement: &Placement<'_>, name: &str, other: &str) -> bool {
     }
 
     let listens_on_host = !services[other].ports.is_empty() || services[other].uses_host_network();
-    let was_visible = observer.uses_host_network() || calls_host(observer) && listens_on_host;
+    let was_visible = observer.uses_host_network() || (calls_host(observer) && listens_on_host);
     was_visible && is_separated(placement, name, other)
 }
 
@@ -277,6 +289,7 @@ fn remote_conditions(placement: &Placement<'_>) -> Option<Advice> {
     Some(Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy))
 }
 
+/// Reports the hosts with a separate installation, and the project's hosts that are unreachable.
 fn other_hosts(placement: &Placement<'_>) -> Vec<Advice> {
     let mut advice = Vec::new();
     if !placement.foreign.is_empty() {

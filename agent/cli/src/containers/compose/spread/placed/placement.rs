@@ -39,7 +39,8 @@ impl Earlier {
         Self { file: files.first_name(), record: files.record(), proposed: files.proposed() }
     }
 
-    /// Returns whether the override lists a host as having, or having had, a part.
+    /// Returns whether the override lists a host as running, or having run, services of the
+    /// project.
     pub(crate) fn has_host(&self, id: NodeId) -> bool {
         self.record.as_ref().is_some_and(|record| record.hosts.contains_key(&id))
     }
@@ -58,27 +59,41 @@ pub(crate) struct Placement<'a> {
     pub(crate) groups: Vec<BTreeSet<&'a str>>,
     /// The hosts with a separate installation.
     pub(crate) foreign: Vec<&'a Host>,
-    /// The other hosts, starting with this one.
+    /// All hosts that are not `foreign`, starting with this one.
     pub(crate) hosts: Vec<&'a Host>,
-    /// The hosts of each service without the requests, if they are known.
+    /// The hosts of each service before the requests are applied. A service is absent if its hosts
+    /// are unknown, or if it is new.
     pub(crate) before: BTreeMap<&'a str, Nodes>,
+    /// The new placement.
     pub(crate) record: Record,
 }
 
-/// The evidence for a service's present hosts.
-enum Present {
-    /// The override, a container or its data is there.
+/// The hosts of a service before the requests are applied.
+enum Location {
+    /// The override, a container or the service's data shows that it is on these hosts.
     At(Nodes),
-    /// It has nothing to lose, so it can follow its group.
+    /// The service has no data to lose. It follows its group, or else runs on these hosts.
     Default(Nodes),
-    /// Its data may be on any host, for this reason.
+    /// The service's data may be on any host, for this reason.
     Unknown(String),
+}
+
+/// The locations of one group's members.
+#[derive(Default)]
+struct GroupLocation<'a> {
+    /// The hosts of each member that has been located.
+    located: Constraints<'a>,
+    /// The default hosts of the first member that has no data to lose.
+    default_hosts: Option<Nodes>,
+    /// The last member whose data may be on any host, and the reason.
+    unknown: Option<(&'a str, String)>,
 }
 
 /// The hosts on which members of one group have to be.
 type Constraints<'a> = BTreeMap<&'a str, Nodes>;
 
 impl<'a> Placement<'a> {
+    /// Places every service. `requests` are the values of `--place`, or `None` without that option.
     pub(crate) fn new(
         layout: &'a Layout<'a>,
         earlier: &'a Earlier,
@@ -157,6 +172,8 @@ impl<'a> Placement<'a> {
             && (self.was_on(service, host) || host.has_run(service))
     }
 
+    /// Returns whether the service was on `host` before. If its hosts are unknown, a container that
+    /// has run there counts.
     pub(crate) fn was_on(&self, service: &str, host: &Host) -> bool {
         match self.before.get(service) {
             Some(nodes) => nodes.contains(&host.id),
@@ -186,46 +203,74 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
+    /// Chooses the hosts of a group, and records them for every member.
+    ///
+    /// A request for any member decides. Otherwise the group stays where its members are, or else
+    /// runs on its default hosts. Fails if the members disagree, or if their data cannot be located.
     fn place(&mut self, group: &BTreeSet<&'a str>) -> anyhow::Result<()> {
-        let mut requested = Constraints::new();
-        let mut located = Constraints::new();
-        let mut default = None;
-        let mut unknown = None;
-        for &name in group {
-            if let Some(nodes) = self.requests.get(name) {
-                requested.insert(name, nodes.clone());
-            }
-            match self.present(name) {
-                Present::At(nodes) => {
-                    self.before.insert(name, nodes.clone());
-                    located.insert(name, nodes);
-                }
-                Present::Default(nodes) => default = default.or(Some(nodes)),
-                Present::Unknown(reason) => unknown = Some((name, reason)),
-            }
-        }
+        let location = self.locate_group(group);
+        self.before.extend(location.located.clone());
 
-        // A new member can follow the located ones. One that was placed has its own data somewhere.
-        if requested.is_empty()
-            && let Some((name, reason)) = unknown
-            && (located.is_empty() || self.earlier.hosts_of(name).is_some())
-        {
-            bail!(
-                "{name} has volumes, and {reason}; name the host that has its data with --place \
-                 {name}=HOST"
-            );
-        }
+        let requested = self.requests_for(group);
+        let constraints = if requested.is_empty() {
+            self.refuse_unlocated_data(&location)?;
+            self.prefer_decided(location.located)
+        } else {
+            requested
+        };
 
-        let constraints =
-            if requested.is_empty() { self.prefer_decided(located) } else { requested };
-        let nodes = self.common_hosts(group, &constraints)?.or(default).unwrap_or_default();
+        let required_hosts = self.common_hosts(group, &constraints)?;
+        let nodes = required_hosts.or(location.default_hosts).unwrap_or_default();
         for name in group {
             self.record.services.insert(name.to_string(), nodes.clone());
         }
         Ok(())
     }
 
-    /// Lets the undecided members follow the others. If there are no others, they stay undecided.
+    /// Returns the hosts that `--place` requests for members of `group`.
+    fn requests_for(&self, group: &BTreeSet<&'a str>) -> Constraints<'a> {
+        let mut requested = Constraints::new();
+        for &name in group {
+            if let Some(nodes) = self.requests.get(name) {
+                requested.insert(name, nodes.clone());
+            }
+        }
+        requested
+    }
+
+    fn locate_group(&self, group: &BTreeSet<&'a str>) -> GroupLocation<'a> {
+        let mut location = GroupLocation::default();
+        for &name in group {
+            match self.locate(name) {
+                Location::At(nodes) => {
+                    location.located.insert(name, nodes);
+                }
+                Location::Default(nodes) => {
+                    location.default_hosts.get_or_insert(nodes);
+                }
+                Location::Unknown(reason) => location.unknown = Some((name, reason)),
+            }
+        }
+        location
+    }
+
+    /// Fails if a member's data may be on any host, unless the member is new and can follow the
+    /// located ones. A member that was placed before has its own data somewhere.
+    fn refuse_unlocated_data(&self, location: &GroupLocation<'_>) -> anyhow::Result<()> {
+        let Some((name, reason)) = &location.unknown else { return Ok(()) };
+
+        let is_new = self.earlier.hosts_of(name).is_none();
+        let can_follow_group = is_new && !location.located.is_empty();
+        ensure!(
+            can_follow_group,
+            "{name} has volumes, and {reason}; name the host that has its data with --place \
+             {name}=HOST"
+        );
+        Ok(())
+    }
+
+    /// Drops the constraints of the undecided members, so that they follow the others. If all are
+    /// undecided, keeps their constraints and records them as still undecided.
     fn prefer_decided(&mut self, mut located: Constraints<'a>) -> Constraints<'a> {
         if located.keys().all(|name| self.is_undecided(name)) {
             self.record.undecided.extend(located.keys().map(ToString::to_string));
@@ -264,16 +309,18 @@ impl<'a> Placement<'a> {
         Ok(Some(nodes.clone()))
     }
 
-    fn present(&self, name: &str) -> Present {
+    /// Locates a service by the override, or else by its containers, or else by its data. Only a
+    /// command with `--place` replaces the hosts that have left the cluster.
+    fn locate(&self, name: &str) -> Location {
         match self.earlier.hosts_of(name) {
             Some(nodes) if self.is_requested => self.locate_by_record(name, nodes),
-            Some(nodes) => Present::At(nodes.clone()),
+            Some(nodes) => Location::At(nodes.clone()),
             None => self.locate_by_containers(name).unwrap_or_else(|| self.locate_by_data(name)),
         }
     }
 
     /// Takes the recorded hosts, and replaces those that have left the cluster.
-    fn locate_by_record(&self, name: &str, recorded: &Nodes) -> Present {
+    fn locate_by_record(&self, name: &str, recorded: &Nodes) -> Location {
         let has_data = volumes::has_data(self.layout, name);
         let mut nodes = ids(self.hosts_where(|host| recorded.contains(&host.id)));
         let gone = self.record.names(recorded.difference(&nodes));
@@ -286,25 +333,28 @@ impl<'a> Placement<'a> {
         }
 
         if !nodes.is_empty() {
-            Present::At(nodes)
+            Location::At(nodes)
         } else if has_data {
-            Present::Unknown(format!("its host {} has left the cluster", join_with_and(gone)))
+            Location::Unknown(format!("its host {} has left the cluster", join_with_and(gone)))
         } else {
             self.locate_by_containers(name)
-                .unwrap_or_else(|| Present::Default([self.here().id].into()))
+                .unwrap_or_else(|| Location::Default([self.here().id].into()))
         }
     }
 
-    fn locate_by_containers(&self, name: &str) -> Option<Present> {
+    /// Locates a service by its containers. Returns `None` if no container of it has run, and none
+    /// has used its volumes.
+    fn locate_by_containers(&self, name: &str) -> Option<Location> {
         let on_weft = self.hosts_where(|host| host.runs(name) && !self.layout.is_on_bridge(host));
         let running = self.hosts_where(|host| host.runs(name));
         let started = self.hosts_where(|host| host.has_run(name));
 
-        // Do not choose among several containers, because one may be an empty copy from a plain `up`.
+        // Several containers count as replicas only if all of them run on weft. Otherwise, do not
+        // choose one, because a plain `up` may have started it with empty volumes.
         let is_ambiguous = started.len() > 1 && on_weft.len() < started.len();
         if is_ambiguous && volumes::has_data(self.layout, name) {
             let hosts = join_with_and(self.record.names(&ids(started)));
-            return Some(Present::Unknown(format!("containers on {hosts}")));
+            return Some(Location::Unknown(format!("containers on {hosts}")));
         }
 
         // Find a renamed service by its volumes, which its former container still mounts.
@@ -316,36 +366,39 @@ impl<'a> Placement<'a> {
 
         let strongest_first = [on_weft, running, started, mounting];
         let hosts = strongest_first.into_iter().find(|hosts| !hosts.is_empty())?;
-        Some(Present::At(ids(hosts)))
+        Some(Location::At(ids(hosts)))
     }
 
     /// Locates a service that has no container.
-    fn locate_by_data(&self, name: &str) -> Present {
+    fn locate_by_data(&self, name: &str) -> Location {
         let here = Nodes::from([self.here().id]);
         if volumes::has_data(self.layout, name) {
             let is_elsewhere =
                 self.hosts[1..].iter().any(|host| volumes::is_filled(self.layout, name, host));
             if is_elsewhere || self.was_spread_without_override() {
-                return Present::Unknown("weft cannot find its container".into());
+                return Location::Unknown("weft cannot find its container".into());
             }
             if self.layout.has_data_here(name) {
-                return Present::At(here);
+                return Location::At(here);
             }
         }
 
         let names = self.earlier.proposed.get(name).cloned().unwrap_or_default();
         let proposed = ids(self.hosts_where(|host| names.contains(&host.name)));
-        Present::Default(if proposed.is_empty() { here } else { proposed })
+        Location::Default(if proposed.is_empty() { here } else { proposed })
     }
 
+    /// Returns whether the project may have run on other hosts although it has no override.
     fn was_spread_without_override(&self) -> bool {
         let mut proposed = self.earlier.proposed.values().flatten();
-        self.earlier.record.is_none()
-            && (proposed.any(|name| *name != self.here().name)
-                || self.hosts[1..].iter().any(|host| host.has_containers()))
+        let was_proposed_elsewhere = proposed.any(|name| *name != self.here().name);
+        let has_containers_elsewhere = self.hosts[1..].iter().any(|host| host.has_containers());
+
+        self.earlier.record.is_none() && (was_proposed_elsewhere || has_containers_elsewhere)
     }
 
-    /// Sorts the hosts that may use the files into those with a part and the idle ones.
+    /// Completes the record's lists of hosts. `hosts` keeps those that run or ran services of the
+    /// project, and `idle` gets the other admitted ones.
     fn list_hosts(&mut self) {
         let mut used: Nodes = self.record.services.values().flatten().copied().collect_tree();
         for host in self.hosts_where(|host| self.is_admitted(host.id)) {
@@ -358,8 +411,9 @@ impl<'a> Placement<'a> {
         self.record.hosts.retain(|id, _| used.contains(id));
     }
 
-    /// Only `--place` admits a host that has a new ID, because Compose would remove the containers
-    /// of its former one.
+    /// Returns whether a host may use the generated files. An ID that the existing override lacks
+    /// is admitted only with `--place`. It may belong to a host that has rejoined, where Compose
+    /// would remove the containers that are placed on its former ID.
     fn is_admitted(&self, id: NodeId) -> bool {
         let Some(record) = &self.earlier.record else { return true };
         self.is_requested || record.hosts.contains_key(&id) || record.idle.contains(&id)

@@ -11,7 +11,7 @@ use crate::containers::compose::{
     spread::{layout::Layout, record::Nodes},
 };
 
-/// The length of the node IDs in tables.
+/// The shortest prefix that selects a node by its ID. Tables show this many characters.
 const MIN_ID_PREFIX: usize = 12;
 
 #[derive(Clone, Debug)]
@@ -65,6 +65,7 @@ pub(super) fn resolve(
     Ok(resolved)
 }
 
+/// Finds the one host whose name or ID prefix is `text`.
 fn find_host(hosts: &[Host], text: &str) -> anyhow::Result<NodeId> {
     let matching = hosts.iter().filter(|host| {
         let is_id = text.len() >= MIN_ID_PREFIX && host.id.to_string().starts_with(text);

@@ -26,7 +26,8 @@ pub(super) fn all(
     steps
 }
 
-/// Returns the step that replaces all others if only `deploy` can move the data.
+/// Returns a `weft compose deploy` step that replaces all the others, or `None` if the placement
+/// can be applied by hand.
 pub(super) fn by_deploy(placement: &Placement<'_>, deploy: ShellCommand) -> Option<Step> {
     if !Group::all(placement).any(Group::needs_deploy) {
         return None;
@@ -40,8 +41,8 @@ pub(super) fn by_deploy(placement: &Placement<'_>, deploy: ShellCommand) -> Opti
     Some(Step::new(&placement.here().name, "move the data and apply the placement", deploy))
 }
 
-/// Returns the hosts that get a part, in the order of their dependencies, and then those that only
-/// lose theirs.
+/// Returns the hosts that will run services, in the order of their dependencies, followed by the
+/// hosts that only lose services.
 pub(crate) fn hosts_in_order<'a>(placement: &Placement<'a>) -> Vec<&'a Host> {
     let by_name = placement.record.by_name();
     let ordered = order(placement.layout.project, &by_name);
@@ -121,7 +122,9 @@ pub(crate) fn externals<'a>(placement: &Placement<'a>, host: &Host) -> Vec<Vec<&
     commands
 }
 
-/// Removes the leaving containers that a plain `up` would skip, or whose address the new ones need.
+/// Returns the step that removes some leaving containers from `host` early: those with a profile,
+/// which a plain `up` would skip, and those with a fixed address, which their replacements need.
+/// Returns `None` if there are none.
 pub(crate) fn removal(
     placement: &Placement<'_>,
     host: &Host,
@@ -172,7 +175,8 @@ pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellComma
     steps
 }
 
-/// Returns the profiles of those `services` that an earlier step stops, on `host` or their old one.
+/// Returns the profiles to enable, so that `up` restarts those `services` that an earlier step
+/// stops on `host` or on their old host.
 fn interrupted_profiles<'a>(
     placement: &Placement<'a>,
     host: &Host,

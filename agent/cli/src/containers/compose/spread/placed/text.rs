@@ -1,8 +1,9 @@
 //! Writes the override and the file that it includes. Performs no I/O.
 //!
-//! An included file can take its variables from the [`host_file`]. With them, each service extends one
-//! of two templates. The one for its own hosts is empty, so later edits of the project apply as they
-//! are. The other scales it to zero, which keeps `depends_on` valid. A second document removes the
+//! An included file can take its variables from the [`host_file`], which identifies the host. Those
+//! variables select which of two templates each service extends. On the service's own hosts, the
+//! template is empty, so later edits of the project apply unchanged. On other hosts, the template
+//! scales the service to zero, which keeps `depends_on` valid. A second YAML document removes the
 //! templates again.
 
 use serde_json::{Value, json};
@@ -18,7 +19,8 @@ use crate::containers::compose::{
     },
 };
 
-/// A service that cannot be resolved on the wrong host. Compose's error shows only its name.
+/// The name of a template that makes Compose fail on a host outside the placement. The name is the
+/// message, because Compose's error shows nothing else.
 const GUARD: &str = "this-host-is-not-in-the-placement.run-weft-compose-check";
 const STUB_IMAGE: &str = "weft.invalid/elsewhere";
 
@@ -38,7 +40,7 @@ pub(super) fn settings(layout: &Layout<'_>) -> String {
     overrides::text(layout, &|name| reference_lines(layout, &layout.project.services[name]))
 }
 
-/// Returns the included file.
+/// Returns the included file, which selects each service's template according to the host.
 pub(crate) fn selection(layout: &Layout<'_>, record: &Record) -> String {
     let mut text = String::from("services:\n");
     let mut templates =
@@ -69,8 +71,8 @@ fn reference_lines(layout: &Layout<'_>, service: &Service) -> Vec<String> {
     let mut lines = Vec::new();
     let mut referenced = Vec::new();
 
-    // Name containers instead of services in `volumes_from`. Compose 2 requires the container of
-    // such a service even on a host that starts neither.
+    // Refer to containers instead of services in `volumes_from`. For a reference to a service,
+    // Compose 2 requires its container even on a host that runs neither service.
     let mut sources = Vec::new();
     for source in &service.volumes_from {
         let (name, mode) = source.split_at(source.find(':').unwrap_or(source.len()));
@@ -109,7 +111,8 @@ struct Template {
     settings: Value,
 }
 
-/// Returns a template that extends a missing one on an unknown or foreign host, so Compose fails.
+/// Returns the [`GUARD`] template. On a known host, it extends the empty template. On an unknown or
+/// foreign host, the variables expand to the name of a missing template, so Compose fails.
 fn guard(record: &Record) -> Template {
     let mut variables = vec![first_id_variable(record.cluster)];
     variables.extend(record.hosts.keys().chain(&record.idle).copied().map(node_variable));
@@ -157,14 +160,15 @@ fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
         needs_its_host = true;
     }
 
-    // Make `run` fail, because it ignores the scale and would see empty volumes. Docker's error
-    // quotes the entrypoint.
+    // Make `docker compose run` fail here, because it ignores the scale and would see empty
+    // volumes. The invalid entrypoint serves as the message, because Docker's error quotes it.
     if needs_its_host {
         settings["entrypoint"] = json!([format!("{name} runs only on {hosts}")]);
     }
     Template { name: format!("weft.elsewhere.{name}"), settings }
 }
 
+/// Returns whether a mount is a named volume, or a writable path that appears to hold data.
 fn has_lasting_data(mount: &Mount) -> bool {
     if mount.is_bind() {
         return !mount.read_only && !is_of_host(mount) && holds_data(mount);

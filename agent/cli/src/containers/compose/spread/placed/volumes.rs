@@ -20,8 +20,8 @@ pub(crate) struct Stored<'a> {
     /// The name of the volume, or the path.
     pub(crate) source: &'a str,
     pub(crate) destination: Destination<'a>,
-    /// False for a path that is mounted like settings, logs or a cache. It moves with its service
-    /// all the same, but separate copies are no reason for a refusal.
+    /// Whether it holds data, unlike a path that is mounted like settings, logs or a cache. Such a
+    /// path also moves with its service, but separate copies of it do not block a placement.
     pub(crate) is_essential: bool,
 }
 
@@ -91,37 +91,47 @@ pub(crate) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a str> {
 
 /// Returns the data of a service that `host` may have.
 pub(crate) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
+    let mounts = layout.project.services[name].volumes.iter();
+    let mut items = Vec::from_iter(mounts.filter_map(|mount| stored_by(layout, name, mount, host)));
+    items.extend(anonymous(layout, name, host));
+    items
+}
+
+/// Returns the data behind one mount of the service `name` on `host`. Returns `None` if the mount is
+/// not a named volume or a data path, or if the host does not have it.
+fn stored_by<'a>(
+    layout: &Layout<'a>,
+    name: &str,
+    mount: &'a Mount,
+    host: &'a Host,
+) -> Option<Stored<'a>> {
+    let mut item = declared_by(layout, mount)?;
+
+    // Prefer the container's mount, because the directory can have another path on its host.
     let containers = Vec::from_iter(host.containers_of(name));
-    let mut items = Vec::new();
-
-    for mount in &layout.project.services[name].volumes {
-        let Some(mut item) = declared_by(layout, mount) else { continue };
-
-        // Prefer the container's mount, because the directory can have another path on its host.
-        let mounted = containers.iter().find_map(|container| container.mounts.get(&mount.target));
-        let exists = match mounted {
-            Some(source) => {
-                item.source = source;
-                true
-            }
-            None if mount.is_bind() => {
-                containers.is_empty() && is_path_filled(layout, host, item.source) != Some(false)
-            }
-            None => has_content(host, item.source),
+    let mounted = containers.iter().find_map(|container| container.mounts.get(&mount.target));
+    if let Some(source) = mounted {
+        item.source = source;
+    } else {
+        let may_exist = if mount.is_bind() {
+            containers.is_empty() && is_path_filled(layout, host, item.source) != Some(false)
+        } else {
+            has_content(host, item.source)
         };
-
-        if mount.is_bind() && host.part.files.contains(item.source) {
-            item.destination = Destination::File(&mount.source);
-        } else if mount.is_bind() && mounted.is_some() {
-            item.destination = Destination::Directory(&mount.source);
-        }
-        if exists {
-            items.push(item);
+        if !may_exist {
+            return None;
         }
     }
 
-    items.extend(anonymous(layout, name, host));
-    items
+    // `declared_by` knows only this host's files, so use what `host` reports about the path's kind.
+    if mount.is_bind() {
+        if host.part.files.contains(item.source) {
+            item.destination = Destination::File(&mount.source);
+        } else if mounted.is_some() {
+            item.destination = Destination::Directory(&mount.source);
+        }
+    }
+    Some(item)
 }
 
 /// Returns the paths below `directory` that services can write, relative to it. A copy of the
@@ -131,7 +141,8 @@ pub(crate) fn exclusions(layout: &Layout<'_>, directory: &Path) -> BTreeSet<Path
     writable.flat_map(|path| names_below(layout, path, directory)).collect_tree()
 }
 
-/// Returns the relative names that lead to a mounted path from `directory`, with or without links.
+/// Returns the names of a mounted path that are below `directory`, relative to it. A path can have
+/// several names because of symbolic links.
 pub(super) fn names_below(layout: &Layout<'_>, path: &str, directory: &Path) -> Vec<PathBuf> {
     let names = layout.state.names_of(path).filter(|name| *name != directory);
     names.filter_map(|name| name.strip_prefix(directory).ok()).map(Path::to_owned).collect()
@@ -142,7 +153,8 @@ pub(crate) fn is_filled(layout: &Layout<'_>, name: &str, host: &Host) -> bool {
     sources(layout, name).iter().any(|source| has_content(host, source))
 }
 
-/// A volume's existence alone proves nothing, because Compose creates every volume on every host.
+/// Returns whether `volume` exists on the host and is not known to be empty. Its existence alone
+/// proves nothing, because Compose creates every volume on every host.
 pub(crate) fn has_content(host: &Host, volume: &str) -> bool {
     host.part.volumes.contains(volume) && !host.part.empty_volumes.contains(volume)
 }
@@ -155,6 +167,8 @@ pub(super) fn is_path_filled(layout: &Layout<'_>, host: &Host, path: &str) -> Op
     }
 }
 
+/// Returns the data that a mount declares, or `None` for an anonymous volume or a mount without
+/// data.
 fn declared_by<'a>(layout: &Layout<'a>, mount: &'a Mount) -> Option<Stored<'a>> {
     if mount.source.is_empty() || !is_data(layout, mount) {
         return None;
@@ -170,6 +184,8 @@ fn declared_by<'a>(layout: &Layout<'a>, mount: &'a Mount) -> Option<Stored<'a>> 
     Some(Stored { source, destination, is_essential: is_essential(mount) })
 }
 
+/// Returns the anonymous volumes of a service's containers on `host`, except those that the project
+/// has since replaced with a named volume or a path.
 fn anonymous<'a>(layout: &Layout<'_>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
     let mounts = &layout.project.services[name].volumes;
     // Sort by length first, so that replica 10 follows replica 9.

@@ -23,22 +23,25 @@ pub(super) struct Profiles<'a> {
 }
 
 impl<'a> Profiles<'a> {
-    /// `enabled` has one service on each line, and `placed` has the hosts from `--place`.
-    pub(super) fn new(layout: &'a Layout<'a>, enabled: &str, placed: &Hosts) -> Self {
+    /// Groups the services that a profile must select together. `enabled_list` is the output of
+    /// `docker compose config --services`, and `placed` has the hosts from `--place`.
+    pub(super) fn new(layout: &'a Layout<'a>, enabled_list: &str, placed: &Hosts) -> Self {
         let groups = layout.groups_with(&|name, other| {
             // Keep a job with the services that wait for it. Apart, the dependency would become
             // optional, and Compose would ignore the job's failure.
             let dependency = layout.project.services[name].depends_on.get(other);
             let awaits_job = dependency
                 .is_some_and(|dependency| dependency.condition == "service_completed_successfully");
-            // Network storage counts here, because scripts select all its users with one profile.
+            // Unlike in a placement, also group the services that share network storage, because
+            // users' scripts select all of them with one profile.
             let shares_storage = !layout.shared_mounts(name, other).is_empty();
 
             (awaits_job || shares_storage) && placed.get(name) == placed.get(other)
         });
 
         let names = layout.project.service_names();
-        let enabled = names.filter(|name| enabled.lines().any(|line| line == *name)).collect_tree();
+        let enabled =
+            names.filter(|name| enabled_list.lines().any(|line| line == *name)).collect_tree();
         Self { layout, enabled, groups }
     }
 
@@ -69,6 +72,7 @@ impl<'a> Profiles<'a> {
         })
     }
 
+    /// Returns the `profiles` and `depends_on` settings of a service in the generated file.
     fn lines(&self, name: &str) -> Vec<String> {
         let service = &self.layout.project.services[name];
         let mut lines = Vec::new();
@@ -83,7 +87,8 @@ impl<'a> Profiles<'a> {
 
         lines.push("depends_on: !override".into());
         for (other, mut dependency) in service.depends_on.clone() {
-            // Make it optional. That keeps the order on one host, and starts nothing unselected.
+            // Make the dependency optional. Compose then keeps the start order on one host, but
+            // does not start a service whose profile is not selected.
             if self.is_separate(name, &other) {
                 dependency.required = Some(false);
             }

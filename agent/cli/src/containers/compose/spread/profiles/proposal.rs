@@ -20,6 +20,8 @@ use crate::containers::compose::{
 
 type HostNames = BTreeSet<String>;
 
+/// Proposes the hosts of each enabled service. A group that cannot be located goes to the first
+/// candidate with the fewest similarly named services.
 pub(super) fn choose(profiles: &Profiles<'_>, earlier: &Hosts) -> anyhow::Result<Hosts> {
     let layout = profiles.layout;
     let mut chosen = Hosts::new();
@@ -52,7 +54,8 @@ pub(super) fn all_here(profiles: &Profiles<'_>) -> Hosts {
     profiles.enabled.iter().map(|name| (name.to_string(), vec![here.into()])).collect_tree()
 }
 
-/// Returns the hosts that can take a group, starting with this one.
+/// Returns the hosts that can take a group, starting with this one. Other hosts qualify only in a
+/// new project.
 fn candidates(layout: &Layout<'_>, earlier: &Hosts) -> Vec<String> {
     let state = layout.state;
     let is_new_project = earlier.is_empty()
@@ -79,7 +82,8 @@ fn without_digits(name: &str) -> String {
     name.replace(|character: char| character.is_ascii_digit(), "")
 }
 
-/// Fails if the group's services are on different hosts, because one would lose its data.
+/// Returns the hosts on which a group is now, or an empty set if it cannot be located. Fails if its
+/// services are on different hosts, because one of them would lose its data.
 fn present_hosts(
     layout: &Layout<'_>,
     group: &BTreeSet<&str>,
@@ -122,7 +126,8 @@ fn locate_members<'a>(
         }
     }
 
-    // A member that was recorded together with a located one follows that one instead.
+    // Fall back on the recorded hosts. Skip a member that was recorded on the same hosts as a
+    // located member, so that it follows that member.
     let superseded = Vec::from_iter(located.keys().map(|name| recorded(earlier, name)));
     for &name in group {
         let hosts = recorded(earlier, name);
@@ -137,6 +142,7 @@ fn recorded(earlier: &Hosts, service: &str) -> HostNames {
     earlier.get(service).into_iter().flatten().cloned().collect_tree()
 }
 
+/// Returns the hosts on which a service runs, according to its weft endpoints.
 fn running_on(layout: &Layout<'_>, service: &str, recorded: &HostNames) -> HostNames {
     let endpoints = layout.state.endpoints.iter();
     let mut hosts: HostNames = endpoints

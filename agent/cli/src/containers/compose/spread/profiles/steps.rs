@@ -14,7 +14,8 @@ use crate::containers::compose::{
     },
 };
 
-/// `original` and `with_file` run Compose without and with the written file.
+/// Returns the steps that release this host's networks, and then start each host's services.
+/// `original` runs Compose without the generated file, and `with_file` runs it with that file.
 pub(super) fn all(
     profiles: &Profiles<'_>,
     hosts: &Hosts,
@@ -28,8 +29,9 @@ pub(super) fn all(
     steps
 }
 
-/// Frees the names and subnets of this host's bridges. `down` would detach anonymous volumes, so
-/// the step removes only the leaving containers that have no volume.
+/// Returns the step that removes this host's bridges and leaving containers, or `None` if there are
+/// none. It avoids `down`, which would detach anonymous volumes, and keeps every container that has
+/// a volume.
 fn release_networks(
     profiles: &Profiles<'_>,
     hosts: &Hosts,
@@ -63,6 +65,7 @@ fn release_networks(
     Some(Step::new(state.here(), purpose, commands.join(" && ")))
 }
 
+/// Returns the step that enables the profiles of `host`, and starts its services.
 fn start(profiles: &Profiles<'_>, hosts: &Hosts, host: &str, compose: &ShellCommand) -> Step {
     let layout = profiles.layout;
     let services = services_on(hosts, host);
@@ -117,7 +120,8 @@ pub(super) fn waits(profiles: &Profiles<'_>) -> Option<Advice> {
     Some(Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy))
 }
 
-/// Reports the services behind the user's own profiles that need attention.
+/// Reports each service with one of the user's own profiles that the steps stop without restarting
+/// it, or that works only on another service's host.
 pub(super) fn own_profiles(profiles: &Profiles<'_>, stops_containers: bool) -> Vec<Advice> {
     let mut advice = Vec::new();
     for (name, service) in profiles.layout.project.services() {

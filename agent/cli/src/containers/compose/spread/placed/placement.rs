@@ -85,8 +85,8 @@ struct GroupLocation<'a> {
     located: Constraints<'a>,
     /// The default hosts of the first member that has no data to lose.
     default_hosts: Option<Nodes>,
-    /// The last member whose data may be on any host, and the reason.
-    unknown: Option<(&'a str, String)>,
+    /// The members whose data may be on any host, each with the reason.
+    unknown: Vec<(&'a str, String)>,
 }
 
 /// The hosts on which members of one group have to be.
@@ -248,7 +248,7 @@ impl<'a> Placement<'a> {
                 Location::Default(nodes) => {
                     location.default_hosts.get_or_insert(nodes);
                 }
-                Location::Unknown(reason) => location.unknown = Some((name, reason)),
+                Location::Unknown(reason) => location.unknown.push((name, reason)),
             }
         }
         location
@@ -257,15 +257,15 @@ impl<'a> Placement<'a> {
     /// Fails if a member's data may be on any host, unless the member is new and can follow the
     /// located ones. A member that was placed before has its own data somewhere.
     fn refuse_unlocated_data(&self, location: &GroupLocation<'_>) -> anyhow::Result<()> {
-        let Some((name, reason)) = &location.unknown else { return Ok(()) };
-
-        let is_new = self.earlier.hosts_of(name).is_none();
-        let can_follow_group = is_new && !location.located.is_empty();
-        ensure!(
-            can_follow_group,
-            "{name} has volumes, and {reason}; name the host that has its data with --place \
-             {name}=HOST"
-        );
+        for (name, reason) in location.unknown.iter().rev() {
+            let is_new = self.earlier.hosts_of(name).is_none();
+            let can_follow_group = is_new && !location.located.is_empty();
+            ensure!(
+                can_follow_group,
+                "{name} has volumes, and {reason}; name the host that has its data with --place \
+                 {name}=HOST"
+            );
+        }
         Ok(())
     }
 

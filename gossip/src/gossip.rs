@@ -374,6 +374,7 @@ impl<C: Carrier> Task<C> {
                 }
             }
 
+            // Once the shutdown has been announced, reply to the callers that are waiting for that.
             if !self.leavers.is_empty()
                 && let Some(unconfirmed) = self.replicator.left(now)
             {

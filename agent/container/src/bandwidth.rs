@@ -48,6 +48,7 @@ impl Bandwidth {
 impl FromStr for Bandwidth {
     type Err = InvalidBandwidth;
 
+    /// Parses one rate for both directions, or `in=RATE`, `out=RATE` or `in=RATE,out=RATE`.
     fn from_str(text: &str) -> Result<Self, InvalidBandwidth> {
         if !text.contains('=') {
             let rate = Some(text.parse()?);

@@ -96,6 +96,8 @@ impl StoredContainer {
         let is_running = stored.state.running && !stored.state.restarting;
         let will_start = has_run && !is_running && stored.restarts(&host_config);
 
+        // Describe the container as it is just after a start: running, and with its health check
+        // pending. A test of `["NONE"]` disables the check.
         let test = stored.config.healthcheck.as_ref().and_then(|check| check.test.first());
         let starting = Health { status: "starting".into(), failing_streak: None, log: None };
         let health = test.is_some_and(|kind| kind != "NONE").then_some(starting);

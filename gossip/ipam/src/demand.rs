@@ -86,6 +86,10 @@ pub(crate) struct Demand {
 }
 
 impl Demand {
+    /// Counts this node's free addresses and pending requests in `family`, and sizes its reserve.
+    ///
+    /// The reserve is a quarter of a block, plus substitutes for the addresses that the node
+    /// avoids. It is zero if nodes outnumber blocks, or on an unused node of a large cluster.
     pub(crate) fn of(
         local: &LocalView<'_>,
         own: &State,
@@ -198,6 +202,7 @@ pub(crate) fn wants(
                 .extend(singles::wanted(local, own, clock, family, requested, shortfall));
         }
 
+        // The request states a total for each owner, so count the held blocks, then the new ones.
         for (index, hold) in own.blocks(family) {
             let unit = Unit::Block(family, index);
             // Omit an inherited block if its new owner never learnt of the delegation. That owner
@@ -253,11 +258,11 @@ fn choose(
     let mut chosen = Vec::new();
     for number in 0..count {
         let is_needed = number < needed;
-        let mut place = supply.iter().position(|owner| owner.spare > 0);
-        if place.is_none() && is_needed {
-            place = supply.iter().position(|owner| owner.free > 0);
+        let mut supplier = supply.iter().position(|owner| owner.spare > 0);
+        if supplier.is_none() && is_needed {
+            supplier = supply.iter().position(|owner| owner.free > 0);
         }
-        match place {
+        match supplier {
             Some(place) => {
                 supply[place].free -= 1;
                 supply[place].spare = supply[place].spare.saturating_sub(1);

@@ -117,6 +117,8 @@ fn block_returns(
     family: Family,
 ) -> Vec<Transition> {
     let mut demand = Demand::of(local, own, requests, clock, family);
+    // `shortage` counts the blocks that peers need urgently, and `scarcity` those that the owners
+    // lack to give each peer one. Each block that is given back counts towards both.
     let shortage = LazyCell::new(|| local.urgent_shortage(family));
     let scarcity = LazyCell::new(|| local.scarcity(family));
 

@@ -236,23 +236,23 @@ impl<'a> LocalView<'a> {
         let address_allowance = self.address_allowance(family);
 
         move |node, want| {
-            let blocks =
+            let requested =
                 want.blocks.iter().filter(|((_, block_family), _)| *block_family == family);
-            let blocks = blocks.map(|(&(owner, _), &wanted)| {
+            let missing_by_owner = requested.map(|(&(owner, _), &wanted)| {
                 let has = self.borrowed(owner, family).get(&node).copied().unwrap_or(0);
                 u64::from(wanted).saturating_sub(has as u64)
             });
 
             // Compute the allowance only for unmet requests, which are rare.
-            let blocks = match blocks.sum::<u64>() {
+            let refused_blocks = match missing_by_owner.sum::<u64>() {
                 missing if missing > 0 && allowance(node) == 0 => missing,
                 _ => 0,
             };
-            let single = match self.missing_addresses(node, want, family).count() as u64 {
+            let refused_singles = match self.missing_addresses(node, want, family).count() as u64 {
                 missing if missing > 0 && address_allowance(node) == 0 => missing,
                 _ => 0,
             };
-            blocks + single
+            refused_blocks + refused_singles
         }
     }
 

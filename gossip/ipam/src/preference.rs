@@ -69,6 +69,7 @@ impl Avoided {
 
         let remembered = own.memory.keys().filter(|ip| Family::of(**ip) == family && is_free(ip));
         let block_size = layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
+        // Divide a quarter of the pool's addresses equally among the nodes.
         let share = layout.usable_blocks(family) * block_size / 4 / local.view.nodes.max(1);
 
         Self {

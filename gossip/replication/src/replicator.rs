@@ -364,6 +364,8 @@ impl Replicator {
 
         let interval = self.config.timing.gossip_interval;
         self.check_liveness(now);
+
+        // During a shutdown, repeat the announcement to the peers that have not confirmed it.
         if let Some((nodes, pushes)) = self.leaving.as_mut().and_then(|leaving| leaving.repeat(now))
         {
             for push in pushes {

@@ -155,6 +155,7 @@ impl Sync {
             return Err(SyncError::Malformed);
         }
 
+        // This byte is the message type. If its `SOME_GROUPS` flag is set, a group mask follows.
         let step = reader.byte()?;
         let groups = match step & SOME_GROUPS {
             0 => Groups::ALL,

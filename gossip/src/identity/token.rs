@@ -32,6 +32,8 @@ impl Token {
     /// Maximum number of seed addresses in a token.
     pub const MAX_SEEDS: usize = 16;
 
+    /// Encodes the cluster ID, CA fingerprint, token ID, secret, number of seeds and the seeds.
+    /// Each seed is its IP version (4 or 6), its address and its big-endian port.
     fn body(&self) -> Vec<u8> {
         let mut body =
             Vec::with_capacity(HEAD_BYTES + IPV6_SEED_BYTES * self.seeds.len() + CHECKSUM_BYTES);

@@ -82,6 +82,7 @@ impl Dialer {
                 (attempt, rest) = current => {
                     self.dial = None;
                     let (address, _) = attempt;
+                    // `rest` continues a slow dial in the background. Keep one for each address.
                     if let Some(rest) = rest
                         && self.slow_addresses.insert(address)
                     {

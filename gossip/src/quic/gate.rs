@@ -83,6 +83,7 @@ impl Gate {
         let mut instance = None;
         if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
             let may_read = self.roster.rules().may_read_statements(&known_at_start, &peer);
+            // Limit the exchanges with peers that this node does not trust yet.
             let permit =
                 if may_read { None } else { Some(self.stranger_permit(tracker).map_err(refused)?) };
 

@@ -68,6 +68,7 @@ impl Join {
             };
 
             match finished {
+                // Every seed has been tried, and has failed.
                 None => break,
                 Some((_, Ok(membership))) => {
                     drop(running);

@@ -202,6 +202,7 @@ enum Wake {
 }
 
 impl Reader {
+    /// Reads datagrams and streams, and serves one request at a time, until the connection closes.
     async fn run(self) {
         let connection = &self.link.connection;
         let mut streams = FuturesUnordered::new();

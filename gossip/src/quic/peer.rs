@@ -174,6 +174,8 @@ impl Peer {
             // Do not cancel a dial in progress, because the peer may already be using that
             // connection.
             Command::Adopt(link) => match self.at_other_host(&link) {
+                // The node is already connected from another host. Probe that connection to learn
+                // whether the node has moved or was cloned.
                 Some(other) => self.probing.push(Box::pin(async move {
                     let responds = other.flush(PROBE_TIMEOUT).await;
                     (link, responds.then_some(other.address))
@@ -352,6 +354,7 @@ impl Peer {
 
             let link = link.clone();
             let meter = self.meter.clone();
+            // Use a stream instead. A failed writer returns its message, which is queued again.
             self.writers.push(Box::pin(async move {
                 if link.send_on_stream(message.clone(), &meter).await {
                     None

@@ -155,6 +155,7 @@ impl Router {
         }
     }
 
+    /// Handles an event from the acceptor or a peer task.
     fn take(&mut self, event: Event) {
         match event {
             Event::Connected { link, waiting } => {

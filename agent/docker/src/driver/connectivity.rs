@@ -163,6 +163,7 @@ async fn open_ports(
         tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "published port for Docker");
     }
 
+    // Store the ports for another attempt if the default address was unknown.
     defer(cx, id, default.is_err().then_some(ports)).await
 }
 

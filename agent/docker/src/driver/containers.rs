@@ -189,7 +189,9 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
         let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
         if let Some(network_name) = snapshot.cluster.network(network).map(|network| &network.name) {
             match unlisted_ports::finding(inspected, (&description.name, network_name), prefixes) {
+                // Either Traefik can find the port through this network, or it does not need to.
                 None => is_port_known = true,
+                // The finding applies only to an endpoint that can be the container's gateway.
                 Some(finding) if local.gateway_priority.is_some() => port_finding = Some(finding),
                 Some(_) => {}
             }
@@ -315,6 +317,7 @@ async fn without_inherited(
             names::remove_compose_labels(labels);
         }
 
+        // Store the result for a later `Join`, which cannot inspect the image while Docker starts.
         if cx.read(|state| state.containers.ours.contains(id))
             && !cx.registry().inherits_labels.contains_key(id)
         {

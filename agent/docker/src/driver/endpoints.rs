@@ -309,11 +309,13 @@ async fn remove_stale_endpoints(
         let Some(joined) = &endpoint.joined else { continue };
         let local = snapshot.state.endpoints.get(joined.endpoint);
         let is_stale = if let Some(listed) = &identity.listed {
+            // The endpoint has the joining container's name, but Docker no longer lists it.
             local.is_some_and(|local| local.endpoint.name == *name) && !listed.has(id)
         } else if let Some(joining) = &identity.container
             && let Some(owner) = &joined.container
         {
-            // Without the API, rely on Docker's files.
+            // Without the API, rely on Docker's files. The endpoint is stale if it is left from an
+            // earlier run of the joining container, or if its container has been removed.
             *owner == joining.id || startup::is_removed(cx, owner).await
         } else {
             false

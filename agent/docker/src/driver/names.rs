@@ -46,6 +46,7 @@ pub(super) fn description(
     let Names { name, mut aliases, .. } = container_name(Some(docker_name), id);
 
     let mut labels = container.config.labels.clone().unwrap_or_default();
+    // Convert Docker's `TARGET:ALIAS` links to one label: `ALIAS=TARGET,ALIAS=TARGET`.
     let links = settings.links.iter().flatten().filter_map(|link| link.split_once(':'));
     let links: Vec<String> = links.map(|(target, alias)| format!("{alias}={target}")).collect();
     if !links.is_empty() {

@@ -110,6 +110,7 @@ pub(super) fn fresh(
         (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
         (Family::V6, None) => Ok(random_v6),
         (Family::V6, Some(len)) => {
+            // Resize the random subnet. Keep its size if `len` is not a valid prefix length.
             let net = IpNet::new(random_v6.net().addr(), len)
                 .map_or_else(|_| random_v6.net(), |net| net.trunc());
             Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))

@@ -128,6 +128,7 @@ pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
 /// for at most `MAX_STARTUP`.
 async fn examine(cx: Context) {
     let run = cx.read(|state| state.daemon.run);
+    // The result is obsolete once the daemon has restarted or its event stream has opened.
     let is_current = || cx.read(|state| state.daemon.run == run && !state.watch.is_open);
 
     let process = match cx.read(|state| state.daemon.pid) {

@@ -55,6 +55,7 @@ async fn written(cx: &Context) -> Result<(), Refusal> {
 pub(super) async fn write_changes(cx: Context) {
     let mut on_disk = cx.registry();
     loop {
+        // `changes` counts all changes, and `settled` those that have been written or reverted.
         cx.until(|state| state.store.changes > state.store.settled).await;
         let next = cx.registry();
         let changes = cx.read(|state| state.store.changes);

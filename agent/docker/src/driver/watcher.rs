@@ -52,6 +52,8 @@ pub(super) async fn stay_connected(cx: Context) {
         if is_first_failure {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
+
+        // A timeout means that the socket is open, so allow the daemon time to finish starting.
         let is_listening = matches!(error, ClientError::TimedOut { .. });
         let tolerated = if is_listening { SLOW_START } else { OUTAGE };
         if cx.now().uptime - closed_since >= tolerated {
@@ -133,6 +135,8 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
     }
 }
 
+/// Schedules a network listing if a network was created or removed, or an inspection if a
+/// container's connections have changed in a way that affects weft.
 fn on_network_event(cx: &Context, event: &Event) {
     if matches!(event.action.as_str(), "create" | "destroy") {
         cx.edit(|state| state.watch.needs_network_list = true);

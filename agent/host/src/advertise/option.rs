@@ -50,6 +50,7 @@ impl AdvertiseOption {
 impl FromStr for AdvertiseOption {
     type Err = String;
 
+    /// Parses an IP address or another selector, with an optional port: `10.0.0.1`, `eth0:7000`.
     fn from_str(text: &str) -> Result<Self, String> {
         let address_error = match text.parse() {
             Ok(Advertise { ip, port }) => {

@@ -118,6 +118,7 @@ pub fn run_watcher() -> ExitCode {
 /// Detaches into the background, and restores the mounts until no other process is left in the
 /// mount namespace.
 fn watch() -> io::Result<()> {
+    // The arguments are the PID of a process in the namespace, then one for each private file.
     let mut arguments = env::args().skip(1);
     let mut occupant =
         Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);

@@ -88,10 +88,12 @@ impl Closed {
         let removed = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
         let labels = removed.into_iter().flatten().collect_tree();
         if needs.is_empty() {
+            // Only overridden ports narrow access, so restore the settings without those ports.
             visible.label_ports = overridden.remove_from(visible.label_ports);
             service.labels.extend(visible.to_record(service.network).labels);
         }
 
+        // Store the hidden settings as JSON in one label, from which newer agents restore them.
         let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
         let text = serde_json::to_string(&closed).expect("labels have string keys");
         service.labels.insert(CLOSED.into(), text);

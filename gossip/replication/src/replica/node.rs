@@ -122,6 +122,7 @@ impl NodeRecords {
         now: Instant,
     ) -> ApplyResult {
         if Signed::read(&value.key, &value.text).is_none() {
+            // The value is unsigned, so there is nothing to verify.
             let header = peek(&value.text);
             return ApplyResult { changed: self.set(value, header, now), forged: 0 };
         }
@@ -203,6 +204,8 @@ impl NodeRecords {
         now: Instant,
     ) -> Result<(u64, bool), Unverified> {
         let header = peek(&value.text);
+        // A write number (`ver`) combines the writer's incarnation with a version within it.
+        // `self.number` is the incarnation that this replica holds.
         let incarnation = incarnation_of(header.ver);
         if incarnation < self.number {
             return Ok((header.ver, false));
@@ -324,6 +327,8 @@ impl NodeRecords {
     /// records changed.
     fn set(&mut self, value: Value, header: Header, now: Instant) -> bool {
         let Value { key, text, version, tombstone } = value;
+        // The write number `ver` decides which value is newer. `version` is the value's position
+        // in anti-entropy, which a resent copy of the same write can advance.
         let ver = header.ver;
         let is_forgotten = self.forgotten.as_ref().is_some_and(|forgotten| ver <= forgotten.to);
         if is_forgotten || !is_relayable(&key, &text) {
@@ -488,6 +493,7 @@ impl NodeRecords {
         let missing = self.entries_after(from);
 
         // A peer that starts from zero needs the certificate before it can verify other values.
+        // Prepend it, unless the delta already starts with it or with the node's first write.
         let needs_certificate = from == 0
             && missing
                 .first()

@@ -298,6 +298,8 @@ impl Replicator {
         // heartbeats.
         let silence = self.config.timing.ping_after();
         let silent: BTreeSet<_> = self.detector.silent(silence, now).collect_tree();
+
+        // An idle round also skips the peers that have started an exchange since the last round.
         let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
         if !is_idle {
             inbound_syncs.clear();
@@ -343,7 +345,9 @@ impl Replicator {
         {
             let silence = self.detector.silence(node, now);
             let is_long_lost = silence.is_some_and(|silence| silence > self.config.timing.grace);
-            if self.rng.random_bool(if is_long_lost { probability / 20.0 } else { probability }) {
+            // A peer that has been lost for long is unlikely to return, so try it far less often.
+            let peer_probability = if is_long_lost { probability / 20.0 } else { probability };
+            if self.rng.random_bool(peer_probability) {
                 self.counters.searches += 1;
                 self.start_sync(Some(node), address);
             }

@@ -67,7 +67,8 @@ impl DigestHash {
         }
 
         // A matching group has the same live members on both sides, so its heartbeats pair up with
-        // the local summaries in order.
+        // the local summaries in order. Only a heartbeat's low bits are sent, so take the value
+        // with those bits that is nearest to the local one.
         let mut beats: Vec<_> = self.groups.iter().map(|group| group.beats.iter()).collect();
         let mut summaries = Vec::new();
         for summary in digest {

@@ -67,6 +67,7 @@ pub(super) async fn start(
     let starts = order::starts(project, parts.clone());
 
     for (index, part) in starts.iter().enumerate() {
+        // Compose orders services only within a host, so wait for dependencies on other hosts.
         for earlier in starts[..index].iter().filter(|earlier| earlier.host != part.host) {
             wait(&fleet.hosts[&earlier.host], &dependencies(project, part, earlier), timeout)
                 .await?;
@@ -86,6 +87,7 @@ pub(super) async fn start(
         let is_any_down = later.iter().any(|later_part| ends_outage(deployment, fleet, later_part));
         if !later.is_empty() && !is_any_down {
             let host = &fleet.hosts[&part.host];
+            // `&` between the two sets is their intersection.
             let healthy_before = &host.services_where(Container::is_healthy) & &part.services;
             wait(host, &ready(&healthy_before), timeout).await?;
         }
@@ -95,6 +97,7 @@ pub(super) async fn start(
         wait(&fleet.hosts[&part.host], &ready(&part.services), timeout).await?;
     }
     for id in fleet.ids() {
+        // All parts are ready, so the filter accepts everything that is leaving the host.
         remove_leaving(deployment.placement, fleet.host_mut(id), &|_| true)?;
     }
     Ok(())

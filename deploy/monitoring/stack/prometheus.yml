@@ -16,7 +16,6 @@ scrape_configs:
   - job_name: weft
     http_sd_configs:
       - url: http://metrics.weft.internal:9480/v1/sd/prometheus?role=agent&relay=true
-        refresh_interval: 15s
     relabel_configs:
       - source_labels: [__meta_weft_host]
         target_label: host
@@ -25,7 +24,6 @@ scrape_configs:
   - job_name: containers
     http_sd_configs:
       - url: http://metrics.weft.internal:9480/v1/sd/prometheus?role=container
-        refresh_interval: 15s
     relabel_configs:
       - action: labelmap
         regex: __meta_weft_(instance|host|project|service|network)

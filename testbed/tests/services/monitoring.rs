@@ -19,7 +19,8 @@ const FAULT_PANELS: [&str; 2] = ["Findings", "Firing alerts"];
 
 /// Shortens the intervals, and removes the alerts' waiting times, which rules_test.yml covers.
 const HURRY: &str = "cd weft/deploy/monitoring
-    sed -i s/15s/10s/ stack/prometheus.yml; sed -i '/^ *for:/d' rules.yml";
+    sed -i 's/15s/10s/; s/- url:.*/&\\n        refresh_interval: 10s/' stack/prometheus.yml
+    sed -i '/^ *for:/d' rules.yml";
 
 /// A project whose service `web` has one metric, and crashes when its server is killed.
 const APPLICATION: &str = "services:
@@ -64,6 +65,7 @@ fn stack_shows_the_cluster_and_alerts_on_failures() -> anyhow::Result<()> {
 /// Starts the projects shop on h2 and blog on h3, on a network that denies by default.
 fn start_applications(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, "weft network create appnet --docker --encrypted; weft policy deny appnet")?;
+    site.sh(1, "weft policy deny appnet --to-cidr 0.0.0.0/0,::/0")?;
 
     let compose = merge(APPLICATION, &block_with(GUIDE, "prometheus.io/scrape")?.text);
     for (host, project) in [(2, "shop"), (3, "blog")] {
@@ -117,11 +119,9 @@ fn shows_a_healthy_cluster(
     scrapes(site, [1, 2, 3])?;
 
     let prometheus = Prometheus::of_grafana(site, 1)?;
-    prometheus.wait_for(
-        "orders",
-        &["host", "project", "service"],
-        "h2 shop web 1, h3 blog web 1",
-    )?;
+    prometheus.wait_for("orders", &["host", "project", "service"], "h2 shop web 1")?;
+    // The guide's policy opens only the shop.
+    prometheus.wait_for(r#"up{job="containers"}"#, &["project"], "blog 0, shop 1")?;
     prometheus.wait_for(&panels[SERVICES_DOWN], &[], "0")?;
     prometheus.wait_for(r#"ALERTS{severity="critical"}"#, &["alertname", "id"], "")?;
 

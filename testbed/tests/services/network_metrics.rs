@@ -10,9 +10,10 @@ const LISTENER: &str = "10.40.0.1:9480";
 
 #[test]
 fn only_the_networks_containers_read_metrics_and_targets() -> anyhow::Result<()> {
-    let lab = Lab::cluster(2)?;
+    let lab = Lab::builder().hosts(2).behind_nat(2, Duration::from_secs(25)).build()?;
+    lab.form_cluster()?;
     let host = lab.host(1);
-    lab.create_network("monitornet --subnet 10.40.0.0/24 --metrics")?;
+    lab.create_network("monitornet --subnet 10.40.0.0/24 --encrypted --metrics")?;
     lab.create_network("appnet")?;
     host.weft("policy deny monitornet")?.ok()?;
 

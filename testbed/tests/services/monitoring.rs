@@ -88,7 +88,13 @@ fn follow_guide(site: &Tutorial) -> anyhow::Result<()> {
     let compose = site.sh(1, "cat monitoring/compose.yaml")?;
     let compose = merge(&compose, &block_with(GUIDE, "external: true")?.text);
     site.sh(1, &format!("cat >monitoring/compose.yaml <<'END'\n{compose}\nEND"))?;
-    follow(site, &block_with(GUIDE, "promtool")?)
+    follow(site, &block_with(GUIDE, "promtool")?)?;
+
+    // The guide's policy opens only the shop, so the blog needs its own.
+    let prometheus = Prometheus::of_grafana(site, 1)?;
+    prometheus.wait_for(r#"up{job="containers"}"#, &["project"], "blog 0, shop 1")?;
+    site.sh(1, "weft policy allow appnet --from prometheus.monitoring --to web.blog --port 80")?;
+    Ok(())
 }
 
 /// Returns the query of each panel by its title, from the dashboards that Grafana would load.
@@ -119,9 +125,11 @@ fn shows_a_healthy_cluster(
     scrapes(site, [1, 2, 3])?;
 
     let prometheus = Prometheus::of_grafana(site, 1)?;
-    prometheus.wait_for("orders", &["host", "project", "service"], "h2 shop web 1")?;
-    // The guide's policy opens only the shop.
-    prometheus.wait_for(r#"up{job="containers"}"#, &["project"], "blog 0, shop 1")?;
+    prometheus.wait_for(
+        "orders",
+        &["host", "project", "service"],
+        "h2 shop web 1, h3 blog web 1",
+    )?;
     prometheus.wait_for(&panels[SERVICES_DOWN], &[], "0")?;
     prometheus.wait_for(r#"ALERTS{severity="critical"}"#, &["alertname", "id"], "")?;
 

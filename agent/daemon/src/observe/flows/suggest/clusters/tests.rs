@@ -170,16 +170,19 @@ fn shared_egress_overrides_only_the_default_deny() {
     let leader = json!({"action": "allow", "from": {"name": "a"}, "to_domain": ["pager.example"]});
 
     for (from, range, is_shared) in [
-        (json!({}), "0.0.0.0/0", true),
-        (json!({"name": "b"}), "169.254.169.254", true),
-        (json!({"name": "b"}), "203.0.113.0/24", false),
-        (json!({"name": "b"}), "0.0.0.0/0", false),
+        (None, "0.0.0.0/0", true),
+        (Some("b"), "169.254.169.254", true),
+        (Some("b"), "203.0.113.0/24", false),
+        (Some("b"), "0.0.0.0/0", false),
     ] {
-        let deny = json!({"action": "deny", "from": from, "to_cidr": [range]});
+        let mut deny = json!({"action": "deny", "to_cidr": [range]});
+        if let Some(name) = from {
+            deny["from"] = json!({"name": name});
+        }
         let policies = [("allow-1", leader.clone()), ("deny-1", deny)];
         let suggestion = suggested(&PAIR, &flows, &policies, "a,b");
 
-        assert_eq!(lines(&suggestion).contains(&shared), is_shared, "{from} {range}");
+        assert_eq!(lines(&suggestion).contains(&shared), is_shared, "{from:?} {range}");
         assert_eq!(suggestion.warnings.is_empty(), is_shared, "{:?}", suggestion.warnings);
     }
 }

@@ -1,6 +1,6 @@
 //! Predicts which backends their drained hosts withdraw.
 //!
-//! A successor that was ready at the latest drain takes over at once, and so does a standby. Any
+//! A successor that was ready at the latest drain may take over at once, and so may a standby. Any
 //! other must stay ready for 30 s. Between two checks, the test does not know which states a host
 //! has seen, or for how long. So it collects every container that may have been ready, and a
 //! withdrawal is:

@@ -184,7 +184,11 @@ impl World {
         for node in self.cluster() {
             let pids = docker(node).script(list_pids)?.ok()?;
             for pid in pids.lines().filter(|pid| *pid != "0") {
-                in_network_namespace(&node.process(pid.parse()?)?.join("ns/net"), use_cubic)?;
+                let namespace = node.process(pid.parse()?)?.join("ns/net");
+                // In a crash loop, Docker can report an exited process at every attempt.
+                if namespace.exists() {
+                    in_network_namespace(&namespace, use_cubic)?;
+                }
             }
         }
         Ok(())

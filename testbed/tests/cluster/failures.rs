@@ -70,6 +70,15 @@ fn agent_restart_leaves_kernel_state_unchanged() -> anyhow::Result<()> {
     one.reaches("c2", TIMEOUT)?;
 
     let host = lab.host(1);
+    // The kernel announces each bridge port again when its forward delay ends, even without STP.
+    // Wait for that, or it could be taken for a change by the agent.
+    eventually(TIMEOUT, "the forward delay of the bridge's ports has ended", || {
+        let ports = app.sh(host, "ip -d link show")?;
+        let mut timers = ports.split("forward_delay_timer").skip(1);
+        ensure!(timers.all(|timer| timer.trim_start().starts_with("0.00")), "{ports}");
+        Ok(())
+    })?;
+
     let links = app.sh(host, "ip -o link show")?;
     // Include the handles, which change if a table is reloaded. Every agent reloads the table that
     // holds DNS queries, which is atomic and has no state.

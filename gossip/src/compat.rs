@@ -1,4 +1,5 @@
-//! Released functions that the agent does not call.
+//! Public functions that the agent no longer calls, kept for compatibility with released versions
+//! of this crate.
 
 use tokio::sync::watch;
 use weft_model::NodeId;

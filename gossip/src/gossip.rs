@@ -452,7 +452,7 @@ impl<C: Carrier> Task<C> {
                 Effect::ProbeHost { address, .. } if address == self.carrier.address() => {}
                 Effect::ProbeHost { node, address } => {
                     self.probes.start(node, address);
-                    // This fails only if there is no subscriber.
+                    // Ignore the error, which only means that there is no subscriber.
                     let _ = self.probed_hosts.send(node);
                 }
             }

@@ -78,7 +78,7 @@ impl Roster {
         attached.expect("the roster holds the sender, and the value is set")
     }
 
-    /// Waits for the end of the initial hold.
+    /// Waits until the delay after startup has passed, during which no member is admitted.
     pub(crate) async fn opened(&self) {
         if Instant::now() < self.open_at {
             tokio::time::sleep_until(self.open_at).await;

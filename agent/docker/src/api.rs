@@ -73,7 +73,7 @@ impl ApiRequest {
     }
 }
 
-/// A response that the driver reads.
+/// A Docker API response that the driver can decode from a JSON body.
 pub(crate) trait ApiResponse: DeserializeOwned {
     fn from_body(body: &[u8]) -> serde_json::Result<Self> {
         serde_json::from_slice(body)

@@ -1,11 +1,13 @@
-//! The options of Docker's bridge driver that files and scripts also pass to weft's.
+//! Recognises the options of Docker's bridge driver, because existing Compose files and scripts
+//! pass them to weft's driver too.
 
 use weft_model::parse;
 
 /// The option that isolates a network's containers from each other if it is false.
 pub(crate) const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";
 
-/// Returns whether an option only repeats the bridge driver's default, or names the bridge.
+/// Returns whether weft can ignore a bridge option, because the option only repeats the bridge
+/// driver's default or sets the bridge's name.
 pub(crate) fn changes_nothing(key: &str, value: &str) -> bool {
     match key.strip_prefix("com.docker.network.").unwrap_or_default() {
         "bridge.name" => true,

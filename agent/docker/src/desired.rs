@@ -57,8 +57,8 @@ pub struct DesiredNetwork {
     /// network that was created before 0.6.0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) host_access: bool,
-    /// Whether the agent created this Docker network to mirror a network that every host's Docker
-    /// must have.
+    /// Whether the agent created this Docker network for a weft network that is synced to Docker on
+    /// every host.
     #[serde(alias = "wished")]
     pub(crate) synced: bool,
     /// Whether the weft network is kept after every container engine has removed it.
@@ -147,7 +147,7 @@ impl DesiredNetwork {
             ICC_OPTION => self.icc = Some(switch(key, value)?),
 
             _ if changes_nothing(key, value) => {}
-            // Docker applies these itself, whatever the driver.
+            // Accept and ignore these options, because Docker applies them itself for every driver.
             "com.docker.network.enable_ipv4"
             | "com.docker.network.enable_ipv6"
             | "com.docker.network.advertise_addr_nmsgs"
@@ -303,7 +303,8 @@ impl Range {
         if self.sized && len != pool.subnet.prefix_len() {
             return vec![format!("its subnet {0} is not a /{len} (use --subnet {0})", pool.subnet)];
         }
-        // A subnet that weft chose is only a placeholder for Docker to display, so it may differ.
+        // Skip the comparison if weft chose the subnet. Such a subnet is only a placeholder for
+        // Docker to display, so it may differ.
         if self.picked {
             return Vec::new();
         }

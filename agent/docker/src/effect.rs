@@ -49,7 +49,8 @@ pub enum Command {
     Plugin(Call),
     /// Creates a synced network, and returns it.
     CreateEverywhere(CreateNetwork),
-    /// Waits until Docker has one synced network, or all. Returns those that it still lacks.
+    /// Waits until Docker has the given synced network, or all synced networks if `None`. Returns
+    /// the networks that are still missing at the timeout.
     WaitUntilAdded(Option<NetworkId>),
     /// Removes and returns the networks that Docker released at least this long ago.
     TakeReleased(Duration),
@@ -90,7 +91,7 @@ pub enum Effect {
     Show(Output),
 }
 
-/// A value that the agent's other tasks follow.
+/// A value that the driver publishes for the agent's other tasks to watch.
 pub enum Output {
     /// The registry that is on disk.
     Registry(Arc<RegistryState>),

@@ -60,18 +60,19 @@ pub(crate) fn health_of(container: &ContainerInspect) -> EngineHealth {
         return reported;
     }
 
-    // The status comes from a pause, so use the last check before the current run of failures.
+    // Docker reports `unhealthy` only because of a pause, so use the result of the last check
+    // before the current run of failures.
     let failures = failures as usize;
     match health.log.iter().flatten().rev().nth(failures) {
         Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
-        // That check is no longer in the log, so assume that it passed.
+        // The check before the failures has dropped out of Docker's log, so assume that it passed.
         None if failures >= LOGGED_CHECKS => EngineHealth::Healthy,
         Some(_) | None => EngineHealth::Starting,
     }
 }
 
-/// Returns whether failing checks would cause no event, because Docker already reports the
-/// container as unhealthy.
+/// Returns whether the container's health must be polled. After a pause, Docker already reports it
+/// as unhealthy, so failing checks would cause no event.
 pub(crate) fn awaits_probe(container: &ContainerInspect) -> bool {
     let Some(health) = &container.state.health else { return false };
     let reported = EngineHealth::from_docker(&health.status);

@@ -110,7 +110,8 @@ pub struct SandboxAttachment {
     /// The container's ID, if it was known at `Join`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// All of the container's ports, if some wait for the daemon's default address.
+    /// The ports to publish again once the daemon's default host address is known. If any port
+    /// needs that address, this holds all of the container's ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deferred_ports: Option<Ports>,
 }

@@ -16,7 +16,7 @@ use weft_container::engine::{
 
 #[derive(Clone, Debug)]
 pub struct DaemonProcess {
-    /// The data directory, as the agent can open it.
+    /// The daemon's data directory, as a path that the agent can open.
     pub root: PathBuf,
     /// Whether the daemon is still restarting its containers.
     pub is_starting: bool,

@@ -66,8 +66,8 @@ pub(crate) fn transfers(
 }
 
 /// Ends the holds that this node no longer needs: unused single addresses, blocks that another node
-/// needs urgently, and long-idle blocks beyond the reserve. A block with a remembered address stays
-/// while enough others are free.
+/// needs urgently, and long-idle blocks beyond the reserve. Keeps a block that contains a
+/// container's previous address, unless free blocks are scarce.
 pub(crate) fn returns(
     local: &LocalView<'_>,
     own: &State,
@@ -117,8 +117,8 @@ fn block_returns(
     family: Family,
 ) -> Vec<Transition> {
     let mut demand = Demand::of(local, own, requests, clock, family);
-    // `shortage` counts the blocks that peers need urgently, and `scarcity` those that the owners
-    // lack to give each peer one. Each block that is given back counts towards both.
+    // `shortage` is the number of blocks that peers need urgently. `scarcity` is the number of
+    // additional free blocks needed for every peer to get one. Each returned block reduces both.
     let shortage = LazyCell::new(|| local.urgent_shortage(family));
     let scarcity = LazyCell::new(|| local.scarcity(family));
 
@@ -126,7 +126,8 @@ fn block_returns(
     for block in empty_blocks(local, own, clock, family) {
         let free_without = demand.free - block.free;
 
-        // Cut the quarantine short if an endpoint on any node would otherwise get no address.
+        // Return even a block with quarantined addresses if a peer's endpoint would otherwise get
+        // no address, unless a local endpoint needs the block.
         let is_needed_here = free_without < demand.pending;
         let is_needed_elsewhere = !is_needed_here && returns.len() < *shortage;
 
@@ -155,7 +156,7 @@ struct EmptyBlock {
     is_idle: bool,
 }
 
-/// Lists the blocks that could be given back, starting with those that would be missed least.
+/// Lists the held blocks that have no leases, in the order in which to return them to their owners.
 fn empty_blocks(
     local: &LocalView<'_>,
     own: &State,

@@ -65,8 +65,8 @@ impl<'a> Layout<'a> {
         self.first_lender(unit).map(|owner| self.successor(owner))
     }
 
-    /// Returns whether `unit` was inherited from a removed node. The removed node's last
-    /// delegations may be known only to their holders.
+    /// Returns whether `unit` was inherited from a removed node. If so, callers must also check the
+    /// holders' records, because the new owner may have missed the last delegations.
     pub(crate) fn is_inherited(self, unit: Unit) -> bool {
         self.first_lender(unit).is_some_and(|owner| self.successors.contains_key(&owner))
     }
@@ -163,7 +163,8 @@ impl<'a> Layout<'a> {
         let owners = self.lenders();
         let count = blocks.count as usize;
 
-        // Blocks are dealt to the owners in turn. A successor has several places in that order.
+        // Blocks are assigned to the owners round-robin. Sum over every position of `owner` in that
+        // order, because it also takes the positions of the removed nodes that it succeeds.
         let places = owners.iter().enumerate().filter(|(_, other)| **other == owner);
         let owned: usize =
             places.map(|(place, _)| count.saturating_sub(place).div_ceil(owners.len())).sum();

@@ -39,7 +39,8 @@ impl<'a> LocalView<'a> {
     /// this is `None`.
     pub(crate) fn borrower_of(&self, ip: IpAddr) -> Option<NodeId> {
         match self.lent_to(ip) {
-            // A successor may have missed the delegation, so also check the holders' own records.
+            // The unit's owner has inherited it from a removed node and may have missed its
+            // delegation, so also check the holders' own records.
             None if self.layout.is_inherited(Unit::Address(ip)) => self.holders_of(ip).next(),
             holder => holder,
         }
@@ -104,7 +105,8 @@ impl<'a> LocalView<'a> {
         let share = self.layout.share_size(owner, family);
         let Some(record) = self.loans(owner) else { return share };
 
-        // A block also counts as taken if all its addresses are delegated individually.
+        // Include the blocks of individually delegated addresses, because a block is also taken if
+        // all its addresses are delegated that way.
         let mut touched = BTreeSet::new();
         for &unit in record.loans.keys() {
             let block = match unit {
@@ -229,8 +231,7 @@ impl<'a> LocalView<'a> {
     }
 
     /// Returns a function that counts the blocks and single addresses denied to a node because it
-    /// has reached its limit of unused units. A well-behaved agent uses its units before requesting
-    /// more.
+    /// already holds the maximum number of unused ones.
     pub(crate) fn refused(&self, family: Family) -> impl Fn(NodeId, &'a WantRecord) -> u64 {
         let allowance = self.allowance(family);
         let address_allowance = self.address_allowance(family);

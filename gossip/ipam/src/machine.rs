@@ -148,8 +148,8 @@ impl Ipam {
         Ok(grant)
     }
 
-    /// Allocates `ip`, which this node chose earlier for the same container. Unlike a fixed
-    /// address, it stays remembered for its predecessor, so a failed start does not lose it.
+    /// Allocates `ip`, which this node chose earlier for the same container. The address stays
+    /// remembered for that container, so the container can reclaim it again if this start fails.
     ///
     /// # Errors
     ///
@@ -165,7 +165,8 @@ impl Ipam {
         self.lease(endpoint, Ask::Fixed(ip), view, now)
     }
 
-    /// Remembers the dynamic addresses of `endpoint` for `predecessor`. Call this before the release.
+    /// Records `predecessor` as the last user of the dynamic addresses of `endpoint`, so that the
+    /// container can reclaim them. Call this before releasing the endpoint.
     #[doc(hidden)]
     pub fn remember(&mut self, endpoint: EndpointId, predecessor: Predecessor) {
         let is_dynamic = |lease: &&Lease| {
@@ -303,8 +304,8 @@ impl Ipam {
         self.requests.0.insert(key, (ask, now));
         let mut grant = self.choose(ask, view, now);
         if grant.is_none() {
-            // Settling may accept a newly arrived delegation or delegate a block that this node
-            // owns.
+            // Run the rules and try again, because they may accept a newly arrived delegation or
+            // delegate one of this node's own blocks.
             self.settle(view, now);
             grant = self.choose(ask, view, now).or_else(|| self.end_quarantine(ask, view));
         }
@@ -384,8 +385,9 @@ impl Ipam {
         }
     }
 
-    /// Selects the address that has been quarantined longest, with earlier fixed addresses last.
-    /// Fixed requests ignore the quarantine, so they need no such fallback.
+    /// Selects a quarantined address for a dynamic request when no other is free. Prefers one that
+    /// was not used as a fixed address, and then the oldest. Returns `None` for a fixed request,
+    /// which ignores the quarantine anyway.
     fn end_quarantine(&self, ask: Ask, view: &View<'_>) -> Option<AddressGrant> {
         let Ask::Any(family) = ask else { return None };
         let local = local_view(&self.network, view, &self.state);

@@ -37,7 +37,7 @@ pub struct Previous<'a> {
 pub(crate) enum Memory {
     #[serde(rename = "tenant")]
     Predecessor(Arc<Predecessor>),
-    /// A container's configuration names the address, and will probably do so again.
+    /// A container has requested the address as a fixed one, and will probably do so again.
     Fixed,
 }
 

@@ -15,11 +15,12 @@ use crate::{
     state::{Clock, State},
 };
 
-/// The preference for a free address. The lowest is allocated first.
+/// The allocation order of a free address. Addresses with the lowest rank are allocated first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Rank {
     Plain,
-    /// Remembered for a container, while the node has more predecessors than its share.
+    /// A container's previous address, on a node that remembers more such addresses than its limit
+    /// (`Avoided::share`).
     Surplus,
     Popular,
     Remembered,
@@ -33,7 +34,8 @@ pub(crate) struct Avoided {
     popular: Popular,
     free_popular: usize,
     remembered: usize,
-    /// The number of remembered addresses that have a predecessor.
+    /// The number of addresses that are remembered for a container, as opposed to as fixed
+    /// addresses.
     predecessors: usize,
     /// The maximum number of remembered addresses that the node makes up for with a larger reserve.
     ///
@@ -81,7 +83,8 @@ impl Avoided {
         }
     }
 
-    /// Returns the number of addresses by which the reserve grows.
+    /// Returns the number of extra addresses to keep in reserve, so that the node need not allocate
+    /// the popular or remembered ones.
     pub(crate) fn substitutes(self) -> usize {
         self.free_popular + self.remembered.min(self.share)
     }
@@ -104,8 +107,8 @@ impl Avoided {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Popular {
     family: Family,
-    /// The first address that is not low, as an integer. `None` if the pool has an `--ip-range`,
-    /// which already separates the dynamic addresses from the fixed ones.
+    /// The first address after the popular range at the start of the subnet, as an integer. `None`
+    /// if the pool has an `--ip-range`, which already separates dynamic from fixed addresses.
     first_high: Option<u128>,
 }
 
@@ -121,7 +124,8 @@ impl Popular {
     }
 
     fn contains_number(self, number: u128) -> bool {
-        // IPv6 addresses are written in hexadecimal, where `::10` and `::20` are round.
+        // Count multiples of 16 as round numbers in IPv6, because they are written as `::10`,
+        // `::20` and so on.
         let step = if self.family == Family::V4 { 10 } else { 16 };
         self.first_high.is_some_and(|high| number < high || (number as u8).is_multiple_of(step))
     }
@@ -133,7 +137,7 @@ impl Popular {
     }
 }
 
-/// The number of addresses at the start of a subnet that count as low. In a small subnet, only the
-/// first eighth does.
+/// The number of addresses at the start of a subnet that are allocated last, because users often
+/// choose them as fixed addresses. Limited to an eighth of a small subnet.
 const LOW_ADDRESSES: usize = 16;
 const MAX_SHARE: usize = 256;

@@ -218,7 +218,8 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
         return Refusal::Waiting { network, asked };
     }
 
-    // A large cluster is not exhausted yet while this node awaits a single address.
+    // In a large cluster, do not report exhaustion while this node's request for a single address
+    // is pending.
     let singles = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
     let mut owners = singles.filter_map(|ip| layout.lender(layout.block_of(*ip)?));
     if local.view.nodes > MAX_SMALL_CLUSTER

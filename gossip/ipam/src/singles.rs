@@ -28,7 +28,8 @@ pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'
         let holder = local.outstanding(Unit::Block(family, index)).map(|loan| loan.to);
         let mut users = local.layout.usable_in(family, index).map(|ip| view.endpoints.get(&ip));
         match holder.filter(|holder| *holder != node) {
-            // A peer does not give back a block that it is using.
+            // A peer's block is unavailable if the peer has an endpoint in it, because the peer
+            // will not return it.
             Some(holder) => users.flatten().any(|(user, _)| *user == holder),
             // The node's own block, or a free one, is of no use only if it is full.
             None => users.all(|user| user.is_some()),
@@ -66,7 +67,8 @@ pub(crate) fn wanted(
         return wanted;
     }
 
-    // The holder may have a lease that no record shows, so try other addresses after a while.
+    // Change the order of the candidates every `RETRY_SECS`. A requested address may never arrive,
+    // because its holder may have an unpublished lease on it.
     let seed = own.node.digest(&(clock.now / RETRY_SECS).to_be_bytes());
     let peers = local.wants().filter(|(node, _)| *node != own.node);
     let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
@@ -109,7 +111,7 @@ fn candidates<'a>(
     transferred.chain(others)
 }
 
-/// Returns the first of the `requested` addresses that has arrived.
+/// Returns a grant for the first of the `requested` dynamic addresses that this node now holds.
 pub(crate) fn received(
     local: &LocalView<'_>,
     own: &State,
@@ -133,7 +135,8 @@ fn is_obtainable(local: &LocalView<'_>, own: &State, ip: IpAddr) -> bool {
         return false;
     }
 
-    // The transfer needs both the block's owner and its holder, if it has one.
+    // Require the block's owner and any holder to be reachable, because both take part in the
+    // transfer.
     let Some(owner) = layout.block_of(ip).and_then(|block| layout.lender(block)) else {
         return false;
     };

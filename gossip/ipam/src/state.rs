@@ -37,7 +37,8 @@ pub struct State {
     /// Local time in seconds at which each held address was last released or was received as a
     /// single address.
     pub(crate) last_used: BTreeMap<IpAddr, u64>,
-    /// The earlier use of addresses in held blocks. Releases up to 0.3.0 ignore and drop it.
+    /// The previous use of each remembered address: by a particular container, or as a fixed
+    /// address. Releases up to 0.3.0 drop this field.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) memory: BTreeMap<IpAddr, Memory>,
 }
@@ -265,7 +266,8 @@ impl State {
     }
 }
 
-/// The number of remembered addresses in a network above which a new predecessor displaces the oldest.
+/// The maximum number of remembered addresses per network. Above it, the address that was released
+/// first is forgotten.
 const MAX_REMEMBERED: usize = 2048;
 
 /// The local time and IPAM timeouts, in seconds. Published records never contain these times.

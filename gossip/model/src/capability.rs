@@ -84,24 +84,26 @@ capabilities! {
     /// Derives the subnet of a new network from its name, provided that every node has this
     /// capability.
     SpreadSubnets = "spread-subnets", "automatic subnets that follow from the name";
-    /// Applies the setting that adds an existing network to Docker.
+    /// Creates an existing network in Docker when the network's settings request that.
     DockerSetting = "docker-setting", "adding an existing network to Docker";
     /// Serves its metrics to other agents.
     PeerMetrics = "peer-metrics", "scraping through another agent";
-    /// Admits the addresses of the domains that policies name.
+    /// Allows egress to the addresses that DNS returns for a policy's domains.
     DomainPolicies = "domain-policies", "policies with --to-domain";
     /// Answers the queries that lookup policies allow, and lists domains with `_` labels.
     LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
     /// Resolves a project's short names only within that project, and serves services that are
     /// declared for one project.
     Projects = "projects", "services of one project";
-    /// Allows the port ranges of policies, which are stored apart from their ports.
+    /// Applies the port ranges of allow policies, which are stored separately from their port
+    /// lists.
     PolicyRanges = "policy-ranges", "policies that allow more than 64 ports";
     /// Allows egress to the source's own host.
     HostPolicies = "host-policies", "policies with --to-host";
     /// Lifts a default deny until a learning policy expires.
     Learning = "learning", "`weft policy learn`";
-    /// Moves a port from a label to another network once all of its containers are drained.
+    /// Hands a host port published with `weft.publish` over to another network once all containers
+    /// behind that port are drained.
     PortHandover = "port-handover", "moving a label's port by draining";
     /// Drains itself and its containers at the request of another member.
     RemoteDrain = "remote-drain", "a drain from another host";
@@ -109,9 +111,11 @@ capabilities! {
     DrainFallback = "drain-fallback", "serving from a drained host";
     /// Matches the selector `weft.project=`, and reads the files that release 0.5.0 suggests.
     ExactSelectors = "exact-selectors", "the selector weft.project=";
-    /// Hides the label ports that a declared service overrides from release 0.3.0.
+    /// Stores network settings so that release 0.3.0 does not open the `weft.publish` ports that a
+    /// declared service overrides.
     OverriddenPorts = "overridden-ports", "keeping a label's port closed after a rollback";
-    /// Keeps the file from which Compose learns its node ID, and lists its part of a project.
+    /// Writes the file from which Compose reads this node's ID, and lists this host's part of a
+    /// project.
     ComposePlacement = "compose-placement", "`weft compose check --place`";
     /// Keeps a backend on a drained host withdrawn once it has been replaced, and uses a stopping
     /// backend if its service has no other.

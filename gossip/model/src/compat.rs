@@ -1,4 +1,5 @@
-//! Released methods that the agent does not call.
+//! Public methods that the agent no longer calls, kept for compatibility with released versions of
+//! this crate.
 
 use std::{net::IpAddr, num::NonZeroU16};
 

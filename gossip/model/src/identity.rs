@@ -103,14 +103,15 @@ pub trait DeclaredServices: fmt::Debug + Sync {
 #[doc(hidden)]
 pub const NO_PROJECT: (&str, &str) = ("weft.project", "");
 
-/// No declared services.
+/// Lets callers pass `()` when there are no declared services.
 impl DeclaredServices for () {
     fn is_declared(&self, _: NetworkId, _: &Label) -> bool {
         false
     }
 }
 
-/// An endpoint as selectors see it.
+/// An endpoint together with the declared services, which is everything needed to match it against
+/// a selector.
 #[derive(Clone, Copy, Debug)]
 pub struct Identity<'a> {
     pub endpoint: &'a Endpoint,
@@ -141,7 +142,8 @@ impl<'a> Identity<'a> {
             return Match::Yes;
         }
 
-        // No known name matches, but the engine may still report one that does.
+        // No known name matches. Return `Unknown` if the container engine may still report one that
+        // does.
         match Pending::of(&endpoint.labels) {
             Some(Pending::All) => Match::Unknown,
             Some(Pending::Aliases) if is_joinable() => Match::Unknown,

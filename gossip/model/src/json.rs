@@ -2,7 +2,8 @@
 
 /// Converts the output of `serde_json::to_string` to that of `to_string_pretty`.
 ///
-/// Calling `to_string_pretty` would compile a second serialiser for every type in the value.
+/// This exists to keep the binary small: calling `to_string_pretty` would compile a second
+/// serialiser for every type in the value.
 #[doc(hidden)]
 pub fn indent_json(compact: &str) -> String {
     let mut text = String::with_capacity(compact.len() * 2);

@@ -11,7 +11,8 @@ use crate::EndpointId;
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct ListingPart {
     pub endpoint: EndpointId,
-    /// An opaque value that changes with the document. Readers never join parts that differ in it.
+    /// An opaque value that changes with the document. Readers join only parts with the same
+    /// version.
     pub version: u64,
     /// The position of this part, from 0.
     pub index: u8,

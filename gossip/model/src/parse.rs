@@ -24,7 +24,7 @@ impl InvalidValue {
         Self { kind, text: text.to_owned(), expected: expected.into() }
     }
 
-    /// Describes the valid values, for callers that name the option themselves.
+    /// Returns a description of the valid values, for callers that build their own error message.
     pub fn expected(&self) -> &str {
         &self.expected
     }

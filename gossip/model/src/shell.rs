@@ -21,7 +21,8 @@ use crate::{
 #[doc(hidden)]
 macro_rules! command {
     ($template:literal $(, $argument:expr)* $(,)?) => {{
-        // Checks the number of arguments. `concat!` keeps a template from capturing variables.
+        // Check the number of arguments at compile time. `concat!` keeps a template from capturing
+        // variables.
         let _ = format_args!(concat!($template) $(, stringify!($argument))*);
         $crate::shell::ShellCommand::new($template, &[$(&$argument),*])
     }};

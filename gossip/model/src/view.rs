@@ -21,7 +21,8 @@ pub struct ClusterView {
     pub removed: Arc<BTreeSet<NodeId>>,
     /// Maps each removed node to the node that inherits its address blocks.
     pub successors: Arc<BTreeMap<NodeId, NodeId>>,
-    /// The nodes on the member list. They can return at any time, even if `members` lacks them.
+    /// The nodes on the member list. Such a node may reconnect at any time, even if it is not in
+    /// `members` now.
     pub listed: Arc<BTreeSet<NodeId>>,
     /// Nodes that are blocked on this host. They are not in `members`, but keep their addresses.
     pub blocked: Arc<BTreeSet<NodeId>>,

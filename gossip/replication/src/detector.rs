@@ -71,7 +71,8 @@ enum State {
     Running,
     /// The agent has timed out, but the host has answered probes ever since.
     Stopped,
-    /// The host was suspect, and its data plane shows that it has not rebooted.
+    /// The host was suspect, but counts as alive again because it still forwards overlay traffic,
+    /// which shows that it has not rebooted.
     Forwarding,
     /// The host has timed out.
     Suspect,
@@ -96,7 +97,8 @@ impl Peer {
         }
     }
 
-    /// Records evidence that the agent runs. Returns whether that is a change.
+    /// Records a sign of life from the peer's agent. Returns `true` if the agent did not count as
+    /// running before.
     fn hear(&mut self, now: Instant) -> bool {
         self.last_seen = now;
         self.last_heard = now;
@@ -237,8 +239,9 @@ impl Detector {
         confirmed.filter(|&(incarnation, _)| incarnation == number).map_or(0, |(_, count)| count)
     }
 
-    /// Returns the confirmed heartbeat of `node` if the node is alive and the heartbeat advanced
-    /// recently, otherwise zero. Non-zero results on two members therefore differ by less than 128.
+    /// Returns the confirmed heartbeat of `node` if its agent is running and the heartbeat advanced
+    /// recently, otherwise zero. Recent heartbeats on two members differ by less than 128, so a
+    /// digest hash needs to carry only their low byte.
     pub(crate) fn recent_beat(&self, node: NodeId, number: u64, now: Instant) -> u64 {
         let is_recent = |peer: &Peer| {
             let renewed =
@@ -300,7 +303,8 @@ impl Detector {
         self.select(|peer| !peer.is_alive())
     }
 
-    /// Returns the live peers that are at least `span` into their timeout.
+    /// Returns the live peers whose timeout has been running for at least `span` without a sign of
+    /// life.
     pub(crate) fn silent(&self, span: Duration, now: Instant) -> impl Iterator<Item = NodeId> {
         let grace = self.timing.suspect_after;
         self.select(move |peer| peer.quiet_since(grace).is_some_and(|since| since + span <= now))
@@ -316,7 +320,8 @@ impl Detector {
         self.peers.remove(&node);
     }
 
-    /// Returns the earliest time at which a live peer will be `span` into its timeout.
+    /// Returns the earliest time at which a live peer's timeout will have been running for `span`
+    /// without a sign of life.
     pub(crate) fn next_silence(&self, span: Duration) -> Option<Instant> {
         let quiet =
             self.peers.values().filter_map(|one| one.quiet_since(self.timing.suspect_after));

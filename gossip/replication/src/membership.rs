@@ -86,8 +86,8 @@ impl Rules {
 
     /// Decides whether a peer may read this node's statements before it is admitted.
     ///
-    /// An expired certificate is enough. Two nodes may each hold the only copy of the entry that
-    /// lists them, and neither could otherwise deliver it.
+    /// Even a peer with an expired certificate may read them. Otherwise two such nodes could never
+    /// exchange the member list entries that would admit them.
     pub fn may_read_statements(&self, known: &Statements, peer: &Credential) -> bool {
         matches!(self.admit(known, peer), Ok(_) | Err(Denial::Expired))
     }

@@ -133,7 +133,8 @@ impl OwnRecords {
         outcome
     }
 
-    /// Returns whether write number `ver` is higher than any that this incarnation has issued.
+    /// Returns whether write number `ver` is higher than any that this run of the agent has issued,
+    /// and so cannot come from this run.
     pub(crate) fn is_foreign(&self, ver: u64) -> bool {
         ver >= self.clock.next()
     }

@@ -398,8 +398,8 @@ impl Replicator {
         self.effects.pop_front()
     }
 
-    /// Returns the merged records of all members. After a change, the `Arc` differs from every
-    /// earlier clone of it.
+    /// Returns the merged records of all members. Callers can detect a change by comparing the
+    /// pointer with that of an earlier clone.
     pub fn view(&self) -> &Arc<ClusterView> {
         &self.view.current
     }
@@ -427,8 +427,8 @@ impl Replicator {
 
     /// Sets the peers whose data plane answers path probes, each with the address of its agent.
     ///
-    /// A reboot destroys the data plane, so such a host still has its containers. It counts as
-    /// alive while it answers host probes, even if this agent has never reached its agent.
+    /// A reboot destroys the data plane, so a host that answers still has its containers. It counts
+    /// as alive while it answers host probes, even if this node has never reached the agent there.
     #[doc(hidden)]
     pub fn set_forwarding(&mut self, peers: BTreeMap<NodeId, SocketAddr>) {
         self.forwarding = peers;

@@ -129,7 +129,8 @@ impl Statements {
             return Some(false);
         }
         if self.is_void(statement.by) {
-            // Do not apply it. The current CA has re-signed the statements that should survive.
+            // Do not apply a statement from a retired CA or a dismissed issuer. The current CA has
+            // re-signed those that should survive.
             return self.add_void(statement, signer);
         }
 
@@ -318,7 +319,8 @@ impl Statements {
         all.into_iter()
     }
 
-    /// Returns the entries of the member list. Verify them after the decisions.
+    /// Returns the signed entries of the member list. A receiver must apply the decisions first,
+    /// because they introduce the entries' signers.
     pub fn entries(&self) -> impl Iterator<Item = &Statement> {
         self.list.iter().map(|signed| &signed.statement)
     }
@@ -446,7 +448,8 @@ pub(crate) enum Exchange {
     Digest {
         count: usize,
         sum: u64,
-        /// The same sum for the member list. Release 0.1.0 neither sends nor reads this field.
+        /// The wrapping sum of the IDs of the member list's entries. Release 0.1.0 neither sends
+        /// nor reads this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         list: Option<u64>,
     },

@@ -285,7 +285,8 @@ impl Issuer {
         let is_former =
             |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
         let key = match read_key(directory, CA_KEY) {
-            // `ca.key` belongs to a previous CA. This host may hold the new key in `ca-next.key`.
+            // `ca.key` belongs to a previous CA, so switch to `ca-next.key` if that holds the new
+            // CA's key.
             Ok(key) if is_former(&key) => ca_rotation::promote_next_key(directory, ca),
             other => other,
         };
@@ -383,7 +384,8 @@ impl Membership {
         let published = file::publish_directory(&temporary, &directory_in(state_dir));
         remove_unfinished(state_dir);
         if let Err(error) = published {
-            // A concurrent `init` or `join` may have created the identity first.
+            // If a concurrent `init` or `join` created the identity first, report that instead of
+            // the file error.
             refuse_existing(state_dir)?;
             return Err(error.into());
         }

@@ -174,8 +174,8 @@ impl Tokens {
         }
     }
 
-    /// Checks that the token has not expired and has a use left. A node that it has already
-    /// admitted needs no further use.
+    /// Checks that the token has not expired and has a use left. A node that has already joined
+    /// with the token may retry even if no use is left.
     fn usable(
         &self,
         id: TokenId,

@@ -82,8 +82,9 @@ impl Context {
         }
     }
 
-    /// Returns `link` once the gate has admitted its peer. Without a gate, the handshake has already
-    /// verified the peer.
+    /// Checks the peer against the membership rules, and returns `link` if it is admitted. A
+    /// transport without a gate skips the check, because its TLS handshake has already verified the
+    /// peer.
     pub(super) async fn pass(&self, link: Link) -> Result<Link, Failure> {
         match &self.gate {
             Some(gate) => Box::pin(gate.admit(link, &self.tracker)).await,
@@ -129,7 +130,7 @@ pub(super) async fn accept(context: Context) {
         // Validate the source address with a Retry packet before doing any work (RFC 9000 §8.1.2).
         // This prevents amplification attacks at the cost of one round trip.
         if !incoming.remote_address_validated() {
-            // If the Retry fails, the client dials again.
+            // Ignore a failure to send the Retry packet, because the client dials again.
             let _ = incoming.retry();
             continue;
         }
@@ -145,7 +146,7 @@ pub(super) async fn accept(context: Context) {
 async fn serve_incoming(context: Context, incoming: Incoming, permit: OwnedSemaphorePermit) {
     let address = canonical(incoming.remote_address());
     if let Err(failure) = admit(&context, incoming, address, permit).await {
-        // Sending fails only when the transport is shutting down.
+        // Ignore a send error, which only means that the transport is shutting down.
         let _ = context.events.send(Event::Failed { address, failure, connected: false }).await;
     }
 }
@@ -183,7 +184,8 @@ async fn admit(
             drop(permit);
 
             link.send_hello().await?;
-            // Sending fails only when the transport is shutting down.
+            // Pass the connection to the router. Ignore a send error, which only means that the
+            // transport is shutting down.
             let connected = Event::Connected { link, waiting: Vec::new() };
             let _ = context.events.send(connected).await;
             Ok(())

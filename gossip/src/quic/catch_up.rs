@@ -25,7 +25,7 @@ struct Greeting {
     /// The sender's clock as a Unix timestamp.
     clock: i64,
     fingerprint: u64,
-    /// The sender's [`Instance`].
+    /// The random number that identifies this run of the sender's transport. See [`Instance`].
     #[serde(default)]
     instance: Option<Instance>,
 }
@@ -114,7 +114,7 @@ fn encode(message: &impl Serialize) -> Vec<u8> {
 }
 
 const MAX_GREETING_BYTES: usize = 1024;
-/// Fits the IDs of 50,000 statements.
+/// The maximum size of the message that lists statement IDs. It is enough for 50,000 statements.
 const MAX_ID_BYTES: usize = 1 << 20;
 /// Maximum number of statements to send. Decisions come first, and gossip delivers the rest.
 const MAX_STATEMENTS: usize = 10_000;

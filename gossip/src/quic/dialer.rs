@@ -29,7 +29,8 @@ pub(super) struct Dialer {
 /// The dialled address and the result of the attempt.
 pub(super) type Attempt = (SocketAddr, Result<Link, Failure>);
 
-/// The rest of an attempt that has timed out. It has no result if the peer never responds.
+/// A dial attempt that continues in the background after its timeout. Yields `None` as its result
+/// if the peer never responds.
 type SlowAttempt = BoxFuture<'static, (SocketAddr, Option<Result<Link, Failure>>)>;
 
 impl Dialer {

@@ -59,7 +59,8 @@ pub(super) struct Enrolment {
 #[derive(Debug)]
 struct Reservation {
     holder: NodeId,
-    /// The name that the holder was publishing at the time, if any.
+    /// The name in the holder's node record when the reservation was made, if any. The reservation
+    /// ends when that name changes.
     published: Option<Label>,
     at: Instant,
 }
@@ -242,7 +243,7 @@ pub(super) async fn serve(
     let _ = tokio::time::timeout(RESPONSE_TIMEOUT, connection.closed()).await;
     connection.close(VarInt::from_u32(0), b"closed: join request completed");
     if let Some(failure) = failure {
-        // Sending fails only when the transport is shutting down.
+        // Ignore a send error, which only means that the transport is shutting down.
         let _ = context.events.send(Event::Failed { address, failure, connected: false }).await;
     }
 }
@@ -269,8 +270,8 @@ async fn decide_join(
             .await
             .map_err(|_| PeerRefusal::Busy)??;
 
-    // List the key at once, because the node's agent may not start before the certificate expires.
-    // The other issuers receive the entry, so that they refuse the name too.
+    // Add the node to the member list at once, because its certificate may expire before its agent
+    // first starts. The entry also tells the other issuers that the name is taken.
     let issuer = context.identity.borrow().issuer().cloned();
     if let Some((gate, issuer)) = context.gate.as_ref().zip(issuer) {
         let entry = Entry::Member { node: key.node_id(), name: name.clone(), revision: 0 };

@@ -37,7 +37,8 @@ pub(super) struct Gate {
     strangers: Arc<Semaphore>,
 }
 
-/// The facts on which the gate admitted a connection.
+/// The result of a connection's membership check, kept so that the check can be repeated while the
+/// connection is open.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pass {
     signers: Option<Signers>,
@@ -45,7 +46,8 @@ pub(super) struct Pass {
     pub(super) expires: OffsetDateTime,
     /// The peer's clock minus the local clock. `None` for a `weft/1` peer.
     pub(super) clock_offset: Option<time::Duration>,
-    /// The run of the peer's transport. `None` for a `weft/1` peer.
+    /// The random number that identifies this run of the peer's transport. `None` for a `weft/1`
+    /// peer.
     pub(super) instance: Option<Instance>,
 }
 
@@ -172,8 +174,9 @@ impl Gate {
     }
 }
 
-/// Returns the timeout for the statement exchange, the initial hold and the server's hello together.
-/// They take up to four round trips.
+/// Returns the timeout for admitting a connection after its handshake. It covers the statement
+/// exchange, the admission delay after an agent starts, and the server's hello, which take up to
+/// four round trips.
 pub(super) fn gate_timeout(link: &Link) -> Duration {
     Duration::from_secs(5) + 4 * link.connection.rtt().min(MAX_RTT)
 }

@@ -92,14 +92,14 @@ impl Link {
         Some(PeerRefusal::Clock { holder, validity, now })
     }
 
-    /// Returns the expiry time of the pass, or else the earlier of the two certificates' expiry
-    /// times.
+    /// Returns the time at which the connection must close. The membership check sets it, or else
+    /// it is the earlier of the two certificates' expiry times.
     pub(super) fn expires(&self) -> OffsetDateTime {
         self.pass.map_or_else(|| self.own.until.min(self.peer.validity.until), |pass| pass.expires)
     }
 
-    /// Returns whether the pass has expired, or the local clock has jumped since it was granted.
-    /// The clock also jumps when a suspended host resumes.
+    /// Returns whether the connection's membership check is outdated, because it has expired or the
+    /// local clock has jumped since. Resuming a suspended host counts as a jump.
     pub(super) fn is_pass_outdated(&self, now: OffsetDateTime) -> bool {
         let jump = now - self.since_clock - self.since.elapsed();
         self.pass.is_some_and(|pass| pass.expires <= now || jump.abs() > MAX_CLOCK_JUMP)
@@ -147,7 +147,8 @@ impl Link {
         let mut stream = self.connection.open_uni().await?;
         stream.write_all(head).await.map_err(lost)?;
         stream.write_chunk(body).await.map_err(lost)?;
-        // `finish` fails only if the connection was lost, which the peer task handles.
+        // Ignore the error. `finish` fails only if the connection was lost, which the peer task
+        // handles.
         let _ = stream.finish();
         Ok(stream)
     }
@@ -161,8 +162,8 @@ impl Link {
             stream.finish().ok()?;
             stream.stopped().await.ok()
         };
-        // Data that is unacknowledged at the timeout may be lost, which the transport contract
-        // allows.
+        // Give up at the timeout. Unacknowledged data may then be lost, but the transport does not
+        // guarantee delivery.
         matches!(tokio::time::timeout(limit, flushed).await, Ok(Some(_)))
     }
 
@@ -221,7 +222,7 @@ impl Reader {
             };
 
             match wake {
-                // An empty datagram only serves to establish a connection.
+                // Discard an empty datagram, which the peer sends only to establish a connection.
                 Wake::Datagram(message) if message.is_empty() => {}
                 Wake::Datagram(message) => {
                     self.meter.received(Delivery::Datagram, message.len());

@@ -105,7 +105,8 @@ impl Links {
             // have used its keys yet.
             let young = now.duration_since(held.link.since) < SIMULTANEOUS_DIAL_WINDOW;
             let wait = if young { timing.linger } else { timing.overlap };
-            // The dialling side closes first, because it knows when both ends have the replacement.
+            // Wait longer on the accepting side, so that the dialling side closes first. Only that
+            // side knows when both ends have the replacement.
             let extra_delay = if held.link.dialled { Duration::ZERO } else { ACCEPTOR_CLOSE_DELAY };
             held.close_at.get_or_insert(now + wait + extra_delay);
         }

@@ -175,8 +175,8 @@ impl QuicCarrier {
         let presented = watch::Sender::new(tls::member_key(&identity));
         let present = || tls::Presented(presented.subscribe());
 
-        // Both directions use the same trust and certificate. The statement exchange needs a
-        // roster.
+        // Offer the protocol with the statement exchange only if there is a roster, which provides
+        // the statements.
         let protocols: &[&[u8]] = match roster {
             Some(_) => &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER],
             None => &[tls::ALPN_MEMBER],

@@ -51,8 +51,8 @@ pub(super) struct Peer {
     pub(super) addresses: Vec<SocketAddr>,
     /// The peer's public addresses, which are dialled after `addresses`.
     pub(super) public: Vec<SocketAddr>,
-    /// The ID of the last connection to a public address that prompted a dial to the advertised
-    /// address. Each connection prompts only one.
+    /// The ID of the last connection that this task tried to move from the peer's public address to
+    /// its advertised address. It limits each connection to one such attempt.
     upgraded: Option<usize>,
     /// Round-robin index of the next address to dial.
     turn: usize,
@@ -72,7 +72,8 @@ pub(super) struct Peer {
     wanted_until: Instant,
     /// Approximate time of the last message sent or received.
     active: Instant,
-    /// The number of messages sent and received at the last deadline, which reveals new activity.
+    /// The number of messages sent and received when the timer last fired. A different count shows
+    /// that the peer is not idle.
     counted: u64,
     idle_reported: bool,
 }
@@ -233,7 +234,8 @@ impl Peer {
         let id = link.id();
         let frames = link.received_frames();
 
-        // Any frame that has arrived since the send counts as its acknowledgement.
+        // Stop waiting for the acknowledgement if any frame has arrived since the send, or if
+        // another connection is now preferred.
         self.expected = self.expected.filter(|known| (known.link, known.frames) == (id, frames));
         let silence = self.context.timing.silence;
         if self.expected.is_some_and(|known| known.since.elapsed() >= silence) {
@@ -295,8 +297,8 @@ impl Peer {
     }
 
     /// Returns the ID of the preferred connection if it was dialled to a public address, and the
-    /// advertised address has not been tried since. Hosts on one private network should switch to
-    /// the advertised address.
+    /// advertised address has not been tried since. The caller then dials that address, so that
+    /// hosts on one private network connect directly.
     fn upgradable(&self) -> Option<usize> {
         let link = self.links.preferred()?;
         let is_public = link.dialled && self.public.contains(&link.address);
@@ -553,7 +555,7 @@ impl Peer {
     }
 
     async fn notify_router(&mut self, event: Event) {
-        // Sending fails only when the transport is shutting down.
+        // Ignore a send error, which only means that the transport is shutting down.
         let _ = self.context.events.send(event).await;
     }
 
@@ -578,7 +580,8 @@ impl Peer {
             while !self.queue.is_empty() || !self.writers.is_empty() {
                 self.pump();
                 if let Some(Some(unsent)) = self.writers.next().await {
-                    // The connection was lost, and no redial happens during shutdown.
+                    // Drop the remaining messages, because the connection was lost and is not
+                    // redialled during shutdown.
                     drop(unsent);
                     return;
                 }

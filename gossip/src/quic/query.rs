@@ -49,7 +49,7 @@ pub(super) async fn serve(
             Response::refused(&PeerRefusal::Request("timed out reading the request".to_owned()))
         }
     };
-    // If the response is lost, the member retries the request.
+    // Ignore a write error, because the member retries the request if the response is lost.
     let _ = write_json(&mut send, &response).await;
 }
 
@@ -140,7 +140,8 @@ const MAX_REQUEST_BYTES: usize = 4096;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the local handler of a remote read.
 const READ_TIMEOUT: Duration = Duration::from_secs(12);
-/// The reads that test a path step by step, which takes many round trips.
+/// The URL prefixes of the remote reads that get a longer timeout, because ping and trace take many
+/// round trips.
 const DIAGNOSES: [&str; 2] = ["/v1/ping?", "/v1/trace?"];
 const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(90);
 /// The time that a requester waits beyond the handler's timeout, so that it receives the error.

@@ -133,7 +133,8 @@ impl RelaySocket {
 
 impl AsyncUdpSocket for RelaySocket {
     fn create_io_poller(self: Arc<Self>) -> Pin<Box<dyn UdpPoller>> {
-        // Only the real socket can block. The relay drops packets instead.
+        // Poll only the real socket for writability. The relay never blocks, because it drops
+        // packets when it is full.
         self.real.clone().create_io_poller()
     }
 

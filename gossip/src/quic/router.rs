@@ -167,7 +167,8 @@ impl Router {
                 }
             }
             Event::LinksChanged { node, links, addresses } => {
-                // The node may have been removed while its handshake was in progress.
+                // Close the connections if the node was removed while its handshake was in
+                // progress.
                 if self.revoked.borrow().contains(&node) {
                     let refusal = PeerRefusal::Revoked(node).to_string();
                     links.iter().for_each(|link| link.close(&refusal));
@@ -215,8 +216,8 @@ impl Router {
             return self.command(Target::Unknown(address), Command::Send(message));
         };
 
-        // Without a connection or an advertised address, the caller's address is the only one to
-        // dial.
+        // Give the caller's address to the peer task if the node has no connection and no
+        // advertised address, because there is no other address to dial.
         let has_no_address = !connected(node) && self.directory.claim(node).is_none();
         if has_no_address && node_behind(address).is_none() {
             self.command(Target::Node(node), Command::Introduce(address));

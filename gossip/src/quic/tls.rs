@@ -20,7 +20,7 @@ use crate::identity::{Certificate, Identity, PrivateKey};
 
 /// ALPN protocol for connections between members.
 pub(super) const ALPN_MEMBER: &[u8] = b"weft/1";
-/// The same protocol, preceded by an exchange of statements.
+/// ALPN protocol for connections between members that start with an exchange of signed statements.
 pub(super) const ALPN_CATCH_UP: &[u8] = b"weft/2";
 /// ALPN protocol for a joining node's connection to an issuer.
 pub(super) const ALPN_JOIN: &[u8] = b"weft-join/1";

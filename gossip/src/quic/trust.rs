@@ -48,7 +48,8 @@ pub(super) struct Trust {
     dismissed: watch::Receiver<Dismissed>,
     /// The local identity, which provides the trusted CAs and, on an issuer, the join tokens.
     identity: watch::Receiver<Identity>,
-    /// If set, the gate decides on a member's certificate after the handshake.
+    /// If set, a member's certificate is checked against the membership rules after the TLS
+    /// handshake instead of during it.
     roster: Option<Roster>,
 }
 

@@ -43,8 +43,8 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     sync_directory(parent(path))
 }
 
-/// Like [`write_atomic`], but does not wait for the disk. A power cut can leave the file outdated,
-/// empty or missing, so a file that already has this content is left alone.
+/// Like [`write_atomic`], but does not wait for the disk, so a power cut can leave the file
+/// outdated, empty or missing. Skips the write if the content is unchanged, to avoid that risk.
 pub(crate) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     if std::fs::read(path).is_ok_and(|content| content == bytes) {
         return Ok(());

@@ -93,8 +93,8 @@ impl<T> StateFile<T> {
 }
 
 impl<T: DeserializeOwned + Serialize> StateFile<T> {
-    /// Loads a file whose loss would widen access or break an allocation. Returns `None` if the file
-    /// does not exist.
+    /// Loads a file that the agent cannot safely rebuild, such as one with access rules or address
+    /// allocations. Returns `None` if the file does not exist.
     ///
     /// # Errors
     /// Fails if the file is unreadable or corrupt. The agent must not start without it.
@@ -113,7 +113,7 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
         serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
     }
 
-    /// Loads a file whose content the agent learns again. Logs a warning and returns `None` if the
+    /// Loads a file whose content the agent can rebuild. Logs a warning and returns `None` if the
     /// file is unreadable or corrupt.
     pub fn load_or_relearn(&self) -> Option<T> {
         self.load().unwrap_or_else(|error| {
@@ -220,7 +220,7 @@ impl<T: Storable> Persisted<T> {
     }
 }
 
-/// The bounds of a value that is written on another thread.
+/// The trait bounds that a value needs to be written to a state file on another thread.
 pub trait Storable:
     Clone + DeserializeOwned + PartialEq + Send + Serialize + Sync + 'static
 {

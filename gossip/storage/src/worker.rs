@@ -16,7 +16,7 @@ async fn run_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box
     match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
-        // The runtime is shutting down, and is about to drop the caller.
+        // Wait forever, because the runtime is shutting down and is about to drop the calling task.
         Err(Err(_)) => std::future::pending().await,
     }
 }

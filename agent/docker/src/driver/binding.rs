@@ -91,7 +91,8 @@ async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
             remove_superseded(cx, bound).await;
             Ok(Arc::clone(other))
         }
-        // Any remaining conflict is reported by the next request on the network.
+        // Keep the current binding. If a conflict remains, the next request on the network reports
+        // it.
         Some(_) | None => Ok(Arc::clone(network)),
     }
 }
@@ -121,7 +122,8 @@ async fn bind_afresh(
     let network = find_or_create(cx, &docker.wanted, name).await?;
 
     if !record_binding(cx, id, network.id).await? {
-        // Docker removed its network during the lookup, before there was a weft network to release.
+        // Release the weft network here. Docker removed its own network during the lookup, when
+        // there was no binding to release yet.
         release_network(cx, network.id);
     }
     Ok(network)
@@ -167,7 +169,7 @@ pub(super) async fn find_or_create(
                     return Ok(Arc::clone(network));
                 }
             }
-            // A concurrent request created the network first.
+            // A concurrent request created the network first, so look it up again.
             Err(refusal) if refusal.field == Some("name") => {}
             Err(refusal) => return Err(refusal),
         }
@@ -239,8 +241,8 @@ fn is_unused(cx: &Context, network: NetworkId) -> bool {
     cx.snapshot().state.endpoints.of(network).next().is_none()
 }
 
-/// Removes a network unless it has services or policies, whose deletion Docker cannot confirm
-/// with the user.
+/// Removes a network unless it has services or policies. Deleting those needs the user's
+/// confirmation, which a Docker plugin cannot request.
 pub(super) async fn remove_undeclared(cx: &Context, network: NetworkId) -> Result<(), Refusal> {
     if cx.snapshot().cluster.declarations(network).next().is_some() {
         tracing::warn!(%network, "keeping a network that has services or policies");

@@ -15,7 +15,7 @@ use weft_container::{
 use super::listing::Listing;
 use crate::registry::{Connection, Losses, RegistryState};
 
-/// The time in which a container may be connected again without a finding.
+/// The time for which a connection may be missing before it is reported as lost.
 pub(super) const GRACE: Duration = Duration::from_secs(3);
 /// The maximum time between a disconnection and the replacement of the network that caused it.
 const REPLACEMENT_WINDOW: Duration = Duration::from_secs(30);
@@ -141,7 +141,8 @@ impl Connections {
                     connection.needs_start = false;
                 }
 
-                // Report a loss after its grace period. For a stored loss, that has already passed.
+                // Report a loss only after its grace period. A loss that is already in the registry
+                // has passed that period before.
                 let is_lost = is_lost(listing, container, connection);
                 let is_stored = stored(listing, container).any(|(network, _)| *network == name);
                 let is_past_grace = is_stored || missing_since + GRACE <= now;
@@ -263,7 +264,7 @@ impl Connections {
     }
 }
 
-/// Returns whether a missing connection is a fault.
+/// Returns whether a missing connection was lost by accident, as opposed to removed on purpose.
 fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Connection) -> bool {
     let is_cut_off = is_isolated(container) && container.is_running();
     if listing.has_ended(connection.network) {
@@ -273,7 +274,8 @@ fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Con
         return is_cut_off && connection.is_transient && connection.project.is_none();
     }
 
-    // A user who connects a container to `none` wants it to have no network.
+    // Report no loss if the user has connected the container to `none`, which isolates it on
+    // purpose.
     if container.networks().any(|(name, _)| name == "none") {
         return false;
     }
@@ -334,7 +336,8 @@ fn connect_options(
         add("--gw-priority", &settings.gw_priority.to_string());
     }
 
-    // The addresses and driver options of another driver's network do not apply to weft's.
+    // Copy the addresses and driver options only from a weft network, because those of another
+    // driver would not be valid.
     if is_weft {
         add("--ip", &settings.fixed.v4);
         add("--ip6", &settings.fixed.v6);

@@ -29,7 +29,7 @@ use crate::{
     registry::{DockerEndpoint, Ports},
 };
 
-/// An endpoint that has a default route, although Docker has made no call for it.
+/// An endpoint to which Docker has moved a container's default route without calling the plugin.
 #[derive(Eq, PartialEq)]
 struct Gateway {
     id: EngineId,
@@ -52,7 +52,7 @@ pub(super) async fn program_ports(
 ) -> Result<(), Refusal> {
     let docker = binding::docker_network(cx, &req.network_id)?;
     if !docker.wanted.gateway && !binding::is_gateway_of(cx, &req.endpoint_id) {
-        // Docker publishes the ports itself, through `docker_gwbridge`.
+        // Do nothing, because Docker publishes the ports itself through `docker_gwbridge`.
         return Ok(());
     }
 
@@ -94,7 +94,7 @@ pub(super) async fn repair_ports(
     })
 }
 
-/// Opens the ports that have waited for the daemon's default address.
+/// Publishes the ports that were deferred because the daemon's default host address was unknown.
 pub(super) async fn open_deferred(cx: &Context) {
     let deferred = |id: &EngineId| cx.registry().attachment(id)?.deferred_ports.clone();
 
@@ -142,7 +142,8 @@ async fn open_ports(
         Err(Unknown) => requests.retain(|request| request.host_ip.is_some()),
     }
 
-    // An endpoint with one IP family leaves the other family's ports to another gateway.
+    // If the endpoint has only one IP family, leave the other family's ports for another gateway to
+    // publish.
     let network =
         cx.registry().network_of(&docker).and_then(|id| cx.snapshot().cluster.network(id).cloned());
     let network_has_v6 = network.is_some_and(|network| network.pool(Family::V6).is_some());
@@ -271,7 +272,8 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
         return None;
     }
 
-    // Without ports, the route matters only if it can move between two weft networks.
+    // Skip a container with no ports and one weft network. Without ports, the default route matters
+    // only if it can move between two weft networks.
     let has_ports = ports::configured(container).is_ok_and(|requests| !requests.is_empty());
     if candidates.len() == 1 && !has_ports {
         return None;
@@ -291,7 +293,8 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
 
     for JoinedEndpoint { id, endpoint, docker } in &candidates {
         let mac = Some(docker.mac.octets());
-        // A call would have published the ports or, if there are none, recorded the route.
+        // Detect a missed plugin call by its missing effect. The call would have published the
+        // ports or, for a container without ports, recorded the route.
         let is_unannounced = if has_ports {
             let mut families = docker.addresses.iter().map(|ip| Family::of(*ip));
             let has_default_route = v4 == mac || v6 == mac;

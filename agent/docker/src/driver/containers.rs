@@ -93,8 +93,8 @@ async fn describe_owner(
         return Ok(());
     }
 
-    // Note the lookup order first, because the description releases the container's waiting DNS
-    // queries.
+    // Record the lookup order first. Updating the endpoint's description releases the container's
+    // waiting DNS queries, which need that order.
     note_lookup_order(cx, &inspected);
 
     let mut update = pin!(async {

@@ -25,7 +25,7 @@ use crate::{
 
 const PROBE: &str = "weft_default_options";
 
-/// The default address cannot be known until Docker's API responds.
+/// The error for a default host address that cannot be determined until Docker's API responds.
 #[derive(Clone, Copy)]
 pub(super) struct Unknown;
 

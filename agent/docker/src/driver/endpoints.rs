@@ -89,7 +89,7 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
         );
     }
 
-    // A repeated call returns the interface that the first one has created.
+    // If Docker repeats the call, reuse the endpoint that the first call attached.
     let previous_join = endpoint.joined.as_ref().filter(|joined| joined.sandbox == sandbox);
     let attached = match previous_join {
         Some(joined) if ifname(cx, joined.endpoint).is_some() => joined.endpoint,
@@ -309,7 +309,8 @@ async fn remove_stale_endpoints(
         let Some(joined) = &endpoint.joined else { continue };
         let local = snapshot.state.endpoints.get(joined.endpoint);
         let is_stale = if let Some(listed) = &identity.listed {
-            // The endpoint has the joining container's name, but Docker no longer lists it.
+            // The endpoint is stale if it has the joining container's name but Docker no longer
+            // lists it.
             local.is_some_and(|local| local.endpoint.name == *name) && !listed.has(id)
         } else if let Some(joining) = &identity.container
             && let Some(owner) = &joined.container

@@ -18,8 +18,8 @@ use crate::protocol::EngineId;
 /// If a teardown call takes longer than this, the driver checks whether the container has exited.
 const SLOW_CALL: Duration = Duration::from_millis(500);
 
-/// Records the process behind `endpoints`. It skips one that the agent cannot see, which would
-/// otherwise count as exited.
+/// Records `pid` as the main process of the container that owns `endpoints`. Skips a process that
+/// the agent cannot see, because it would later be mistaken for one that has exited.
 pub(super) async fn note_process(cx: &Context, endpoints: &BTreeSet<EndpointId>, pid: u32) {
     let is_known =
         cx.read(|state| endpoints.iter().all(|id| state.containers.processes.contains_key(id)));
@@ -35,7 +35,8 @@ pub(super) async fn note_process(cx: &Context, endpoints: &BTreeSet<EndpointId>,
     });
 }
 
-/// Runs a `call` that dismantles the endpoint `id`, and checks for an exit if it fails or is slow.
+/// Runs a plugin `call` that tears down the endpoint `id`. If the call fails or is slow, checks
+/// whether the container has exited.
 pub(super) async fn during_teardown(
     cx: &Context,
     id: &EngineId,

@@ -37,7 +37,7 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
         names::at_join(name, labels, &req.endpoint_id, &selected)
     };
 
-    // Prefer the API.
+    // Try Docker's API first, and look up the container's name by its endpoint ID.
     let listed = list(cx, req).await;
     let listed_name = listed
         .iter()
@@ -137,14 +137,15 @@ async fn describe_stored(
     network: NetworkId,
     stored: &mut ContainerInspect,
 ) -> Option<Description> {
-    // A new connection has no settings yet, because Docker stores them only after its `Join`.
+    // Give up if the files have no settings for this network. Docker stores those of a new
+    // connection only after its `Join`.
     let mut networks = stored.network_settings.networks.values();
     let settings =
         networks.find(|settings| settings.network_id == req.network_id.as_str())?.clone();
 
     if names::lacks_service_alias(stored) {
-        // The Compose labels may come from the image. Only an earlier inspection can have checked
-        // that.
+        // Remove the Compose labels if they come from the image. Only an earlier inspection can
+        // have determined that, so give up if there was none.
         let inherits_labels = *cx.registry().inherits_labels.get(&stored.id)?;
         if inherits_labels && let Some(labels) = &mut stored.config.labels {
             names::remove_compose_labels(labels);

@@ -87,7 +87,8 @@ impl Jobs {
         });
     }
 
-    /// Runs the jobs until all of them wait.
+    /// Polls the ready jobs until each has finished or is waiting, and returns the effects that
+    /// they emitted.
     pub(super) fn run(&mut self) -> Vec<Effect> {
         let mut unused = task::Context::from_waker(Waker::noop());
         while let Some(id) = self.next_ready() {
@@ -132,12 +133,14 @@ impl Schedule {
 }
 
 impl Context {
-    /// Reads the state. `read` must not use the context.
+    /// Calls `read` with the state. The closure must not use the context, because a nested borrow
+    /// panics.
     pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
         read(&self.borrow().state)
     }
 
-    /// Changes the state. `edit` must not use the context.
+    /// Calls `edit` with the state, and wakes the jobs that wait for a state change. The closure
+    /// must not use the context, because a nested borrow panics.
     pub(super) fn edit<T>(&self, edit: impl FnOnce(&mut State) -> T) -> T {
         let Shared { state, schedule } = &mut *self.borrow();
         schedule.wake_watchers();
@@ -190,7 +193,8 @@ impl Context {
         poll_fn(|_| self.poll_deadline(deadline)).await;
     }
 
-    /// Returns `None`, and cancels `work`, if it takes longer than `limit`.
+    /// Runs `work` and returns its output. Cancels it and returns `None` if it takes longer than
+    /// `limit`.
     pub(super) async fn timeout<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
         let deadline = self.now().uptime + limit;
         let mut work = pin!(work);
@@ -276,7 +280,8 @@ pub(super) struct Started<'a> {
 }
 
 impl Started<'_> {
-    /// Returns whether the outcome has arrived. Its arrival resumes the job that started it.
+    /// Returns whether the operation has completed. The caller need not register a wait, because
+    /// completion always resumes the job that started the operation.
     pub(super) fn is_done(&self) -> bool {
         self.context.schedule(|schedule| {
             schedule.operations.get(&self.id).is_none_or(|operation| operation.outcome.is_some())

@@ -35,7 +35,7 @@ impl<'a> Listing<'a> {
             .find(|network| network.name == name && !is_weft_driver(&network.driver))
     }
 
-    /// Returns the containers that use the foreign network `name`.
+    /// Returns the containers on the Docker network `name` that has a driver other than weft.
     pub(super) fn members(&self, name: &str) -> Vec<&'a ContainerSummary> {
         // Skip a Swarm overlay, because its tasks cannot be moved.
         let foreign = self.foreign(name).filter(|network| network.driver != "overlay");

@@ -85,7 +85,8 @@ impl LookupOrder {
             return self.remove(&inspected.id);
         }
 
-        // Docker prefers a higher priority, then a gateway for more IP families, then the name.
+        // Sort the networks as Docker does: by highest gateway priority, then by most IP families
+        // with a gateway, then by name.
         active.sort_by_key(|&(name, settings)| {
             let gateways = gateway_count(settings, network_of(settings));
             (Reverse(settings.gw_priority), Reverse(gateways), name)
@@ -107,7 +108,8 @@ impl LookupOrder {
         is_changed
     }
 
-    /// Returns whether this run of the container is recorded.
+    /// Returns whether the container is recorded with its current sandbox, which changes when it
+    /// restarts.
     pub(super) fn has(&self, container: &ContainerInspect) -> bool {
         let sandbox = &container.network_settings.sandbox_key;
         self.containers.get(&container.id).is_some_and(|known| known.sandbox == *sandbox)

@@ -21,7 +21,8 @@ pub(super) struct DockerNetworks {
     pub(super) bound: BTreeSet<NetworkId>,
     /// The weft networks that Docker has only under other names.
     pub(super) renamed: BTreeSet<Label>,
-    /// The last result of [`Self::conflicts`].
+    /// The names of other drivers' networks that conflict with a weft network, as last computed by
+    /// [`Self::conflicts`].
     pub(super) taken: BTreeSet<String>,
 }
 

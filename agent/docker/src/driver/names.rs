@@ -112,7 +112,8 @@ pub(super) fn lacks_service_alias(container: &ContainerInspect) -> bool {
     !is_one_off(labels) && !aliases.any(|alias| alias == service)
 }
 
-/// Returns whether a container without its service's alias has inherited its Compose labels.
+/// Returns whether a container's Compose labels come from its image. The result is meaningful only
+/// for a container that lacks its service's alias.
 pub(super) fn are_inherited(labels: &Labels, image: &Labels) -> bool {
     labels.get(SERVICE) == image.get(SERVICE)
 }

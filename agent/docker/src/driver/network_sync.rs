@@ -146,7 +146,8 @@ pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -
 /// Waits until the local Docker daemon has the weft network `id` under its own name. Returns
 /// `false` on a timeout.
 async fn wait_until_bound(cx: &Context, id: NetworkId) -> bool {
-    // The resync job creates the Docker network, here as on every other host.
+    // Only poll for the Docker network, because the resync job creates it on every host, including
+    // this one.
     let created = async {
         while !is_in_docker(cx, id).await {
             cx.sleep(CREATE_POLL).await;
@@ -179,7 +180,8 @@ pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Re
         _ => return networks::forget_network(cx, id).await,
     };
 
-    // The resync job needs the current list if Docker also has the network under another name.
+    // Refresh the cached network list first. The resync job needs it to recreate a network that
+    // Docker also has under another name.
     list_networks(cx).await;
     networks::forget_network(cx, id).await?;
     wait_until_bound(cx, network).await;
@@ -252,8 +254,8 @@ fn report_refused(cx: &Context, cluster: &Cluster, refused: &Refused) {
 /// Removes the synced Docker networks whose weft network was removed.
 async fn remove_ended(cx: &Context, snapshot: &Snapshot, refused: &mut Refused) {
     let Snapshot { cluster, warming_up, .. } = snapshot;
-    // An unknown network has ended too: its tombstone may have expired while Docker or the agent
-    // was stopped.
+    // Treat an unknown network as removed too, because its tombstone may have expired while Docker
+    // or the agent was stopped.
     let has_ended = |id| cluster.is_removed(id) || (!warming_up && cluster.is_undefined(id));
 
     let known = cx.registry();

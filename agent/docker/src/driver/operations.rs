@@ -1,4 +1,4 @@
-//! Typed forms of the driver's operations and effects.
+//! Typed `Context` methods with which jobs run operations and emit effects.
 
 use std::{
     collections::BTreeSet,

@@ -118,7 +118,8 @@ pub(super) fn fresh(
     }
 }
 
-/// Returns the ranges of automatic subnets in which Docker declines every offer.
+/// Returns the ranges of automatic subnets to avoid. Many unused pools in one range show that
+/// Docker keeps declining its subnets.
 fn declined_ranges(known: &RegistryState) -> impl Iterator<Item = Subnet> {
     let ranges = Carriers::All.pools().into_iter().filter(|range| {
         let unused = known.pools.values().filter(|pool| pool.network.is_none());

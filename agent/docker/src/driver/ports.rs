@@ -63,7 +63,7 @@ pub(super) fn configured(container: &ContainerInspect) -> Result<Vec<PortRequest
             _ => publish(port, &any_host_port)?,
         }
     }
-    // `--publish-all` adds the other exposed ports.
+    // With `--publish-all`, publish each remaining exposed port on any free host port.
     for port in container.config.exposed_ports.iter().flat_map(BTreeMap::keys) {
         if host.publish_all_ports && !host.port_bindings.contains_key(port) {
             publish(port, &any_host_port)?;
@@ -145,7 +145,7 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Refusal> {
         }
     };
 
-    // Docker sends 0 for a port that is not set.
+    // Convert port 0 to `None`, because Docker sends 0 for a port that is not set.
     Ok(PortRequest {
         host_ip,
         host_port: (host_port != 0).then_some(host_port),

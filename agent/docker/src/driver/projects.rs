@@ -47,12 +47,13 @@ pub(super) async fn follow(cx: Context) {
 
         match listed {
             Ok(containers) => {
-                // Publish the services at once, because an inspection waits for a starting container.
+                // Publish the services before reading the aliases too, because an inspection blocks
+                // while its container is starting.
                 publish(&cx, &containers, &aliases);
                 update_aliases(&cx, &containers, &mut aliases).await;
                 publish(&cx, &containers, &aliases);
             }
-            // The watcher's next resync repeats the request.
+            // Only log the failure, because the next resync repeats the request.
             Err(error) => {
                 tracing::debug!(error = %Chain(&error), "failed to list Docker containers");
             }

@@ -39,7 +39,8 @@ const REPLICA_LABELS: [&str; 2] =
 /// The containers that may be behind an address request.
 #[derive(Default)]
 pub(super) struct Requesters {
-    /// Empty if the container is unknown or has no previous address.
+    /// The candidate containers. Empty if the requesting container is unknown or has no previous
+    /// address.
     pub(super) possible: Vec<Requester>,
     pub(super) guess: Guess,
 }
@@ -69,7 +70,8 @@ pub(super) async fn identify(
         return cx.timeout(API_TIMEOUT, search).await.flatten().unwrap_or_default();
     };
 
-    // Another container may have taken the name, so the name alone does not prove a restart.
+    // If only the name is known, do not treat the request as a restart, because another container
+    // may have taken that name.
     let by_name_only = || {
         let description = names::at_join(Some(name), None, docker, &selected);
         Some(Requester { description, is_restart: false })
@@ -142,7 +144,8 @@ async fn starting(
         return None;
     }
 
-    // Rule out each container whose inspection returns. Stop after a quiet period without any.
+    // Rule out each container whose inspection returns, because a starting container's would block.
+    // Stop once no inspection has returned for `quiet_period`.
     let mut inspections = Inspections::start(cx, candidates.keys());
     let quiet_period = MIN_BLOCKED.max(2 * round_trip);
     while let Some(id) = cx.timeout(quiet_period, poll_fn(|_| inspections.take_done())).await {

@@ -44,7 +44,7 @@ pub(super) fn of(cx: &Context, endpoint: &EngineId) -> Vec<EndpointId> {
     })
 }
 
-/// Forgets the reservations that an attach has taken over.
+/// Stops tracking the reservations `ids`, because an attached endpoint now owns their addresses.
 pub(super) fn forget(cx: &Context, ids: &[EndpointId]) {
     cx.edit(|state| state.reserved.retain(|_, reserved| !ids.contains(&reserved.id)));
 }

@@ -106,7 +106,7 @@ async fn bind_unnamed(cx: &Context, unusable: &mut BTreeSet<EngineId>) {
 /// Reads the daemon's default address before a container needs it.
 async fn resync_ports(cx: &Context) {
     if cx.registry().networks.values().any(|docker| binding::offers_gateway(cx, docker)) {
-        // The probe reports its own failure as a finding.
+        // Ignore the error, because the probe has already reported it as a finding.
         let _ = default_binding::read(cx).await;
     } else {
         cx.report(Topic::DefaultBinding, None);
@@ -174,7 +174,8 @@ async fn resync_network(cx: &Context, id: &EngineId) {
                 }
             }
 
-            // A key with `ep-` stands for an endpoint without a container.
+            // Inspect each container. Skip the keys that start with `ep-`, which are endpoints
+            // without a container.
             for container in listed.containers.into_keys().filter(|key| !key.starts_with("ep-")) {
                 cx.edit(|state| state.containers.ours.insert(container.clone()));
                 inspections::enqueue(cx, container);

@@ -1,5 +1,6 @@
-//! Serves a daemon that is starting. Docker restarts its containers before it serves its API, so a
-//! plugin call that waited for the API would only delay it.
+//! Supports plugin calls from a Docker daemon that is still starting. Docker restarts its
+//! containers before it serves its API, so a call that waited for the API would only delay the
+//! start.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -27,7 +28,7 @@ use crate::{
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which lookups stop waiting for containers, even if the API never responds.
 const MAX_STARTUP: Duration = Duration::from_secs(120);
-/// Stands for an endpoint ID or a gateway until the container is inspected.
+/// The placeholder for an endpoint ID or a gateway until the container is inspected.
 const UNKNOWN: &str = "unknown";
 
 /// Records the PID behind a plugin call. A different PID means that the daemon has restarted, so
@@ -44,7 +45,8 @@ pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
     cx.edit(|state| {
         state.daemon.pid = caller.or(state.daemon.pid);
         state.watch.calls += 1;
-        // Repeat the examination, because a daemon that refused the connection may be starting now.
+        // Discard an earlier result that the API does not block, because a daemon that refused the
+        // connection then may be starting now.
         if matches!(&state.daemon.examination, Progress::Done(result) if !result.is_blocked) {
             state.daemon.examination = Progress::NotStarted;
         }
@@ -60,7 +62,8 @@ pub(super) fn forget_daemon(cx: &Context) {
     });
 }
 
-/// Records that the API has responded.
+/// Ends the handling of the daemon's start once its API has responded, and releases the waiting DNS
+/// lookups.
 pub(super) fn finish(cx: &Context) {
     stop_expecting(cx);
     cx.edit(|state| state.daemon.examination = Progress::NotStarted);
@@ -101,7 +104,8 @@ pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
     let examination = examination(cx).await;
     let Some(process) = &examination.process else { return false };
 
-    // An empty list proves nothing, because the files may be unreadable.
+    // Require a non-empty container list, because an empty one may only mean that the files are
+    // unreadable.
     !examination.stored.is_empty()
         && examination.stored.iter().all(|stored| stored.inspect.id != container)
         && cx.read_stored(&process.root, Selection::Id(container.into())).await.is_empty()
@@ -211,7 +215,8 @@ fn other_endpoints<'a>(
     endpoints.filter(move |settings| !known.has_network(&settings.network_id))
 }
 
-/// Records the names that a container will have on each weft network, for lookups to wait for.
+/// Records the names that a container will have on each weft network, so that DNS lookups of those
+/// names wait until it joins.
 fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {
     let known = cx.registry();
     for settings in inspect.network_settings.networks.values() {

@@ -65,10 +65,12 @@ pub(super) struct Store {
     pub(super) failure: Option<Refusal>,
 }
 
-/// The knowledge about one run of the daemon.
+/// The cached information about the current Docker daemon process. It is reset when the daemon
+/// restarts.
 #[derive(Default)]
 pub(super) struct Daemon {
-    /// Distinguishes this run from earlier ones.
+    /// A counter that increases with each reset, so that jobs can discard results from an earlier
+    /// daemon.
     pub(super) run: u64,
     pub(super) pid: Option<u32>,
     pub(super) examination: Progress<Arc<Examination>>,
@@ -93,7 +95,8 @@ impl<T> Progress<T> {
     }
 }
 
-/// A daemon's condition at its first call, if the driver was not watching it then.
+/// The result of checking whether the daemon is still starting. The check runs for plugin calls
+/// that arrive while the event stream is closed.
 #[derive(Default)]
 pub(super) struct Examination {
     pub(super) process: Option<DaemonProcess>,
@@ -105,9 +108,9 @@ pub(super) struct Examination {
 
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum ProbeFailure {
-    /// The API may respond later.
+    /// The daemon was busy or not listening, so a later probe may succeed.
     Temporary,
-    /// The API may never permit the probe.
+    /// The probe failed for a reason that may be permanent, so callers should not wait for it.
     Refused,
 }
 
@@ -123,7 +126,7 @@ pub(super) struct Watch {
     pub(super) needs_network_sync: bool,
     pub(super) needs_network_list: bool,
     pub(super) needs_project_list: bool,
-    /// Whether the list timer must run for another whole period.
+    /// Whether another delayed listing was requested, so that the list timer must run once more.
     pub(super) needs_later_list: bool,
     /// Whether a timer is about to set `needs_project_list`.
     pub(super) has_list_timer: bool,

@@ -10,7 +10,7 @@ use super::jobs::Context;
 
 /// Docker's default stop timeout, in seconds.
 const STOP_TIMEOUT: u64 = 10;
-/// The seconds after the stop timeout for Docker to send SIGKILL and for the container to exit.
+/// The seconds added to the stop timeout, to let Docker send SIGKILL and the container exit.
 const MARGIN: u64 = 3;
 /// The standard signals from number 1, as `signal(7)` lists them for x86, ARM and most others.
 const SIGNALS: [&str; 31] = [

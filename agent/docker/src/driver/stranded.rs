@@ -37,7 +37,8 @@ fn is_stranded(container: &ContainerSummary, network: &NetworkInspect) -> bool {
     let Some(settings) = &container.network_settings else { return false };
     let Some(endpoint) = settings.networks.get(&network.name) else { return false };
 
-    // A container that has never started may have stored no ID, a short one, or the name.
+    // Accept an empty ID, a short ID or the network's name as current, because a container that has
+    // never started may store any of these.
     let is_current =
         network.id.starts_with(&endpoint.network_id) || endpoint.network_id == network.name;
     ["created", "exited"].contains(&container.state.as_str()) && !is_current

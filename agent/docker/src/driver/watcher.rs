@@ -153,9 +153,10 @@ fn on_network_event(cx: &Context, event: &Event) {
             cx.edit(|state| state.containers.ours.insert(container.to_owned()));
             true
         }
-        // The container's default route may have moved.
+        // Inspect a container that is on a weft network, because its default route may have moved.
         "disconnect" if is_weft || name.is_some_and(is_predefined) => is_ours(cx, container),
-        // Names on Docker's own networks can take precedence over names on weft networks.
+        // Inspect containers on user-defined networks of any driver, because their names can take
+        // precedence over names on weft networks.
         "connect" | "disconnect" => {
             driver.is_some() && name.is_some_and(|name| !is_predefined(name))
         }
@@ -181,7 +182,8 @@ fn on_container_event(cx: &Context, event: &Event) {
 
     let needs_inspection = match event.action.as_str() {
         "rename" => true,
-        // Any new container may share the network namespace of one that has an endpoint.
+        // Inspect every new container if Docker has a weft network, because it may share the
+        // network namespace of a container with a weft endpoint.
         "create" | "start" => !cx.registry().networks.is_empty(),
         "pause" | "unpause" => is_ours || shares_namespace,
         action if action.starts_with("health_status") => is_ours || shares_namespace,

@@ -24,7 +24,8 @@ impl Domain {
         if name.contains('*') { None } else { name.parse().ok() }
     }
 
-    /// Returns whether a label starts with `_`. Release 0.3.0 omits such a domain from its lists.
+    /// Returns whether any DNS label of the domain starts with `_`. Such a domain needs a release
+    /// after 0.3.0, which omits it from a policy's list.
     pub fn is_underscored(&self) -> bool {
         self.0.split('.').any(|label| label.starts_with('_'))
     }
@@ -153,7 +154,8 @@ pub fn is_admissible(ip: IpAddr) -> bool {
             [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
                 is_admissible(Ipv4Addr::from_bits(ip.to_bits() as u32).into())
             }
-            // Loopback and other reserved forms, and the metadata services of AWS and Google Cloud.
+            // Reject loopback and other reserved addresses, and the metadata services of AWS and
+            // Google Cloud.
             [0, ..] | [0xfd00, 0xec2, ..] | [0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254] => false,
             _ => !ip.is_multicast() && !ip.is_unicast_link_local(),
         },

@@ -28,8 +28,8 @@ pub enum PolicyTarget {
     Containers(Selector),
     /// Destinations outside the network. Only a newer release may combine several kinds.
     Outside(Vec<Egress>),
-    /// Connections among the sources, and all their egress, until a Unix time. This overrides only
-    /// default deny policies.
+    /// Temporarily allows connections among the source endpoints, and all their egress, until the
+    /// Unix time `until`. This overrides only default deny policies.
     Learning { until: u64 },
 }
 
@@ -119,7 +119,8 @@ impl PolicyRule {
         self.action == PolicyAction::Allow && self.has_lookups()
     }
 
-    /// Returns whether the rule marks the refusal of some names as intended. It matches no connection.
+    /// Returns whether this is a deny rule for DNS lookups. Such a rule only records that refusing
+    /// those names is intended, and denies no connection.
     pub fn is_dismissal(&self) -> bool {
         self.action == PolicyAction::Deny && self.has_lookups()
     }
@@ -178,7 +179,8 @@ impl PolicyRule {
         self.action == PolicyAction::Allow && self.lists(name)
     }
 
-    /// Returns whether the rule marks the refusal of `name` as intended.
+    /// Returns whether this is a deny rule for DNS lookups of `name`, which records that refusing
+    /// them is intended.
     pub fn dismisses(&self, name: &str) -> bool {
         self.is_dismissal() && self.lists(name)
     }

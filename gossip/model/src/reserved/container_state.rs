@@ -19,8 +19,8 @@ const PAUSED: &str = "weft_paused_";
 const HOST_DRAIN: &str = "weft_host_drain_";
 /// Present while a stopping endpoint has not also been drained explicitly.
 const GRACEFUL_STOP: &str = "weft_graceful_stop_";
-/// The prefix of a key for each role that another backend has taken over during the host's drain.
-/// The result's text is the ID of that successor.
+/// The key prefix of the entries which record that another backend has replaced this endpoint
+/// during the host's drain. Each entry's text is the ID of that backend.
 const WITHDRAWN: &str = "weft_withdrawn_";
 
 /// Returns the entry for a container whose engine reports it as starting, or as unhealthy for the
@@ -69,8 +69,8 @@ pub fn stops_gracefully(condition: &Condition) -> bool {
     condition.draining && condition.verdicts.contains_key(&key(GRACEFUL_STOP))
 }
 
-/// Returns the entry which records that `successor` has taken over `role`. A role is the short name
-/// of a service, or `/NAME` for a container in the Docker API.
+/// Builds the check result which records that `successor` has replaced a drained endpoint in
+/// `role`. A role is the short name of a service, or `/NAME` for a container in the Docker API.
 pub fn withdrawal_entry(role: &str, successor: EndpointId) -> (Label, CheckResult) {
     (withdrawal_key(role), CheckResult::Unhealthy(successor.to_string()))
 }
@@ -79,7 +79,8 @@ pub fn is_withdrawal_key(name: &Label) -> bool {
     name.as_str().starts_with(WITHDRAWN)
 }
 
-/// Returns the backend that has taken over `role`.
+/// Returns the backend that has replaced this drained endpoint in `role`, such as a service name,
+/// if any has.
 pub fn successor(condition: &Condition, role: &str) -> Option<EndpointId> {
     match condition.verdicts.get(&withdrawal_key(role))? {
         CheckResult::Unhealthy(id) => id.parse().ok(),

@@ -11,7 +11,7 @@ pub fn mark(labels: &mut Labels) {
     labels.insert(LABEL.into(), "true".into());
 }
 
-/// Removes the mark, and returns whether there was one.
+/// Removes the host access label, and returns whether it was present.
 pub fn unmark(labels: &mut Labels) -> bool {
     labels.remove(LABEL).is_some()
 }

@@ -73,7 +73,8 @@ pub enum MetricsAccess {
 impl Extension for MetricsAccess {
     const KEY: &str = "weft=metrics";
     const CAPABILITY: Capability = Capability::NetworkMetrics;
-    /// An older agent has no listener on the network, so it serves nothing.
+    /// Older agents may ignore this setting, because they serve no metrics on the network and so
+    /// expose nothing.
     const OLDER_AGENTS: OlderAgents = OlderAgents::MayIgnore;
 
     fn merge(earlier: Option<Self>, later: Option<Self>) -> Option<Self> {

@@ -13,9 +13,10 @@ use std::{
 use super::Extensions;
 use crate::{Endpoint, Label, PortRange, PortSpan, QualifiedName};
 
-/// The number of entries that are listed by service, which bounds the size of the record.
+/// The maximum number of entries that are stored under their service's name. It bounds the size of
+/// the record.
 const MAX_LISTED: usize = 128;
-/// The key of the ranges that cover all further entries.
+/// The placeholder service name under which the entries beyond `MAX_LISTED` are stored.
 const OVERFLOW: &str = "weft-other-services";
 
 /// For each overriding service, the ports that its containers' labels would publish.
@@ -64,7 +65,8 @@ impl OverriddenPorts {
         }
         self.0.retain(|_, ports| !ports.is_empty());
 
-        // The ranges are sorted, so a protocol's first range has its lowest port.
+        // Merge each protocol's ranges into one span. Only the end needs updating, because the
+        // ranges are sorted.
         let mut spans = BTreeMap::new();
         for range in overflow {
             let span = spans.entry(range.protocol()).or_insert_with(|| range.span());
@@ -76,7 +78,8 @@ impl OverriddenPorts {
         self
     }
 
-    /// Returns the entry that [`bounded`](Self::bounded) added.
+    /// Returns the catch-all entry into which [`bounded`](Self::bounded) merged the ports that did
+    /// not fit, if any.
     pub fn overflow(&self) -> Option<(Label, BTreeSet<PortRange>)> {
         let (key, ranges) = self.0.iter().find(|(key, _)| key.as_str() == OVERFLOW)?;
         Some((key.clone(), ranges.clone()))

@@ -258,7 +258,8 @@ impl From<PolicyRule> for Policy {
     }
 }
 
-/// Returns the unroutable range that keeps a policy without real ranges an egress policy.
+/// Returns an unroutable placeholder range. It ensures that a policy without real ranges is still
+/// read as an egress policy.
 pub fn nowhere() -> Cidr {
     NOWHERE.parse().expect("a valid range")
 }

@@ -28,7 +28,7 @@ const PREFIX: &str = "weft=restricted-";
 /// ports.
 const RANGE_PREFIX: &str = "weft=range-";
 const PREFER: &str = "weft=prefer";
-/// The label that holds [`Closed`].
+/// The key of the label that stores the [`Closed`] settings, which are hidden from older agents.
 const CLOSED: &str = "weft=closed";
 
 impl Service {
@@ -51,7 +51,8 @@ impl Service {
         self.labels = user_labels.into_iter().chain(extensions.into_labels()).collect_tree();
     }
 
-    /// Returns whether a newer release has narrowed access in a way that this one cannot apply.
+    /// Returns whether the service's ports stay hidden, because a newer release has restricted
+    /// access in a way that this release cannot enforce.
     #[doc(hidden)]
     pub fn is_closed(&self) -> bool {
         self.labels.contains_key(CLOSED)

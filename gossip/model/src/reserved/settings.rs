@@ -59,7 +59,8 @@ impl NetworkSettings {
         Service { labels, ..Service::bare(Self::record_name(network), network) }
     }
 
-    /// Decodes the settings. A port range that cannot be decoded allows nothing.
+    /// Decodes the settings from their service record. Skips a port range that cannot be decoded,
+    /// so its ports stay closed.
     pub fn from_record(record: &Service) -> Self {
         let list = |key: &str| record.labels.get(key).map(|text| text.split_whitespace());
         let ports = list(LABEL_PORTS).into_iter().flatten();

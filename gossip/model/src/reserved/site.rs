@@ -63,7 +63,8 @@ impl Node {
     }
 }
 
-/// The first 96 bits of each kind.
+/// The 96-bit IPv6 prefixes that mark an embedded IPv4 range as a policy route or as a container
+/// engine's range.
 const POLICY_ROUTE: u128 = 0x0100 << 80 | 1;
 const ENGINE: u128 = 0x0100 << 80 | 2;
 

@@ -133,7 +133,8 @@ impl NodeRecords {
             Err(Unverified::Forged) => return ApplyResult { changed: false, forged: 1 },
         };
 
-        // Advance the version only without a gap, so that anti-entropy still fetches a lost push.
+        // Advance the known version only if this write directly follows it, so that anti-entropy
+        // still fetches any earlier write whose push was lost.
         if incarnation_of(ver) == self.number && version_of(ver) == self.version + 1 {
             self.version += 1;
         }
@@ -204,8 +205,8 @@ impl NodeRecords {
         now: Instant,
     ) -> Result<(u64, bool), Unverified> {
         let header = peek(&value.text);
-        // A write number (`ver`) combines the writer's incarnation with a version within it.
-        // `self.number` is the incarnation that this replica holds.
+        // Ignore a write from an earlier run of the writer. The write number `ver` contains the
+        // incarnation of its run, and `self.number` is the incarnation that this replica holds.
         let incarnation = incarnation_of(header.ver);
         if incarnation < self.number {
             return Ok((header.ver, false));
@@ -213,7 +214,8 @@ impl NodeRecords {
         if let Some(old) = self.entries.get_mut(&value.key)
             && old.ver >= header.ver
         {
-            // A resent copy of the stored write confirms that entry.
+            // If this is the stored write again, restore the entry's version so that it is not
+            // dropped as unconfirmed.
             if old.ver == header.ver {
                 old.version = version_of(header.ver);
             }
@@ -247,8 +249,9 @@ impl NodeRecords {
         let certificate = decode_certificate(&value.text).ok_or(Unverified::Forged)?;
         match signer.key_of(self.node, &certificate) {
             Some(key) => check(key),
-            // A known writer can renew with a new CA before this node has learnt of that CA. If the
-            // known key has signed the value, it is therefore early rather than forged.
+            // The certificate may be from a new CA that this node has not learnt of yet. If the
+            // writer's known key has signed the value, retry it later instead of counting it as
+            // forged.
             None => match self.key {
                 Some(known_key) if signed.is_by(&known_key, signer) => Err(Unverified::Early),
                 Some(_) | None => Err(Unverified::Forged),
@@ -311,8 +314,8 @@ impl NodeRecords {
     /// Drops the old entries that an agent without signatures has not sent again, once its set is
     /// complete. Returns whether any entry was dropped.
     fn drop_missing_unsigned(&mut self) -> bool {
-        // Such an agent writes its node record last at startup, so the arrival of that record means
-        // that the set is complete.
+        // Wait for the node record. An agent that does not sign writes it last at startup, so its
+        // arrival means that the set is complete.
         let is_complete = self.entries.get(NODE_KEY).is_some_and(|entry| entry.version > 0);
         if !is_complete {
             return false;
@@ -421,7 +424,8 @@ impl NodeRecords {
             return;
         }
 
-        // A refetch cannot help if the records are unverifiable, over the quota or forgotten.
+        // Skip the refetch if the records are unverifiable, over the quota or forgotten, because it
+        // could not complete the set.
         let can_complete = self.key.is_some() && self.over.is_none() && self.forgotten.is_none();
         if can_complete && !self.is_complete() {
             self.refetch.count += 1;
@@ -486,7 +490,8 @@ impl NodeRecords {
         }
 
         let dropped_to = self.unsigned.dropped_to;
-        // A peer that has missed collected tombstones must start again from version zero.
+        // Send everything from version zero if the peer has missed tombstones that have since been
+        // garbage-collected.
         let missed_tombstones = their_version < dropped_to
             && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
         let from = if missed_tombstones { 0 } else { their_version };
@@ -522,7 +527,8 @@ impl NodeRecords {
         Some(NodeDelta { incarnation: ours.incarnation, dropped_to, from, to, values })
     }
 
-    /// Returns the entries after version `from` that have no gap before them, in version order.
+    /// Returns the entries after version `from`, in version order. Stops at `self.version`, because
+    /// writes may be missing beyond it.
     fn entries_after(&self, from: u64) -> Vec<(&Arc<str>, &Entry)> {
         let versions = from + 1..=self.version;
         let mut entries: Vec<_> =

@@ -80,7 +80,8 @@ impl Replicator {
         now: Instant,
     ) {
         let own = self.config.node;
-        // Check the versions too, because a peer that has forgotten this node still lists it.
+        // Check whether the peer really holds this node's records. Its digest also lists a node
+        // that it has forgotten, but with all versions dropped.
         let lists_own_records = |summary: &Summary| {
             summary.incarnation.node == own && summary.dropped_to < summary.version
         };
@@ -368,8 +369,8 @@ impl Replicator {
     fn probe_unresponsive_hosts(&mut self, now: Instant) {
         let silent = self.detector.silent(self.config.timing.suspect_after / 2, now);
         for node in silent {
-            // A node behind NAT sends from an address other than its advertised one. A probe to the
-            // advertised address could then reach an unrelated host.
+            // Probe the advertised address only if the node's packets come from it. For a node
+            // behind NAT, that address could belong to an unrelated host.
             let seen_at = self.addresses.get(&node).copied();
             let direct =
                 self.replica.address(node).filter(|advertised| seen_at == Some(*advertised));

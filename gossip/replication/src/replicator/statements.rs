@@ -95,7 +95,9 @@ impl Replicator {
     /// Sends the digest of the local statement set to `node`.
     pub(super) fn offer_statements(&mut self, node: NodeId) {
         if let Some(summary) = self.statements.summary() {
-            // Every cluster has a member list, so skip most offers while nothing changes.
+            // Skip most offers if nothing has changed and the digest covers only the member list.
+            // Every cluster has such a list, so idle clusters would otherwise send offers in every
+            // round.
             let is_quiet = self.schedule.idle_from <= self.schedule.last_round
                 && !self.view.dirty.contains(&node);
             let is_list_only = matches!(summary, Exchange::Digest { count: 0, .. });

@@ -42,7 +42,7 @@ pub(crate) struct MemberList {
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Subject {
     Member(NodeId),
-    /// The ID of the preserved statement.
+    /// A CA replacement, identified by the ID of the statement that announced it.
     Succession(u64),
 }
 
@@ -66,7 +66,8 @@ impl Signed {
         }
     }
 
-    /// Orders the entries for one subject. The highest is the current one.
+    /// Returns the sort key for entries about the same node or CA replacement. The entry with the
+    /// highest key is the current one.
     fn order(&self) -> (u64, &str) {
         match self.entry {
             Entry::Member { revision, .. } => (revision, &self.statement.text),

@@ -9,19 +9,22 @@ use weft_model::{Label, NodeId};
 use super::{Decision, MAX_STATEMENTS_PER_MESSAGE, Statement, Statements};
 use crate::{Entry, Signer};
 
-/// The upper half of a member's revision counts the revoked signers that an issuer knew of when the
-/// operator last confirmed the member. Renames count in the lower half.
+/// The bit position that splits a member's revision into two counters. The upper one is the number
+/// of signers that had been revoked when the operator last confirmed the member. The lower one
+/// counts renames.
 const CONFIRMATION_SHIFT: u32 = 32;
 
 impl Statements {
-    /// Returns the signed removals that were undone, which the caller must persist.
+    /// Returns the node removals that no longer apply because their signer was revoked. The caller
+    /// must persist them.
     #[doc(hidden)]
     pub fn undone_removals(&self) -> impl Iterator<Item = &Statement> {
         self.undone.values()
     }
 
-    /// Returns the entry that lists `node` and confirms it against all undone removals, or `None`
-    /// if the list has that entry. `name` is used if the node is not listed.
+    /// Builds the member list entry which confirms that `node` should stay, even if a signer that
+    /// is now revoked had removed it. Returns `None` if the node is already confirmed. `name` is
+    /// used if the node is not listed.
     #[doc(hidden)]
     pub fn confirmation(&self, node: NodeId, name: Label) -> Option<Entry> {
         let name = self.list.member(node).map_or(name, |(name, _)| name.clone());
@@ -117,7 +120,8 @@ impl Statements {
         Some(self.record_undone(statement))
     }
 
-    /// Drops the undone removals of the members that have been confirmed since.
+    /// Forgets each removal by a revoked signer once the operator has confirmed that its node
+    /// should stay a member.
     pub(super) fn forget_confirmed(&mut self) {
         let mut undone = std::mem::take(&mut self.undone);
         undone.retain(|node, _| !self.is_confirmed(*node));

@@ -28,7 +28,8 @@ struct Loss<'a> {
     connection: &'a Connection,
 }
 
-/// The commands with which containers leave the foreign network, and join weft's.
+/// The commands that disconnect containers from the other driver's network and connect them to the
+/// weft network.
 #[derive(Default)]
 struct Moves {
     disconnects: Vec<String>,
@@ -136,7 +137,8 @@ impl<'a> Repair<'a> {
             commands.push(command!("docker network rm {}", foreign).to_string());
         }
 
-        // Leave a project's unused network to Compose, which rejects one that it has not created.
+        // Do not create a Compose project's network unless a container needs it now, because
+        // Compose rejects a network that it did not create itself.
         let is_needed_now = !members.is_empty() || !self.lost.is_empty();
         if is_needed_now || self.project().is_none() {
             commands.extend(self.creation());
@@ -234,7 +236,8 @@ fn compose_check(container: &ContainerSummary) -> Option<String> {
     let files = relative_paths(label("config_files").unwrap_or_default(), directory);
     let env_files = relative_paths(label("environment_file").unwrap_or_default(), directory);
 
-    // Name the files only if necessary, because `-f compose.yaml` would skip the overrides again.
+    // Pass `--file` only if a file would not be found by default, because `-f compose.yaml` would
+    // leave out the override files.
     let needs_files = !files.iter().all(|file| is_found(file));
     let check = command!("weft compose check --write")
         .option("project-name", container.label(PROJECT))

@@ -163,6 +163,7 @@ impl ControlLoop {
         }
     }
 
+    /// Sends a probe that the path table requests, or logs a route that it has changed.
     fn execute(&mut self, now: Instant, action: Action) {
         match action {
             // Do not probe this node's own address, which a peer at another site may have too.
@@ -311,6 +312,7 @@ impl ControlLoop {
                     self.receive(now, Via::Relay(relay), payload.to_vec());
                     true
                 }
+                // Pass a data packet to the worker that decrypts its queue.
                 Ok(queue) => {
                     self.path_table.used(now, node);
                     let owner = usize::from(queue.number()) % self.shared.sockets.len();
@@ -403,6 +405,7 @@ impl ControlLoop {
     /// Passes the members that support encrypted networks to the path table.
     fn update_records(&mut self, now: Instant) {
         let networks = self.shared.networks.snapshot().load();
+        // A peer is busy if an encrypted network of this node forwards or floods frames to it.
         let mut busy = BTreeSet::new();
         for carried in &networks.all {
             busy.extend(carried.forwarding.remotes.values().map(|endpoint| endpoint.node));
@@ -446,6 +449,7 @@ impl ControlLoop {
     /// Publishes the routes to the workers, and the status to the agent.
     fn publish(&mut self, now: Instant) {
         let routes = report::routes(now, &self.members, &self.keys, &self.path_table);
+        // Index the peers by socket and address, because a worker's MTU error names only those.
         self.destinations.clear();
         for &peer in self.members.peers.keys() {
             let Some(route) = self.path_table.route(peer) else { continue };
@@ -460,6 +464,7 @@ impl ControlLoop {
             self.shared.stop.wake_all();
         }
 
+        // Keep a peer's report of this node's public address only while its path is direct.
         let is_direct = |route: &Route| route.up && route.relay.is_none();
         self.observed.retain(|peer| self.path_table.route(peer).is_some_and(is_direct));
 

@@ -137,6 +137,7 @@ impl Keyring {
         };
         let root = Arc::clone(root);
 
+        // Reuse the root's cached sealer, unless the cipher suite has changed.
         if self.sealers.get(&root.id()).is_some_and(|sealer| sealer.suite() != suite) {
             self.sealers.remove(&root.id());
         }
@@ -169,6 +170,7 @@ impl Keyring {
         if header.queue != QueueId::CONTROL {
             return Err(DropReason::Malformed);
         }
+        // Tags can collide, so try every session that has this one.
         let candidates = self.sessions.by_tag.get(&header.tag).cloned().unwrap_or_default();
         let sealed = packet.to_vec();
         let mut refused = DropReason::UnknownPeer;

@@ -189,6 +189,8 @@ fn emit_alone<K: Copy>(
 ) {
     let Candidate { key, part, l4, frame, start, .. } = *packet;
     let mut head = [0; VNET_LEN + MAX_HEADERS];
+    // A partial checksum needs the sum of the pseudo-header in its field. The arena is read-only,
+    // so write that into a copy of the headers, which end at `l4.payload`.
     let (vnet, copied_len) = if part.partial {
         head[VNET_LEN..][..l4.payload].copy_from_slice(&frame[..l4.payload]);
         write_pseudo_header(&mut head[VNET_LEN..][..l4.payload], &l4, packet.payload_len());

@@ -55,7 +55,9 @@ impl<'a> Fragments<'a> {
             Network::Ip(ip) if ip.source.is_ipv4() && headers.tags == 0 => ip,
             _ => return Err(Malformed::Unusual),
         };
+        // This word of the IPv4 header holds the flags and the fragment offset.
         let position = word(frame, ip.offset + 6);
+        // Round the payload of a fragment down, because offsets count in units of eight bytes.
         let size = mtu.saturating_sub(ip.payload - ip.offset) & !7;
         if position & DONT_FRAGMENT != 0 || size == 0 {
             return Err(Malformed::Unusual);

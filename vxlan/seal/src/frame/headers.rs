@@ -153,6 +153,7 @@ impl Headers {
 }
 
 impl Ip {
+    /// Parses the IPv4 header (RFC 791 §3.1) at `offset`, and the transport header after it.
     fn parse_v4(frame: &[u8], offset: usize) -> Result<Self, Malformed> {
         let header = at::<IPV4_LEN>(frame, offset, "IPv4")?;
         let header_len = usize::from(header[0] & 0xf) * 4;
@@ -188,6 +189,7 @@ impl Ip {
         Ok(ip)
     }
 
+    /// Parses the IPv6 header (RFC 8200 §3) at `offset`, and the headers after it.
     fn parse_v6(frame: &[u8], offset: usize) -> Result<Self, Malformed> {
         let header = at::<IPV6_LEN>(frame, offset, "IPv6")?;
         let claimed = usize::from(u16::from_be_bytes([header[4], header[5]]));
@@ -280,6 +282,7 @@ impl Ip {
                 Transport::Tcp(Tcp { header_len, sequence, flags: header[13] })
             }),
             UDP => match rest.first_chunk::<UDP_LEN>() {
+                // Bytes 4 and 5 hold the length of the datagram, including its header.
                 Some(&[_, _, _, _, a, b, _, _])
                     if usize::from(u16::from_be_bytes([a, b])) == rest.len() =>
                 {

@@ -43,6 +43,8 @@ pub fn answer(
         Network::Ip(ip) if ip.protocol == ICMPV6 && ip.source.is_ipv6() => {
             let message = &frame[ip.payload..ip.end];
             match message.first() {
+                // Byte 7 is the hop limit. It is lower if a router has forwarded the packet, which
+                // makes a solicitation invalid.
                 Some(&TYPE_NEIGHBOR_SOLICITATION) if frame[ip.offset + 7] == HOP_LIMIT => {
                     solicitation(message, headers, &ip, lookup)
                 }

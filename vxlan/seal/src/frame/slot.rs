@@ -279,24 +279,31 @@ impl<K: Copy + Eq> Slot<K> {
     }
 
     /// Finalises the headers, frees the slot and returns the coalesced frame.
+    /// Returns `None` if the slot is already free.
     pub(super) fn take<'a>(&'a mut self, arena: &'a [u8]) -> Option<Built<'a, K>> {
         let key = self.key.take()?;
-        let L4 { offset, payload, tcp, .. } = self.l4;
-        let headers = &mut self.head[VNET_LEN..VNET_LEN + payload];
+        let L4 { offset: transport_start, payload: headers_len, tcp, .. } = self.l4;
+        let payload_len = self.payload;
+        let headers = &mut self.head[VNET_LEN..VNET_LEN + headers_len];
         if let Some(tcp) = tcp {
-            headers[offset + 13] = tcp.flags | self.closing;
+            // Add the FIN or PSH of the last packet to the flags of the first.
+            let flags_at = transport_start + 13;
+            headers[flags_at] = tcp.flags | self.closing;
         }
 
         let alone = self.packets == 1;
         let vnet = match (alone, self.part.partial) {
+            // A single packet with a complete checksum keeps its headers.
             (true, false) => VnetHeader { checksum: Checksum::Valid, ..VnetHeader::default() },
+            // The kernel completes a partial checksum from the sum of the pseudo-header.
             (true, true) => {
-                write_pseudo_header(headers, &self.l4, self.payload);
+                write_pseudo_header(headers, &self.l4, payload_len);
                 partial(&self.l4, None)
             }
+            // Several packets become one GSO frame, whose checksum is always partial.
             (false, _) => {
-                write_lengths(headers, &self.l4, self.payload);
-                write_pseudo_header(headers, &self.l4, self.payload);
+                write_lengths(headers, &self.l4, payload_len);
+                write_pseudo_header(headers, &self.l4, payload_len);
                 let size =
                     NonZeroU16::new(self.size as u16).expect("a coalesced packet has a payload");
                 partial(&self.l4, Some(super_frame(&self.l4, size)))
@@ -308,7 +315,7 @@ impl<K: Copy + Eq> Slot<K> {
             key,
             vnet,
             packets: self.packets,
-            head: &self.head[..VNET_LEN + payload],
+            head: &self.head[..VNET_LEN + headers_len],
             arena,
             pieces: &self.pieces[..self.packets],
         })

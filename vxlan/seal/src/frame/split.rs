@@ -242,11 +242,12 @@ impl Sums {
         tcp: bool,
         checksum: Checksum,
     ) -> Result<Self, Malformed> {
-        let (protocol, offset) = if tcp { (TCP, 16) } else { (UDP, 6) };
-        let field = word(frame, ip.payload + offset);
+        let (protocol, checksum_offset) = if tcp { (TCP, 16) } else { (UDP, 6) };
+        let field = word(frame, ip.payload + checksum_offset);
         if let Some(l4) = headers.l4() {
             let is_partial = matches!(checksum, Checksum::Partial { .. });
             let is_udp_v4 = !tcp && !l4.v6;
+            // In UDP over IPv4, zero means that the sender computed no checksum.
             let absent = is_udp_v4 && field == 0 && !is_partial;
             let pseudo = pseudo_header(&frame[l4.addresses()], protocol, 0);
             return Ok(if absent { Self::Absent } else { Self::Partial { pseudo } });
@@ -256,7 +257,7 @@ impl Sums {
         // kernel's sum and subtract the length.
         match checksum {
             Checksum::Partial { start, offset: at }
-                if usize::from(start) == ip.payload && usize::from(at) == offset =>
+                if usize::from(start) == ip.payload && usize::from(at) == checksum_offset =>
             {
                 let length = (ip.end - ip.payload) as u64;
                 Ok(Self::Complete { pseudo: without(field, fold(length)) })

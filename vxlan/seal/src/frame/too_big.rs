@@ -68,10 +68,12 @@ pub fn too_big(
     if ip.source.is_ipv4() && word(packet, 6) & DONT_FRAGMENT == 0 {
         return if headers.tags == 0 { Remedy::Fragment } else { Remedy::Drop };
     }
+    // An IPv6 sender never goes below the minimum MTU, so an ICMP error would not help.
     if ip.source.is_ipv6() && longest <= MIN_MTU_V6 {
         return Remedy::Carry;
     }
 
+    // A MAC address is `None` unless it is unicast.
     let (Some(source), Some(_)) = (headers.source, headers.destination) else {
         return Remedy::Drop;
     };

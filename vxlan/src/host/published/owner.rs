@@ -24,46 +24,58 @@ pub(super) enum PortUse {
     BoundOnly,
 }
 
-/// Finds the users of `ports` in the calling thread's namespace. Reads each socket table and each
-/// process's descriptors at most once, because this is slow on a large host.
+/// Finds out why `ports` are busy in the calling thread's namespace. Reads each socket table and
+/// each process's descriptors at most once, because this is slow on a large host.
 pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<HostPort, PortUse> {
-    let mut tables = BTreeMap::new();
+    let mut tables = SocketTables::default();
     let mut uses = BTreeMap::new();
     let mut serving_inodes = BTreeMap::new();
     for port in ports {
-        let files = socket_tables(port);
-        for file in files {
-            tables.entry(*file).or_insert_with(|| Socket::table(file));
-        }
-
-        let of_port =
-            files.iter().flat_map(|file| tables[file].get(&port.port).into_iter().flatten());
-        let matching = of_port.filter(|socket| {
-            socket.ip.is_unspecified() || port.ip.is_none_or(|ip| ip == socket.ip)
-        });
-        let mut matching = matching.peekable();
-
+        let listed = tables.occupying(port);
         let agent_sockets = own.on(port.port);
-        // Also check the agent's records, because `/proc/net` omits TCP sockets that are
-        // only bound.
-        let has_socket =
-            matching.peek().is_some() || agent_sockets.values().any(|bound| overlaps(bound, port));
-        if let Some(socket) =
-            matching.find(|socket| socket.serves && !agent_sockets.contains_key(&socket.inode))
-        {
+        let foreign_server = listed
+            .iter()
+            .find(|socket| socket.serves && !agent_sockets.contains_key(&socket.inode));
+        let is_bound_by_agent = agent_sockets.values().any(|bound| overlaps(bound, port));
+
+        if let Some(socket) = foreign_server {
             serving_inodes.insert(*port, socket.inode);
-        } else if has_socket {
+        } else if !listed.is_empty() || is_bound_by_agent {
+            // Only connections or the agent's own sockets hold the port, so it will become free.
             uses.insert(*port, PortUse::Transient);
         } else {
+            // The port is busy, yet no socket is listed. `/proc/net` omits TCP sockets that are
+            // bound but not listening, so another process must have one of those.
             uses.insert(*port, PortUse::BoundOnly);
         }
     }
 
+    // Find the processes of all servers in one scan of `/proc`.
     let owners = owners(&serving_inodes.values().copied().collect_tree());
     for (port, inode) in serving_inodes {
         uses.insert(port, PortUse::Serving(owners.get(&inode).cloned()));
     }
     uses
+}
+
+/// The socket tables that have been read so far, by file name and then by local port.
+#[derive(Default)]
+struct SocketTables(BTreeMap<&'static str, BTreeMap<u16, Vec<Socket>>>);
+
+impl SocketTables {
+    /// Returns the listed sockets whose local address conflicts with `port`.
+    fn occupying(&mut self, port: &HostPort) -> Vec<&Socket> {
+        let files = socket_tables(port);
+        for file in files {
+            self.0.entry(*file).or_insert_with(|| Socket::table(file));
+        }
+
+        let tables = &self.0;
+        let on_port = files.iter().filter_map(|file| tables[file].get(&port.port)).flatten();
+        on_port
+            .filter(|socket| socket.ip.is_unspecified() || port.ip.is_none_or(|ip| ip == socket.ip))
+            .collect()
+    }
 }
 
 /// Returns the files in `/proc/net` that may list a socket on `port`. An IPv6 socket can also

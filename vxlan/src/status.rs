@@ -13,7 +13,7 @@ pub(crate) struct StatusWriter {
     /// The reconcilers' status. It is kept out of `others`, because a second reference would force
     /// every write to copy it.
     pub(crate) reconcilers: watch::Sender<Arc<Status>>,
-    /// All other parts.
+    /// The data plane's status apart from `reconcilers`.
     others: watch::Sender<PlaneStatus>,
     /// A copy of the paths in `others`, for subscribers that must not wake for other changes.
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,

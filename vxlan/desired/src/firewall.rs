@@ -7,7 +7,8 @@ use weft_model::NetworkId;
 
 use crate::HostPort;
 
-/// The traffic that the host's firewall drops for every remote address, each with the rule.
+/// The published ports and the networks whose traffic the host's firewall drops for every remote
+/// address. Each maps to the rule that drops the traffic.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct FirewallBlocks {

@@ -10,7 +10,8 @@ use crate::{Connection, EgressPolicy, NetworkPolicy};
 
 #[doc(hidden)]
 impl NetworkPolicy {
-    /// The entry that every network with host access has, even if all its addresses are closed.
+    /// The marker entry in `allowed` that turns host access on. It is present even if the host may
+    /// not connect to any container.
     pub const HOST_ACCESS: Connection = from_host(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
     /// Makes the host appear as the gateway, and lets it connect to the local addresses `open`.

@@ -212,7 +212,8 @@ impl Default for HostRules {
 
 #[doc(hidden)]
 impl OverlayNetwork {
-    /// Iterates over the subnets. Each has the gateway as its address.
+    /// Iterates over the subnets, each written as the gateway's address with its prefix length,
+    /// such as `10.0.0.1/24`.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> + Clone {
         self.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok())
     }

@@ -106,7 +106,8 @@ pub struct Detour {
     pub table: Option<u32>,
     /// The interface that the main table selects.
     pub usual: String,
-    /// The priority of the first added `ip rule`. An exception needs a lower number.
+    /// The priority of the first non-default `ip rule`. A rule that exempts weft's packets needs a
+    /// lower number, so that it is evaluated earlier.
     pub priority: u32,
 }
 

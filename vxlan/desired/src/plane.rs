@@ -48,7 +48,8 @@ pub struct PlaneStatus {
     pub tunnel_shortcut_off: Option<String>,
     /// The peers to which the tunnel shortcut is off, because their path requires a UDP checksum.
     pub checksummed: BTreeSet<weft_model::VtepAddr>,
-    /// The proxied ports that accept no connection, because they have no slot.
+    /// The proxied ports that cannot accept more connections, because the connection limit is
+    /// reached.
     pub full_proxies: BTreeSet<HostPort>,
 }
 

@@ -99,8 +99,9 @@ impl NetworkPolicy {
     /// The policy group of the gateway and the VIPs, which are exempt from policies.
     pub const GATEWAY: u32 = 1;
 
-    /// The policy name of the recorded flows that a learning policy has let through. Unlike that
-    /// policy's own name, it is still known after the expiry.
+    /// Returns the placeholder policy name under which flows allowed by a learning policy are
+    /// recorded. The policy's own name is not used, because it is no longer known once the policy
+    /// expires.
     #[doc(hidden)]
     pub fn learning() -> Label {
         Label::standing_for("learning")
@@ -125,12 +126,13 @@ impl NetworkPolicy {
 }
 
 impl EgressPolicy {
-    /// The first class of the hosts' addresses, which no domain policy admits. A network has such
-    /// classes if and only if it has domain policies.
+    /// The lowest class number for the addresses of cluster hosts. They have separate classes so
+    /// that no domain policy can allow them. These classes exist exactly when the network has
+    /// domain policies.
     #[doc(hidden)]
     pub const HOST_CLASS: u32 = 1 << 30;
-    /// The first class that stands for a domain policy. It has no prefixes: its members are the
-    /// [`Admission`](crate::Admission)s of each source.
+    /// The lowest class number for domain policies. Such a class has no prefixes. Instead, it
+    /// matches the addresses that DNS returned to each source ([`Admission`](crate::Admission)).
     #[doc(hidden)]
     pub const DOMAIN_CLASS: u32 = 1 << 31;
 
@@ -166,7 +168,8 @@ impl PortBlock {
         Self { size: 32, tag: 1 << 28 },
         Self { size: 1024, tag: 1 << 29 },
     ];
-    /// The bits that groups and classes leave free for a tag.
+    /// The mask of the bits that hold a block's `tag`. Group and class numbers never use these
+    /// bits.
     pub const TAGS: u32 = 3 << 28;
 
     /// Divides `range` into the fewest blocks, and returns each with its first port.

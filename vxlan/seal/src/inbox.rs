@@ -19,7 +19,7 @@ pub(crate) enum Event {
     PeerUsed { peer: NodeId },
     /// The agent needs the current state of every path.
     ProbeAll,
-    /// A packet sealed for `to` must be sent through a relay.
+    /// A packet encrypted for node `to` must be sent through a relay.
     Relay { to: NodeId, packet: Vec<u8> },
     /// A packet of `len` bytes exceeded the MTU of the underlay link.
     MtuExceeded { socket: usize, to: SocketAddr, len: usize },
@@ -29,8 +29,8 @@ pub(crate) enum Event {
 #[derive(Debug)]
 pub(crate) struct ControlInbox {
     pub(crate) events: mpsc::Receiver<Event>,
-    /// Datagrams from the agent's QUIC endpoint to be relayed. `inbound` carries the opposite
-    /// direction.
+    /// Datagrams that the agent's QUIC endpoint sends through a relay. Relayed datagrams from peers
+    /// go back to the endpoint through `inbound`.
     pub(crate) outbound: mpsc::Receiver<(NodeId, Bytes)>,
     pub(crate) inbound: mpsc::Sender<(NodeId, Bytes)>,
 }
@@ -48,9 +48,10 @@ const EVENTS: usize = 4096;
 /// The capacity of each channel for relayed QUIC datagrams.
 const DATAGRAMS: usize = 256;
 
-/// A sealed packet that is handed to its opening worker by another thread, because it was relayed
-/// or arrived on another queue's socket.
+/// An encrypted packet that another thread passes to the worker that can decrypt it. This happens
+/// when the packet was relayed or arrived on another queue's socket.
 pub(crate) type SteeredPacket = Vec<u8>;
 
-/// The receiver for a queue's steered packets. It survives worker restarts.
+/// The channel on which a worker receives encrypted packets from other threads. The mutex lets a
+/// restarted worker take over the same channel.
 pub(crate) type SteeredPackets = Mutex<std::sync::mpsc::Receiver<SteeredPacket>>;

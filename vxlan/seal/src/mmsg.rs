@@ -143,7 +143,7 @@ pub(crate) struct ReceiveBatch {
 /// One received datagram or GRO aggregate.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Received {
-    /// The position of the packets in the arena.
+    /// The position of the packets in the batch's receive buffer.
     pub(crate) run: Run,
     /// Whether the datagram was truncated because it exceeded its buffer.
     pub(crate) truncated: bool,

@@ -78,7 +78,8 @@ impl QueueSocket {
         freebind.map_err(failed("set IP_FREEBIND"))?;
         socket.bind(&address.into()).map_err(bound)?;
 
-        // A default segment size of 0 changes nothing, but fails if the kernel lacks the option.
+        // Test for UDP GSO by setting a segment size of 0, which changes nothing but fails if the
+        // kernel lacks the option.
         probe(offloads, Offload::UdpSegment, || setsockopt(&socket, sockopt::UdpGsoSegment, &0));
         probe(offloads, Offload::UdpGro, || enable_gro(&socket));
         let udp = UdpSocket::from(socket);
@@ -97,7 +98,8 @@ impl QueueSocket {
     ///
     /// Returns the error from `setsockopt` or `sendto`.
     pub(crate) fn send_fragmentable(&self, datagram: &[u8], to: &SockAddr) -> io::Result<()> {
-        // Concurrent sends on this socket briefly lose DF, which is harmless.
+        // Allow fragmentation for this one send. Concurrent sends on the socket also lose the DF
+        // bit, which is harmless.
         allow_fragments(self.udp.as_fd(), self.local.ip())?;
         let sent = mmsg::send_one(self, datagram, to);
         forbid_fragments(self.udp.as_fd(), self.local.ip())?;
@@ -170,7 +172,8 @@ fn raise_buffers(socket: &socket2::Socket, address: SocketAddr) -> Option<String
     let forced = setsockopt(socket, sockopt::RcvBufForce, &BUFFER_BYTES)
         .and_then(|()| setsockopt(socket, sockopt::SndBufForce, &BUFFER_BYTES));
     if forced.is_err() {
-        // Without `CAP_NET_ADMIN`, the kernel silently clamps the sizes to the system limit.
+        // Fall back to the unprivileged options, which the kernel silently clamps to the system
+        // limit.
         let _ = socket.set_recv_buffer_size(BUFFER_BYTES);
         let _ = socket.set_send_buffer_size(BUFFER_BYTES);
     }

@@ -34,7 +34,7 @@ pub(super) struct Permissions {
     reserved: Reserved,
 }
 
-/// A change to the kernel's maps. Elements that are equal on both sides stay.
+/// The elements of the kernel's maps before and after a change. Only the differences are written.
 #[derive(Debug, Default)]
 pub(super) struct Change {
     pub(super) before: Elements,
@@ -47,7 +47,7 @@ pub(super) struct Additions(BTreeMap<IpAddr, Entry>);
 
 #[derive(Debug, Default)]
 struct Sender {
-    /// In the order of the policies' names.
+    /// The ports that domain policies open for this sender, sorted by policy name.
     grants: Vec<Grant>,
     entries: BTreeMap<IpAddr, Entry>,
 }
@@ -64,7 +64,7 @@ struct Grant {
 struct Entry {
     /// The marks of the policies that admit the address.
     marks: Vec<u32>,
-    /// A hash of the name that was last answered with the address.
+    /// A hash of the DNS name that last resolved to the address.
     name: u64,
     /// The time of the last known answer or connection.
     used: Instant,
@@ -149,29 +149,20 @@ impl Ledger {
         now: Instant,
     ) -> (Change, Additions) {
         let mut change = Change::default();
-        let mut added = BTreeMap::new();
-        let Some(Sender { grants, entries }) = self.senders.get_mut(&sender) else {
-            return (change, Additions(added));
+        let Some(state) = self.senders.get_mut(&sender) else {
+            return (change, Additions(BTreeMap::new()));
         };
+        let added = state.updated_entries(missing, now);
+        let Sender { grants, entries } = state;
 
-        for admission @ Admission { address, policy, .. } in missing {
-            if added.len() >= MAX_ADMITTED && !added.contains_key(address) {
-                continue;
-            }
-            let known = || entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
-            let entry = added.entry(*address).or_insert_with(known);
-            entry.note(admission, now);
-            if let Some(mark) = mark_of(grants, policy)
-                && !entry.marks.contains(&mark)
-            {
-                entry.marks.push(mark);
-            }
-        }
-
+        // Make room by evicting other addresses. An element that is only in `before` is deleted.
         if entries.len() + added.len() > MAX_ADMITTED {
-            let others = entries.iter().filter(|(address, _)| !added.contains_key(address));
-            let others = others.map(|(address, entry)| (*address, entry.name, entry.used));
-            let evicted = surplus(others.collect(), KEPT.min(MAX_ADMITTED - added.len()));
+            let candidates = entries
+                .iter()
+                .filter(|(address, _)| !added.contains_key(address))
+                .map(|(address, entry)| (*address, entry.name, entry.used));
+            let keep = KEPT.min(MAX_ADMITTED - added.len());
+            let evicted = surplus(candidates.collect(), keep);
             for address in evicted {
                 if let Some(entry) = entries.remove(&address) {
                     entry.expand(sender, address, grants, &mut change.before);
@@ -179,6 +170,7 @@ impl Ledger {
             }
         }
 
+        // List each added address's old and new elements, so that only the difference is written.
         for (address, entry) in &added {
             if let Some(known) = entries.get(address) {
                 known.expand(sender, *address, grants, &mut change.before);
@@ -220,27 +212,62 @@ impl Ledger {
         for sender in grants.keys() {
             self.senders.entry(*sender).or_default();
         }
-        self.senders.retain(|sender, state| {
-            let new_grants = grants.remove(sender).unwrap_or_default();
-            if checks_all_senders || new_grants != state.grants {
-                state.entries.retain(|address, entry| {
-                    // Without a reading, assume that the kernel matches the ledger.
-                    if !has_read_kernel {
-                        entry.expand(*sender, *address, &state.grants, &mut change.before);
-                    }
-                    let is_granted =
-                        |mark: &u32| new_grants.iter().any(|grant| grant.mark == *mark);
-                    entry.marks.retain(|mark| is_granted(mark) && !reserved.contains(*address));
-                    entry.expand(*sender, *address, &new_grants, &mut change.after);
-                    !entry.marks.is_empty()
-                });
-                state.grants = new_grants;
+        for (&sender, state) in &mut self.senders {
+            let new_grants = grants.remove(&sender).unwrap_or_default();
+            if !checks_all_senders && new_grants == state.grants {
+                continue;
             }
-            !state.grants.is_empty()
-        });
+            // If the kernel was not read, assume that it has the elements in the ledger.
+            if !has_read_kernel {
+                state.add_elements(sender, &mut change.before);
+            }
+            state.replace_grants(new_grants, &reserved);
+            state.add_elements(sender, &mut change.after);
+        }
+        self.senders.retain(|_, state| !state.grants.is_empty());
 
         self.reserved = reserved;
         Change { before: installed.unwrap_or(change.before), after: change.after }
+    }
+}
+
+impl Sender {
+    /// Returns the entry that each address in `admissions` will have once it is admitted: a new
+    /// entry or a copy of the current one, with the admitting policy's mark added. Ignores any
+    /// addresses after the first `MAX_ADMITTED`.
+    fn updated_entries(&self, admissions: &[Admission], now: Instant) -> BTreeMap<IpAddr, Entry> {
+        let mut updated = BTreeMap::new();
+        for admission @ Admission { address, policy, .. } in admissions {
+            if updated.len() >= MAX_ADMITTED && !updated.contains_key(address) {
+                continue;
+            }
+            let current = || self.entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
+            let entry = updated.entry(*address).or_insert_with(current);
+            entry.note(admission, now);
+            if let Some(mark) = mark_of(&self.grants, policy)
+                && !entry.marks.contains(&mark)
+            {
+                entry.marks.push(mark);
+            }
+        }
+        updated
+    }
+
+    /// Replaces the grants, and drops the addresses that are reserved or that no remaining policy
+    /// admits.
+    fn replace_grants(&mut self, grants: Vec<Grant>, reserved: &Reserved) {
+        self.entries.retain(|address, entry| {
+            entry.marks.retain(|mark| grants.iter().any(|grant| grant.mark == *mark));
+            !entry.marks.is_empty() && !reserved.contains(*address)
+        });
+        self.grants = grants;
+    }
+
+    /// Adds the kernel map elements for all of the sender's addresses to `elements`.
+    fn add_elements(&self, sender: u32, elements: &mut Elements) {
+        for (address, entry) in &self.entries {
+            entry.expand(sender, *address, &self.grants, elements);
+        }
     }
 }
 
@@ -256,7 +283,8 @@ impl Entry {
         }
     }
 
-    /// Adds the entry to `elements`. The first policy that opens a port is responsible for it.
+    /// Adds one map element for each port that the entry's policies open. If several policies open
+    /// a port, the element gets the mark of the first.
     fn expand(&self, sender: u32, address: IpAddr, grants: &[Grant], elements: &mut Elements) {
         for grant in grants.iter().filter(|grant| self.marks.contains(&grant.mark)) {
             elements.entry((sender, address, grant.port)).or_insert(grant.mark);

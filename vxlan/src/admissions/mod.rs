@@ -51,7 +51,8 @@ impl Registry {
 /// The admissions of one network.
 #[derive(Debug)]
 pub(crate) struct Admissions {
-    /// Never locked during a system call. Only the holder of `writer` adds or removes entries.
+    /// The record of admitted addresses. Its lock is never held during a system call, so lookups do
+    /// not wait for the kernel. Only the holder of `writer` adds or removes entries.
     ledger: Mutex<Ledger>,
     writer: Arc<tokio::sync::Mutex<Writer>>,
     /// The port id of the writer's nftables socket.
@@ -85,7 +86,8 @@ impl Admissions {
         is_reloaded: bool,
     ) -> Result<(), KernelError> {
         let permissions = Permissions::of(network, pools);
-        // The preflight check runs on an async thread, where only an attempt to lock is allowed.
+        // Call `try_lock` first, because the preflight check runs on an async thread, where
+        // `blocking_lock` would panic.
         let mut writer = self.writer.try_lock().unwrap_or_else(|_| self.writer.blocking_lock());
 
         let matched = writer.matched.take();
@@ -117,7 +119,8 @@ impl Admissions {
         if missing.is_empty() {
             return Ok(());
         }
-        // Waiting here keeps a slow kernel from occupying a thread for each query.
+        // Take the lock before spawning, so that queries do not each occupy a blocking thread while
+        // the kernel is slow.
         let mut writer = Arc::clone(&self.writer).lock_owned().await;
         let written = task::spawn_blocking(move || self.write(&mut writer, sender, missing));
         written.await.unwrap_or(Err(AdmitError::NotApplied))
@@ -138,7 +141,8 @@ impl Admissions {
         sender: u32,
         admissions: Vec<Admission>,
     ) -> Result<(), AdmitError> {
-        // An earlier writer may have admitted the addresses, or revoked the policy.
+        // Check the ledger again, because the previous lock holder may have admitted the addresses
+        // or revoked the policy.
         let mut missing = self.missing(sender, admissions)?;
         // Never admit this host's addresses. Read them here, because the desired state lists only some.
         let host_addresses = writer.host.all_addresses().map_err(KernelError::from)?;
@@ -146,6 +150,8 @@ impl Admissions {
             host_addresses.iter().all(|(_, prefix)| prefix.ip != admission.address)
         });
 
+        // If addresses must be evicted, read their last use from the kernel to keep the active
+        // ones.
         let lacks_room = lock(&self.ledger).lacks_room(sender, missing.len());
         let uses = if lacks_room { maps::uses(&mut writer.nft, sender)? } else { BTreeMap::new() };
         let (change, additions) = {

@@ -40,8 +40,8 @@ pub(super) struct MapSpec {
     flags: u32,
 }
 
-/// One side of a link in the calling thread's namespace, where Linux 6.6 and later run programs without
-/// a qdisc.
+/// A tcx hook: the ingress or egress of a link in the calling thread's namespace. It runs eBPF
+/// programs without a qdisc, and needs Linux 6.6.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Tcx {
     pub(super) link: u32,
@@ -194,7 +194,7 @@ impl Map {
 }
 
 impl Tcx {
-    /// Returns the ingress and egress of the link with an index.
+    /// Returns the ingress and egress hooks of the interface whose index is `link`.
     pub(super) fn both(link: u32) -> [Self; 2] {
         [bpf_attach_type::BPF_TCX_INGRESS, bpf_attach_type::BPF_TCX_EGRESS]
             .map(|side| Self { link, side: side as u32 })

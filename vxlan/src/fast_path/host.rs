@@ -30,7 +30,8 @@ pub(crate) struct SharedPrograms {
     /// The programs that this handle has attached to the underlay.
     attached: Option<Arc<Loaded>>,
     tcx: Attachments,
-    /// The indexes of the underlay interfaces. `None` until the previous agent's have been cleared.
+    /// The indexes of the underlay interfaces. `None` until the filters that a previous agent left
+    /// on other interfaces have been removed.
     pub(crate) links: Option<BTreeSet<u32>>,
 }
 
@@ -115,7 +116,7 @@ impl SharedPrograms {
     }
 
     /// Attaches the programs to the Ethernet interfaces among `names`, and detaches them from all
-    /// others. Without them, no permit is renewed. Must run in the namespace of `netlink`.
+    /// others, which ends the tunnel shortcut there. Must run in the namespace of `netlink`.
     pub(crate) fn attach(
         &mut self,
         netlink: &mut Netlink,
@@ -127,6 +128,8 @@ impl SharedPrograms {
         }
         let indexes: BTreeSet<_> = ethernet_links.iter().map(|link| link.index).collect_tree();
 
+        // Detach from all other interfaces. Without a list from the last call, check every
+        // interface, because a previous agent may have left filters.
         self.tcx.retain(|hook, _| indexes.contains(&hook.link));
         let possibly_attached = match self.links.take() {
             Some(links) => links,

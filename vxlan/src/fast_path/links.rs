@@ -68,7 +68,7 @@ impl Links {
         let uplink = inside.find_link(UPLINK)?.map(|link| link.index);
 
         if network.transport == Transport::Sealed {
-            // A network that was switched to encryption may still have its pair.
+            // Delete any transit pair left from before the network was switched to encryption.
             delete_transit(inside)?;
         }
         let transit = if has_tunnel_shortcut(network) && trunk.is_some() {
@@ -100,7 +100,8 @@ impl Transit {
     ) -> Result<Self, NetlinkError> {
         let name = host_name(network);
         if inside.find_link(TRANSIT)?.is_none() {
-            // The kernel may not have destroyed the network's previous namespace yet.
+            // Delete any stale host end, which remains until the kernel has destroyed the network's
+            // previous namespace.
             host.delete_link(&name)?;
             let mut peer = link::named(TRANSIT);
             peer.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));

@@ -149,16 +149,17 @@ impl FastPath {
         self.links = None;
     }
 
-    /// Applies the `whole` network, of which a part has `changed` since the last call. After a
-    /// failure, turns the fast path off and records the reason. With `full_resync`, also rereads the
-    /// kernel state and retries.
+    /// Updates the fast path for a network. `whole` is the complete network, and `changed` is the
+    /// part that differs from the last call. After a failure, the fast path stays off until a
+    /// `full_resync` rereads the kernel state and retries.
     pub(crate) fn reconcile(
         &mut self,
         mut kernel: Kernel<'_>,
         [whole, changed]: [Part<'_>; 2],
         full_resync: bool,
     ) {
-        // A network without ports or an uplink, such as the probe network, forwards nothing.
+        // Skip a network without ports or an uplink, such as the probe network, because it forwards
+        // nothing.
         if whole.ports.is_empty() && whole.network.uplink.is_none() && self.tables.is_none() {
             return;
         }
@@ -198,7 +199,8 @@ impl FastPath {
 
         let mut prepare = || {
             tables.set_frontends(services)?;
-            // Replies must stop bypassing the gateway before it translates the first request.
+            // Register the new backends in advance, so that their replies go through the gateway's
+            // NAT from the first request on.
             if let Some((backends, services)) = self.backends.as_mut().zip(services) {
                 backends.extend(tcp_backends(services));
                 tables.set_backends(backends)?;
@@ -315,8 +317,8 @@ impl FastPath {
         tables.set_network(network, changed, links, self.refused.as_deref())?;
         let programs = &tables.loaded;
         let number = tables.number;
-        // The transit link has its own filter. After a rollback, that one still delivers the packets
-        // that the host's programs decapsulate until their permits expire.
+        // Give the transit link its own filters instead of the shared blocks. They survive a
+        // rollback, and keep delivering the packets that the host's programs still decapsulate.
         if let Some(transit) = links.transit
             && (are_links_fresh || may_lack_filters)
         {
@@ -333,7 +335,8 @@ impl FastPath {
     }
 
     fn turn_off(&mut self, inside: &mut Netlink) -> Result<(), Failure> {
-        // The transit link keeps its filter, which must leave all packets to the slow path.
+        // Turn off forwarding in the settings too, because the transit link's filter stays
+        // attached.
         let written = self.tables.as_mut().map(|tables| {
             tables.settings.may_bridge = false.into();
             tables.write_settings()
@@ -373,7 +376,8 @@ impl FastPath {
 impl Drop for FastPath {
     fn drop(&mut self) {
         if let Some(mut tables) = self.tables.take() {
-            // The successor does not know the backends until it has read the service tables.
+            // Turn off direct forwarding between endpoints until the next `FastPath` has read the
+            // backends from the service tables.
             tables.settings.may_bridge = false.into();
             self.shared.park(self.network, tables);
         }

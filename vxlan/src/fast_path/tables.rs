@@ -46,7 +46,8 @@ pub(super) struct Tables {
 }
 
 impl Tables {
-    /// `predecessor` is the program id and network number of the filter that is to be replaced.
+    /// Allocates a network number and starts with no entries. `predecessor` is the program id and
+    /// network number of the previous agent's filter, whose traffic counters are carried over.
     pub(super) fn new(loaded: Arc<Loaded>, predecessor: Option<(u32, u16)>) -> io::Result<Self> {
         let inherit = |(id, number)| Some((Map::of_program(id, loaded.frontends.spec())?, number));
         Ok(Self {
@@ -113,7 +114,8 @@ impl Tables {
         set(&self.loaded.backends, self.number, &mut self.backends, &Scope::All, backends(desired))
     }
 
-    /// Makes the map count exactly the frontends of `services`. Counters keep their values.
+    /// Adds and removes traffic counters so that each frontend of `services` has one. Existing
+    /// counters keep their values.
     pub(super) fn set_frontends(&mut self, services: Option<&NetworkBalance>) -> io::Result<()> {
         let frontends = services.into_iter().flat_map(|services| services.frontends.keys());
         let desired: BTreeSet<_> = frontends.copied().collect_tree();
@@ -221,7 +223,9 @@ fn endpoints(
     entries
 }
 
-/// Returns the other hosts' ingress routers. The key is a multicast address, which no endpoint has.
+/// Returns the endpoint map entries for the other hosts' ingress routers. Each key encodes the
+/// router's MAC address as an IPv6 multicast address, so that it cannot collide with an endpoint's
+/// key.
 fn routers(network: &OverlayNetwork) -> BTreeMap<IpAddr, Endpoint> {
     let routers = network.ingress.iter().flat_map(|routes| &routes.routers).map(|(node, host)| {
         let mac = mac(MacAddr::for_router(network.id, *node));

@@ -24,7 +24,8 @@ pub(super) enum Block {
     Egress = 6791,
 }
 
-/// A place for a filter: a shared block, or one side of the link with an index.
+/// An attachment point for a tc filter: a shared block, or the ingress or egress of the interface
+/// with the given index.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hook {
     Block(Block),

@@ -176,7 +176,8 @@ impl Routing {
     /// Iterates over the destinations for which the host has a route or rule of its own.
     fn specific(&self) -> impl Iterator<Item = IpNet> {
         let routes = self.routes.iter().map(|route| (route.table, route.destination));
-        // A rule for the main table only exempts its destination from a VPN.
+        // Ignore rules that select the main table, because they only exempt their destination from
+        // a VPN.
         let rules = self.rules.iter().filter(|rule| rule.table != u32::from(libc::RT_TABLE_MAIN));
         let destinations = routes.chain(rules.map(|rule| (rule.table, rule.to)));
         destinations
@@ -225,7 +226,8 @@ impl KernelTable for KernelRoutes<'_> {
     fn apply(&mut self, ops: &[RouteOp]) -> Vec<Result<(), KernelError>> {
         let apply = |op: &RouteOp| match *op {
             RouteOp::Replace { to, link, via } => {
-                // IPv6 rejects two equal next hops.
+                // For IPv6, use the link-local address as the second next hop, because the kernel
+                // rejects two equal ones.
                 let again = if via.is_ipv4() { via } else { NETWORK_LINK_LOCAL.into() };
                 let hops = [via, again].map(|gateway| next_hop(link, gateway));
                 let mut route = route(to);

@@ -47,7 +47,7 @@ impl RouteQuery {
         let mut routes = Vec::new();
         for query in queries {
             let source_link = query.source_link(&addresses);
-            // The host cannot send from an address that it does not have.
+            // Report no route if the host does not have the source address.
             if matches!(query, Self::Udp { .. }) && source_link.is_none() {
                 routes.push(HostRoute::default());
                 continue;
@@ -63,15 +63,17 @@ impl RouteQuery {
             let link = route.as_ref().and_then(|route| route.link);
             let table = route.map(|route| route.table);
 
-            // Report a detour if an added rule keeps the packet from the main table's interface.
+            // Look for a detour only if a custom table routes the packet. Leaving through the
+            // interface that has the source address is expected, whichever table selects it.
             let is_standard_table = table.is_some_and(|table| STANDARD_TABLES.contains(&table));
-            // The interface that has the source address is the expected one, whatever the table.
             let is_expected_link = link.is_some() && link == source_link;
             let mut detour = None;
             if !is_standard_table
                 && !is_expected_link
                 && let Some(priority) = first_rule(&mut netlink, to)?
             {
+                // It is a detour if the main table would select another interface. Read that table
+                // at most once for all queries.
                 if main_routes.is_none() {
                     main_routes = Some(netlink.routes()?);
                 }
@@ -101,7 +103,8 @@ impl RouteQuery {
         };
 
         let mut message = towards(RouteMessage::default(), to.into(), None);
-        // Without this flag, IPv4 always reports the main table.
+        // Request the table that matched. Without this flag, IPv4 lookups always report the main
+        // table.
         message.header.flags = RouteFlags::LookupTable;
 
         if let Some(from) = from {

@@ -20,7 +20,8 @@ pub struct DeadHosts {
 pub(crate) struct RefusedAddresses {
     /// Never empty.
     pub(crate) addresses: Arc<BTreeSet<IpAddr>>,
-    /// A counter. Each new value restarts the kernel's timeout.
+    /// A counter that the agent increments to have the addresses written again, which restarts
+    /// their timeout in the kernel.
     pub(crate) renewal: u64,
 }
 

@@ -131,7 +131,8 @@ fn route_change(
     suspects: &mut Suspects,
 ) -> Option<Change> {
     match message.message_type() {
-        // New neighbour entries are the agent's own writes, unless they are for a floating address.
+        // React to a new neighbour entry only if it is for a floating address, where it may mean a
+        // new owner.
         libc::RTM_NEWNEIGH if !floating.is_empty() => {
             let entry: Neighbour = decode(message)?;
             let is_floating = entry.ip.is_some_and(|ip| floating.contains(&ip));
@@ -190,7 +191,8 @@ fn rule_change(message: Message<'_>) -> Option<Change> {
     Some(if table == SERVICES_TABLE { Change::Services } else { Change::Rules })
 }
 
-/// The number of changed objects from which a pass reads all tables instead.
+/// The maximum number of changed objects that are checked one by one. With more, the pass rereads
+/// all tables.
 const MAX_SUSPECTS: usize = 256;
 /// The position of `tcm_parent` in `struct tcmsg`. A root qdisc has all bits set.
 const TCM_PARENT: std::ops::Range<usize> = 12..16;

@@ -321,7 +321,8 @@ impl DataPlane {
         self.query(network, move |(kernel, _)| kernel.flows(lists_open)).await
     }
 
-    /// Takes the last readings of the networks that have been removed from this host.
+    /// Returns and clears the flows that were read from networks just before their removal from
+    /// this host.
     #[doc(hidden)]
     pub fn take_last_flows(&self) -> Vec<FlowReading> {
         let mut taken = Vec::new();

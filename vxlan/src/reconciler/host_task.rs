@@ -154,6 +154,8 @@ impl HostTask {
                 };
                 kernel = returned;
 
+                // If the underlay interfaces have changed, do not count this pass's writes as
+                // drift.
                 if underlay != kernel.state.underlay || towards != kernel.state.towards {
                     schedule.expect_changes();
                 }
@@ -170,55 +172,80 @@ impl HostTask {
                     continue;
                 }
 
-                if published.pending || published.error.is_some() || published.held.is_incomplete()
-                {
-                    schedule.retry_soon();
-                }
-                if let Some(deadline) = kernel.published.next_deadline() {
-                    schedule.resync_by(deadline.into());
-                }
+                schedule_follow_up(&mut schedule, &kernel.published, &published);
                 published.open.extend(proxies.open());
                 write_published(&status, &publish, published);
             }
 
-            // Wait for a reason to run the next pass.
-            wake = loop {
-                let event = sources.next(&mut desired, &mut kernel, schedule.next()).await;
-                match event {
-                    Event::Stopped => return,
-                    Event::Desired => {
-                        if !schedule.is_settled() || affects_host(&applied, &desired.borrow()) {
-                            break Wake::DesiredChanged;
-                        }
-                    }
-                    Event::Pass(wake) => break wake,
-                    // This task does not manage the host's links.
-                    Event::Kernel(Change::Suspects | Change::Links) => {}
-                    Event::Kernel(change @ (Change::Rules | Change::Services)) => {
-                        schedule.record_event(change);
-                    }
-                    Event::Poll => {
-                        let polled = task::spawn_blocking(move || (kernel.poll(), kernel));
-                        let Ok((has_changed, returned)) = polled.await else {
-                            tracing::error!("host poll panicked");
-                            return;
-                        };
-                        kernel = returned;
-                        if has_changed {
-                            break Wake::KernelChanged;
-                        }
-                    }
-                    Event::Due => {
-                        let (wake, scope) = schedule.take_due(resync);
-                        full_resync |= scope.all;
-                        break wake;
-                    }
-                }
-            };
+            let waiting =
+                wait_for_work(kernel, &mut sources, &mut desired, &applied, &mut schedule, resync);
+            let Some((returned, trigger)) = waiting.await else { return };
+            kernel = returned;
+            wake = trigger;
+            full_resync |= wake == Wake::Resync;
             if wake == Wake::DesiredChanged {
                 schedule.record_desired_change();
             }
         }
+    }
+}
+
+/// Waits for the trigger of the next pass, and returns it together with `kernel`. `applied` is the
+/// desired state of the last pass. Returns `None` if the task must stop.
+async fn wait_for_work(
+    mut kernel: HostKernel,
+    sources: &mut EventSources,
+    desired: &mut watch::Receiver<DesiredPlane>,
+    applied: &DesiredPlane,
+    schedule: &mut Schedule,
+    resync: time::Duration,
+) -> Option<(HostKernel, Wake)> {
+    let wake = loop {
+        let event = sources.next(desired, &mut kernel, schedule.next()).await;
+        match event {
+            Event::Stopped => return None,
+            Event::Desired => {
+                if !schedule.is_settled() || affects_host(applied, &desired.borrow()) {
+                    break Wake::DesiredChanged;
+                }
+            }
+            Event::Pass(wake) => break wake,
+            // Ignore these events, because this task does not manage the host's links.
+            Event::Kernel(Change::Suspects | Change::Links) => {}
+            Event::Kernel(change @ (Change::Rules | Change::Services)) => {
+                schedule.record_event(change);
+            }
+            Event::Poll => {
+                let polled = task::spawn_blocking(move || (kernel.poll(), kernel));
+                let Ok((has_changed, returned)) = polled.await else {
+                    tracing::error!("host poll panicked");
+                    return None;
+                };
+                kernel = returned;
+                if has_changed {
+                    break Wake::KernelChanged;
+                }
+            }
+            Event::Due => {
+                let (wake, _) = schedule.take_due(resync);
+                break wake;
+            }
+        }
+    };
+    Some((kernel, wake))
+}
+
+/// Schedules an early pass if the published ports have failed or have unfinished work.
+fn schedule_follow_up(
+    schedule: &mut Schedule,
+    ports: &PublishedPorts,
+    outcome: &published::Outcome,
+) {
+    if outcome.pending || outcome.error.is_some() || outcome.held.is_incomplete() {
+        schedule.retry_soon();
+    }
+    if let Some(deadline) = ports.next_deadline() {
+        schedule.resync_by(deadline.into());
     }
 }
 
@@ -239,7 +266,8 @@ fn affects_host(old: &DesiredPlane, new: &DesiredPlane) -> bool {
         return true;
     }
 
-    // A network's services matter only through what they hide from the host's firewall.
+    // A change of services matters only if it changes which container ports NAT hides from the
+    // host's firewall.
     old.services.networks != new.services.networks && Hidden::of(old) != Hidden::of(new)
 }
 
@@ -251,7 +279,7 @@ fn network_affects_host(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
         return true;
     }
     match (old.policy.admits_host(), new.policy.admits_host()) {
-        // The host's routes to the containers leave out the VIPs.
+        // Compare the VIPs, because the host's routes to the containers must exclude them.
         (true, true) => old.vips != new.vips,
         (false, false) => false,
         (true, false) | (false, true) => true,
@@ -507,7 +535,8 @@ impl HostKernel {
         let wanted = desired.networks.values().filter_map(|network| network.transport.vni());
         let mut unread = None;
         if full_resync {
-            // A removed network stays protected for as long as its VXLAN device exists.
+            // Read the VNIs from the kernel, so that a removed network stays protected for as long
+            // as its VXLAN device exists.
             match network::present_vnis(&self.directory) {
                 Ok(present) => self.vnis = present,
                 Err(source) => {

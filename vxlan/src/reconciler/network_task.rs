@@ -37,7 +37,8 @@ pub(crate) struct Context {
     pub(crate) status: StatusWriter,
     pub(crate) lost: broadcast::Sender<PortLost>,
     pub(crate) admissions: Registry,
-    /// The last readings of deleted namespaces, until the agent takes them.
+    /// The flows that were read from each namespace just before its deletion, queued until the
+    /// agent takes them.
     pub(crate) last_flows: watch::Sender<Vec<FlowReading>>,
     pub(crate) guard: watch::Receiver<Guard>,
     /// Limits the first passes that run at once to [`MAX_FIRST_PASSES`].
@@ -207,40 +208,20 @@ impl NetworkTask {
         &self,
         opened: Option<Opened>,
         target: Target,
-        input: PassInput,
+        mut input: PassInput,
         timers: &mut Timers,
     ) -> Option<Opened> {
         let PassInput { wake, scope, .. } = input;
         let is_desired = target.network.is_some();
-        let needs_sweep = timers.applied.take().is_none_or(|old| target.needs_sweep_after(&old));
-        let applied = target.clone();
+        // Clear the last applied target, so that it stays unset if this pass fails.
+        let last_applied = timers.applied.take();
+        let needs_sweep = last_applied.is_none_or(|old| target.needs_sweep_after(&old));
 
-        let opened = match self.opened(opened, is_desired) {
-            Ok(Some(opened)) => opened,
-            Ok(None) => {
-                self.leave(timers).await;
-                if let Some(command) = input.command {
-                    refuse(command, self.id);
-                }
-                return None;
-            }
-            Err(error) => {
-                let reason = Chain(&error).to_string();
-                tracing::warn!(network = %self.id, error = %reason, "failed to open the network's namespace");
-                if let Some(command) = input.command {
-                    fail(command, self.id, error);
-                }
-                self.abort(timers, is_desired, reason);
-                return None;
-            }
-        };
-
-        let Opened { kernel, mut events } = opened;
-        let network = target.network.clone();
-        let services = target.services.clone();
+        let Opened { kernel, mut events } =
+            self.open_for_pass(opened, is_desired, &mut input.command, timers).await?;
         let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
         let connection_limit = self.context.resources.connection_limit;
-        let job = PassJob { kernel, target, input, suspects, connection_limit };
+        let job = PassJob { kernel, target: target.clone(), input, suspects, connection_limit };
         let done = match self.run_blocking(job).await {
             Ok(done) => done,
             Err(panic) => {
@@ -250,36 +231,28 @@ impl NetworkTask {
             }
         };
 
-        let PassOutput { kernel, found, lost, passes, purge, services: services_pass, next_sweep } =
-            done;
-        self.update_subscriptions(&mut events, &kernel, network.as_deref());
+        let PassOutput { kernel, found, lost, passes, purge, services, next_sweep } = done;
+        self.update_subscriptions(&mut events, &kernel, target.network.as_deref());
         for (endpoint, sandbox) in lost {
             self.report_lost(endpoint, sandbox);
         }
 
         let lag = timers.passes.lag();
-        if services.is_some() {
-            self.schedule_sweep(timers, services_pass.as_ref(), scope, next_sweep, needs_sweep);
+        if target.services.is_some() {
+            self.schedule_sweep(timers, services.as_ref(), scope, next_sweep, needs_sweep);
         } else {
             timers.sweep = Instant::now() + SWEEP_DISABLED;
         }
 
-        let mut are_services_applied = true;
-        if let Some(pass) = services_pass {
-            if pass.repaired && pass.applied > 0 && lag.is_none() {
-                tracing::warn!(network = %self.id, "restored service tables that another program changed");
-            }
-            if let Some(error) = &pass.error {
-                are_services_applied = false;
-                tracing::warn!(network = %self.id, %error, "failed to apply services");
-            }
-            self.context.status.services(self.id, services.as_ref(), pass, lag);
+        // Publish the results, and schedule a retry if anything has failed.
+        let are_services_applied = services.as_ref().is_none_or(|pass| pass.error.is_none());
+        if let Some(pass) = services {
+            self.report_services(&target, pass, lag);
         }
-
         let settled = passes.values().all(|pass| pass.errors.is_empty());
         let pass_context = timers.passes.finish(wake, settled, are_services_applied);
         let ports = found.ports.clone();
-        self.context.status.network(self.id, network, found, &passes, pass_context);
+        self.context.status.network(self.id, target.network.clone(), found, &passes, pass_context);
 
         // An undesired network is deleted together with its last port.
         if (!is_desired && ports.is_empty()) || purge {
@@ -291,8 +264,50 @@ impl NetworkTask {
             self.leave(timers).await;
             return None;
         }
-        timers.applied = (settled && are_services_applied).then_some(applied);
+        timers.applied = (settled && are_services_applied).then_some(target);
         Some(Opened { kernel, events })
+    }
+
+    /// Opens the namespace for a pass. If the network is gone or its namespace cannot be opened,
+    /// updates the status, responds to `command` and returns `None`.
+    async fn open_for_pass(
+        &self,
+        opened: Option<Opened>,
+        is_desired: bool,
+        command: &mut Option<Command>,
+        timers: &mut Timers,
+    ) -> Option<Opened> {
+        match self.opened(opened, is_desired) {
+            Ok(Some(opened)) => Some(opened),
+            Ok(None) => {
+                self.leave(timers).await;
+                if let Some(command) = command.take() {
+                    refuse(command, self.id);
+                }
+                None
+            }
+            Err(error) => {
+                let reason = Chain(&error).to_string();
+                tracing::warn!(network = %self.id, error = %reason, "failed to open the network's namespace");
+                if let Some(command) = command.take() {
+                    fail(command, self.id, error);
+                }
+                self.abort(timers, is_desired, reason);
+                None
+            }
+        }
+    }
+
+    /// Logs and publishes the result of a pass over the service tables. `lag` is the time since the
+    /// desired state changed, or `None` if that state had already been applied.
+    fn report_services(&self, target: &Target, pass: ServicesPass, lag: Option<Duration>) {
+        if pass.repaired && pass.applied > 0 && lag.is_none() {
+            tracing::warn!(network = %self.id, "restored service tables that another program changed");
+        }
+        if let Some(error) = &pass.error {
+            tracing::warn!(network = %self.id, %error, "failed to apply services");
+        }
+        self.context.status.services(self.id, target.services.as_ref(), pass, lag);
     }
 
     /// Schedules the next conntrack sweep of a network with services.
@@ -317,7 +332,8 @@ impl NetworkTask {
             Some(pass) if needs_sweep || pass.repaired => {
                 timers.sweep_within(SWEEP_AFTER_SERVICE_CHANGE);
             }
-            // A drained backend may have been removed while it still had open connections.
+            // Sweep even though the services are unchanged, because a drained backend may have been
+            // removed while it still had open connections.
             None if needs_sweep && has_target_changed => {
                 timers.sweep_within(SWEEP_AFTER_NETWORK_CHANGE);
             }
@@ -489,7 +505,8 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
 /// The number of networks that may run their first pass at once. Without a limit, a restart could
 /// occupy hundreds of threads and starve gossip and DNS, so that peers would appear to have failed.
 pub(crate) const MAX_FIRST_PASSES: usize = 4;
-/// Bounds the queue of last readings if no task takes them.
+/// The maximum number of final flow readings that are queued for the agent. Further readings are
+/// dropped.
 const MAX_LAST_READINGS: usize = 256;
 const NETWORKS_PER_RESYNC: u32 = 8;
 /// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which

@@ -22,7 +22,8 @@ pub(crate) struct Schedule {
     settled: bool,
     /// The time of the last desired state change, until that state has been applied.
     changed: Option<Instant>,
-    /// Whether the next pass has changes of its own to make, whatever triggers it.
+    /// Whether the next pass is expected to change the kernel, so that its writes do not count as
+    /// drift.
     expects_changes: bool,
     /// The number of consecutive failed passes.
     failures: u32,

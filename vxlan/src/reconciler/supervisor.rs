@@ -71,7 +71,8 @@ impl Supervisor {
         loop {
             // Distribute first, so that a lookup sees every state published before it.
             self.distribute();
-            // A lookup must also see the networks left by a previous agent.
+            // Scan before handling the event, so that a lookup also finds the networks left by a
+            // previous agent.
             if self.latest.borrow().core.is_some() && self.scan <= Instant::now() {
                 self.scan_leftovers().await;
             }

@@ -27,7 +27,8 @@ pub(crate) struct TunnelShortcut {
     pub(crate) off: Option<String>,
 }
 
-/// The host's notifications about IPsec policies and qdiscs. A kernel without IPsec lacks the first.
+/// Subscriptions to changes of the host's IPsec policies and qdiscs. `policies` is `None` on a
+/// kernel without IPsec.
 pub(crate) struct ShortcutChanges {
     policies: Option<Subscription>,
     qdiscs: Option<Subscription>,

@@ -21,7 +21,8 @@ pub(super) fn sets() -> Vec<Declaration> {
         let lists = format!("type {address} . mark\n\t\tflags dynamic\n\t\tsize {MAX_LISTS}");
         let limited = format!("type {address}\n\t\tflags dynamic,timeout\n\t\tsize 1024");
         [
-            // Clear the lists, because they depend on the limit, and 0.1.0 has another key.
+            // Clear the lists on a reload, because their length depends on the limit, and release
+            // 0.1.0 used a different key format.
             Declaration::set(LISTS[family], &lists).cleared_on_reload(),
             Declaration::set(LIMITED[family], &format!("{limited}\n\t\ttimeout 5m")),
         ]
@@ -56,7 +57,8 @@ pub(super) fn rules(limit: NonZeroU32) -> Vec<String> {
 
 /// The mark of a packet whose list is full. No list has this number.
 const OVER_LIMIT: u32 = u32::MAX;
-/// Longer lists fill more evenly, but each entry costs a new connection about 0.5 µs.
+/// The maximum number of connections in one `ct count` list. Longer lists fill more evenly, but
+/// each entry delays a new connection by about 0.5 µs.
 const MAX_LIST_LENGTH: u32 = 64;
 /// The maximum number of lists. A list exists only while it has a connection.
 const MAX_LISTS: u32 = 1 << 20;

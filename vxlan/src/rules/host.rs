@@ -27,7 +27,8 @@ pub(crate) struct HostState {
     pub(crate) underlay: BTreeSet<String>,
     /// Whether another firewall needs conntrack to see tunnel packets.
     pub(crate) tracks_tunnels: bool,
-    /// Whether firewalld runs. Its policy for egress accepts the aliases from any interface.
+    /// Whether firewalld is running. If so, extra rules are needed, because weft's firewalld policy
+    /// accepts alias source addresses from any interface.
     pub(crate) has_firewalld: bool,
     pub(crate) forwarding: Confinement,
     pub(crate) egress_sources: EgressSources,
@@ -111,7 +112,7 @@ fn preselection(host: &HostRules) -> Vec<String> {
         // The types of "packet too big" in ICMP and ICMPv6.
         tests.extend(rules(["@th,0,8 3", "@th,0,8 2"]));
     }
-    // The first bytes of the IPv4 source and destination.
+    // Match IPv4 loopback sources and destinations by their first byte, 127.
     tests.extend(rules(["@nh,96,8 127", "@nh,128,8 127"]));
     tests.iter().map(|test| format!("{test} goto inspect")).collect()
 }
@@ -202,7 +203,7 @@ struct LocalVteps {
     ip: &'static str,
     /// The suffix of the family's sets.
     version: u8,
-    /// An anonymous set.
+    /// The addresses as an nftables set literal, such as `{ 192.0.2.1, 192.0.2.2 }`.
     addresses: String,
 }
 
@@ -233,7 +234,8 @@ fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
 
     checks.extend([
         "fib daddr type != local accept".into(),
-        // A packet too short to contain a VNI does not match, and is dropped.
+        // Accept VNIs that weft does not use. A packet too short to contain a VNI does not match,
+        // so the next rule drops it.
         format!("{VNI} != @vnis accept"),
         "counter drop".into(),
     ]);
@@ -353,7 +355,8 @@ fn tunnel_sets() -> Vec<Declaration> {
         set("tunnels4", "type ipv4_addr . ipv4_addr . ifname"),
         set("tunnels6", "type ipv6_addr . ipv6_addr . ifname"),
         set("underlay", "type ifname"),
-        // This is a 32-bit integer. Old versions of `nft` cannot list the type of a raw payload.
+        // Use `tcp sequence` as a stand-in for a 32-bit integer type, because old versions of `nft`
+        // cannot list the type of a raw payload.
         set("vnis", "typeof tcp sequence"),
     ]
 }

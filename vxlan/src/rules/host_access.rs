@@ -21,7 +21,8 @@ pub(super) fn selection(network: &OverlayNetwork) -> impl Iterator<Item = String
     subnets.map(|net| format!("ct original {} daddr {} goto {CHECK}", ip(&net), net.trunc()))
 }
 
-/// Builds the rules that exempt replies to the host from the ban on the uplinks' addresses.
+/// Builds the rules that accept containers' replies to the host. Without them, the replies would be
+/// dropped like other packets to an uplink address.
 pub(super) fn replies(network: &OverlayNetwork) -> impl Iterator<Item = String> {
     let subnets = subnet_ends(network).filter(|_| network.policy.has_host_access());
     subnets.map(|(net, ends)| format!("{} daddr {} ct direction reply accept", ip(&net), ends.host))

@@ -96,7 +96,8 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("oifname \"{BRIDGE}\" accept"),
         // Allow replies to published port connections that came from an uplink address.
         format!("oifname \"{UPLINK}\" ct direction reply ct status dnat accept"),
-        // Invalid packets are not masqueraded, and would leak the container's address.
+        // Drop invalid packets, because they are not masqueraded and would leak the container's
+        // address.
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
         // Drop a remote backend's reply that has outlived its conntrack entry. It would create an
         // entry in its router's zone, which would capture the replies of the client's next connection.
@@ -229,8 +230,9 @@ fn ipv6_rules(network: &OverlayNetwork, foreign: SetId) -> Vec<String> {
         // Let any port use a link-local address without the EUI-64 marker, which has no known
         // owner. One with the marker belongs to a single MAC address.
         "ip6 saddr fe80::/10 @nh,152,16 != 0xfffe iif . ether saddr @ports accept",
-        // The unspecified address is valid only for the messages that configure an interface. A
-        // probe for a duplicate address can make the target's owner give that address up.
+        // Allow the unspecified source only in messages that configure an interface. Check the
+        // target of a duplicate address probe, because a forged one can make another container give
+        // up its address.
         "ip6 saddr :: icmpv6 type nd-neighbor-solicit jump advertisement",
         "ip6 saddr :: icmpv6 type { nd-neighbor-solicit, nd-router-solicit, mld-listener-report, \
          mld2-listener-report } iif . ether saddr @ports accept",
@@ -331,7 +333,8 @@ impl TargetIds {
     }
 }
 
-/// Returns the low bits of `ip`, so that other addresses rarely change its number.
+/// Returns the first id to try for `ip`: its low 32 bits. Deriving the id from the address keeps it
+/// stable as other addresses come and go.
 fn preferred_id(ip: Ipv6Addr) -> u32 {
     ip.to_bits() as u32
 }

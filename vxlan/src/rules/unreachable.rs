@@ -29,12 +29,14 @@ pub(crate) fn add(ruleset: Ruleset, gateway: MacAddr) -> Ruleset {
         sets.extend([BRIDGE_TABLE, INET].map(|table| Declaration::set((table, set), &definition)));
 
         let opens = format!("tcp flags & (syn | ack) == syn {ip} daddr @{set}");
-        // Not every kernel can reject on a bridge, so the gateway does it.
+        // Redirect the SYN to the gateway and reject it there, because not every kernel can reject
+        // on a bridge.
         redirects.push(format!("{opens} ether daddr set {gateway} meta pkttype set host"));
         rejects.push(format!("{opens} reject with {error}"));
     }
 
-    // Both chains follow those that drop spoofed and unsolicited packets.
+    // These priorities run the chains after spoofed and unsolicited packets have been dropped, so
+    // those get no ICMP error.
     let chains = vec![
         Chain::hooked(BRIDGE_TABLE, "unreachable", ["filter", "prerouting", "-190"], redirects),
         Chain::hooked(INET, "unreachable", ["filter", "forward", "20"], rejects),

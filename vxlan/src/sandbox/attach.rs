@@ -98,13 +98,15 @@ impl SandboxLink {
             match create(spec, network, network_netlink, bridge, &host_ifname, &sandbox_ns, &ifname)
             {
                 Ok(()) => return Ok(Self { sandbox_ns, ifname, host_ifname, new: true, segment }),
-                // Another process took the interface name after the links were listed.
+                // Retry with another name, because another process took this one after the links
+                // were listed.
                 Err(error) if error.errno() == Some(Errno::EEXIST) && spec.ifname.is_none() => {
                     links =
                         sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
                 }
                 Err(error) => {
-                    // The veth pair may exist if a later request in the batch failed.
+                    // Delete the veth pair, which exists if only a later request in the batch
+                    // failed.
                     let _ = network_netlink.delete_link(&host_ifname);
                     return Err(match error.errno() {
                         Some(Errno::EXFULL) => AttachError::BridgeFull,
@@ -153,7 +155,8 @@ impl SandboxLink {
         // address added before that would temporarily lack its subnet route.
         netlink.link(&self.ifname).map_err(failed("query the interface"))?;
 
-        // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
+        // Enable IPv6 if it is needed, because container engines disable it in sandboxes to which
+        // they assign no IPv6 address.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
             self.set(spec, "enable IPv6", &on)?;
@@ -349,7 +352,8 @@ fn refuse_overlap(spec: &AttachSpec, host: &mut Netlink) -> Result<(), AttachErr
 
     for prefix in &spec.addresses {
         let Ok(subnet) = IpNet::new(prefix.ip, prefix.len).map(|net| net.trunc()) else { continue };
-        // Shorter prefixes, such as a VPN's 0.0.0.0/1, serve as default routes.
+        // Ignore routes wider than a /8, such as a VPN's 0.0.0.0/1, because they serve as default
+        // routes.
         let overlaps =
             |net: &IpNet| net.prefix_len() >= 8 && (net.contains(&subnet) || subnet.contains(net));
         if let Some((route, by)) =

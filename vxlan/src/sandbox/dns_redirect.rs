@@ -144,8 +144,9 @@ fn keepalive_rules(target: Target, mark: u32) -> [Vec<Request>; 2] {
     [stateless, nat].map(|specific| [specific.concat(), common.concat()].concat())
 }
 
-/// Drops a Docker sandbox's queries until the next [`redirect_all_dns`], for at most 10 s. Does
-/// nothing unless the sandbox has a redirect without a keepalive, which 0.3.0 removes when it exits.
+/// Drops a Docker sandbox's DNS queries during an upgrade, until the next [`redirect_all_dns`] or
+/// for at most 10 s. This applies only to a redirect from release 0.3.0, which has no keepalive and
+/// disappears when that agent exits.
 ///
 /// # Errors
 ///

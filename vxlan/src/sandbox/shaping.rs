@@ -71,7 +71,8 @@ impl TokenBucket {
         let rate = u32::try_from(self.bytes_per_second).unwrap_or(u32::MAX);
 
         let mut parameters = [0; 36];
-        // Without a link layer type, the kernel requires a rate table.
+        // Fill in the rate (bytes 0 to 11), the peak rate (12 to 23) and the queue limit. Give both
+        // rates a link layer type, or the kernel would require a rate table.
         parameters[1] = TC_LINKLAYER_ETHERNET;
         parameters[8..12].copy_from_slice(&rate.to_ne_bytes());
         parameters[13] = TC_LINKLAYER_ETHERNET;

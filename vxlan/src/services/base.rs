@@ -75,7 +75,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
     kinds.into_iter().flat_map(move |(ip, name, affinity, slots, port)| {
         let frontend = format!("{ip} daddr . meta l4proto{port}");
 
-        // Each shard has a chain that tries one slot of every class.
+        // Build one chain for each shard of the slot map. It tries one lookup for each table size
+        // and selection method, and only the frontend's own combination finds an entry.
         let mut chains: Vec<_> = (0..SHARDS)
             .map(|part| {
                 let rules = Class::all().map(|Class { spread, size, first }| {
@@ -102,7 +103,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
             vec![format!("{part} vmap {{ {} }}", parts.join(", "))],
         ));
 
-        // A frontend with session affinity has its own chain instead.
+        // Build the entry chain. It sends a frontend with session affinity to its own chain, and
+        // all others to the shared slot maps.
         let rules = vec![
             format!("{frontend} vmap @{affinity}"),
             format!("jump {draw}"),
@@ -159,8 +161,8 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
 
         let port = format!("ct original {ip} daddr . meta l4proto . ct original proto-dst");
         for protocol in ["tcp", "udp"] {
-            // Only the original port identifies the publication. nft can infer the port's type only
-            // if the rule matches a single protocol.
+            // Match the port before DNAT, which identifies the published port. Use one rule for
+            // each protocol, because nft cannot otherwise infer the port's type.
             rules.push(format!(
                 "iifname \"up0\" meta l4proto {protocol} {port} @masked{n} goto mask{n}"
             ));
@@ -178,7 +180,7 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
 
 /// Builds the chain that counts client requests, before DNAT.
 fn requests() -> Chain {
-    // Checking the conntrack direction is cheaper than a set lookup.
+    // Skip replies first, because checking the conntrack direction is cheaper than a set lookup.
     let mut rules = vec!["ct direction reply return".into()];
     for (ip, n) in FAMILIES {
         let address = format!("{ip} daddr . meta l4proto");
@@ -204,7 +206,8 @@ fn answers() -> Chain {
 fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
     let mut rules = vec![
         format!("ether daddr {gateway_mac} goto to-gateway"),
-        // Every client of a service has sent a frame to the gateway, so its MAC is in `@clients`.
+        // Skip the reply lookups unless the destination is in `@clients`. Every client of a service
+        // is in that set, because it has sent a frame to the gateway.
         "ether daddr != @clients goto requests".into(),
     ];
     for (ip, n) in FAMILIES {
@@ -212,7 +215,8 @@ fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
         rules.push(format!("{address} . th sport @port-replies{n} goto lift"));
         rules.push(format!("{address} @address-replies{n} goto lift"));
     }
-    // Only the first fragment carries ports, and all fragments of a packet must take the same path.
+    // Redirect fragments by address alone, because only the first has ports and all must take the
+    // same path.
     for (ip, n, fragment) in FRAGMENTS {
         rules.push(format!("{fragment} {ip} saddr . meta l4proto @fragments{n} goto lift"));
     }
@@ -221,7 +225,8 @@ fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
     let hook = "type filter hook prerouting priority -200; policy accept;";
     let table = BRIDGE;
     let to_gateway = vec![format!("ether daddr set {gateway_mac} meta pkttype set host")];
-    // Frames from other hosts to the gateway are ingress traffic, not local clients.
+    // Record only local senders as clients. Frames from other hosts to the gateway are ingress
+    // traffic.
     let record_client = vec![format!("{FROM_LOCAL_ENDPOINT} update @clients {{ ether saddr }}")];
     let mut chains =
         vec![Chain::new(table, "lift", to_gateway), Chain::new(table, "to-gateway", record_client)];
@@ -245,7 +250,8 @@ fn redirect_requests() -> [Chain; 4] {
         ]
     });
 
-    // Traffic to non-backends costs only one set lookup.
+    // First check whether the destination is a backend at all, so that other traffic costs only one
+    // set lookup.
     let to_backends = FAMILIES.map(|(ip, n)| {
         format!("{FROM_LOCAL_ENDPOINT} {ip} daddr . meta l4proto @fragments{n} goto requests{n}")
     });

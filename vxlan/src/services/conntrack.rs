@@ -68,8 +68,8 @@ pub(crate) fn read(netfilter: &mut Netfilter) -> Result<Vec<Connection>, Netfilt
 
 /// Returns the results of `parse` for the namespace's entries.
 ///
-/// All namespaces share one hash table. A dump visits each of its buckets, which takes about 10 ms
-/// even if the namespace has no entry.
+/// Skips the dump if the namespace has no entries. A dump takes about 10 ms even then, because it
+/// scans a hash table that all namespaces share.
 fn dump<T>(
     netfilter: &mut Netfilter,
     parse: impl Fn(&[u8]) -> Option<T>,

@@ -135,7 +135,7 @@ impl Choice<'_> {
             let clients = format!("clients-{}", digest([identity.as_bytes()].into_iter()));
             let chain = self.chain("at", self.backend_rules(target, &clients), &mut objects);
 
-            // A client that is in the backend's set returns there.
+            // Send a client that is already in this backend's set to the same backend again.
             let mut known = self.new_rule();
             known.source_address(family, client).contained(&clients, client).goto(&chain);
             rules.push(known);
@@ -143,7 +143,7 @@ impl Choice<'_> {
             chains.insert(target, chain);
         }
 
-        // Any other client draws a slot.
+        // For a new client, select a backend from the slot table, at random or by hash.
         let mut new = self.new_rule();
         match &*self.slots {
             [only] => drop(new.goto(&chains[only])),

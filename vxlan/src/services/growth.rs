@@ -21,7 +21,8 @@ fn extends(new: &Arc<Pool>, old: &Arc<Pool>) -> bool {
     if new.affinity != old.affinity || new.source != old.source {
         return false;
     }
-    // Entries created without a usable backend are untranslated, so the first one needs a sweep.
+    // Require a sweep if the old pool had no usable backend, because its conntrack entries were
+    // created without DNAT.
     if old.backends.values().all(|backend| backend.weight == 0) {
         return false;
     }

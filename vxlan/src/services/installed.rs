@@ -91,6 +91,8 @@ impl Installed {
             (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway, large_table: None }))
         });
 
+        // For each affected frontend, release the references to its old objects and add references
+        // to its new ones. Objects that it keeps cancel out.
         let mut deltas = BTreeMap::new();
         let mut slot_diffs = Vec::new();
         for (frontend, after) in gone.iter().map(|frontend| (*frontend, None)).chain(changed) {
@@ -138,6 +140,7 @@ impl Installed {
         let mut changed = Vec::new();
         let mut current = self.frontends.iter().peekable();
         for (frontend, pool, role) in with_roles(&desired.frontends) {
+            // Any installed frontend that sorts before this desired one is no longer desired.
             while let Some((before, _)) = current.next_if(|(before, _)| **before < frontend) {
                 gone.push(*before);
             }

@@ -21,7 +21,8 @@ use crate::sys::{
 /// The contents of the service tables, as read from the kernel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Actual {
-    /// Slot maps contribute only elements that are not valid slots.
+    /// The chains, sets and elements. For slot maps, this holds only invalid elements, because the
+    /// valid ones are in `slots`.
     pub(crate) rules: ActualRules,
     pub(crate) slots: BTreeMap<Frontend, Slots>,
 }
@@ -66,9 +67,9 @@ impl Change {
 impl Kernel<'_> {
     /// Creates or repairs the base ruleset.
     pub(crate) fn install(&mut self, base: &Ruleset) -> Result<(), KernelError> {
-        // If a set has another type, the inet table has to be recreated. The bridge table is kept:
-        // without its sets, replies would skip reverse NAT and clients would reset their
-        // connections.
+        // Try to load in place, and then to recreate only the inet table, which fixes a set of the
+        // wrong type. Keep the bridge table if possible: without its sets, replies would skip
+        // reverse NAT and clients would reset their connections.
         let attempts = [String::new(), nft::removal(&[INET].into())];
         if attempts.into_iter().any(|first| self.load(first, base).is_ok()) {
             return Ok(());
@@ -153,6 +154,8 @@ impl Kernel<'_> {
             frontends.push((diff, new_counters.take(&connections)));
         }
 
+        // Order the steps: all other elements, then each frontend's slots followed by its counter,
+        // then the counters of frontends without slot changes.
         let other_steps = objects.edits.iter().flat_map(|(set, edits)| {
             edits.chunks(nft::ELEMENTS_EACH).map(|chunk| (set.clone(), chunk.to_vec()))
         });

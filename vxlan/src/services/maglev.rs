@@ -83,7 +83,8 @@ pub(super) fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
     let count = weights.clone().count();
     let least = weights.min().unwrap_or(1).max(1);
 
-    // Size by the equivalent number of backends of the lowest weight.
+    // Count each backend as a multiple of the lowest weight, so that the lightest one gets enough
+    // slots. For example, weights 1 and 9 need the same table as ten equal backends.
     let [one, few, some, many, most, all] = SIZES.map(|size| size as usize);
     match (count, total.div_ceil(u64::from(least))) {
         (0, _) => 0,
@@ -113,7 +114,7 @@ impl Permutation {
         };
         let offset = mix(half(high) ^ mix(half(low) ^ u64::from(seed)));
         let size = size as u64;
-        // A one-slot table never skips.
+        // Use `checked_rem`, because the divisor is zero for a table with one slot.
         let skip = mix(offset).checked_rem(size - 1).unwrap_or(0) + 1;
         Self { slot: (offset % size) as usize, skip: skip as usize }
     }

@@ -70,7 +70,8 @@ pub(crate) struct Services {
     unreplied: BTreeMap<Identity, Instant>,
     /// Established TCP connections whose backend may be dead.
     suspects: Suspects,
-    /// Whether a sweep has run since the start, and since a UDP frontend was last removed.
+    /// Whether the UDP conntrack entries of removed frontends have been deleted. It is `false` at
+    /// startup and after a UDP frontend is removed, until the next sweep.
     orphans_deleted: bool,
     former: FormerBackends,
 }
@@ -180,7 +181,8 @@ impl Services {
 
             let has_elements = |set: Set| actual.keys(set).next().is_some();
             outcome.counters_reset = !Set::all().filter(|set| set.is_counted()).any(has_elements);
-            // The MAC of an idle endpoint is normally absent, so adding it is not a repair.
+            // Check for differences before adding the client MACs. An idle endpoint's MAC is
+            // normally absent, so adding it does not count as a repair.
             let differs = !change.is_empty();
             change.add_clients(macs, &actual);
             if change.is_empty() {
@@ -193,7 +195,8 @@ impl Services {
                     return Ok(outcome);
                 }
                 Err(error) if attempt >= ATTEMPTS => return Err(error),
-                // Another program may have changed the tables since they were read.
+                // Retry, because another program may have changed the tables since they were read.
+                // After the first attempt, also recreate them.
                 Err(error) => {
                     tracing::debug!(%error, "failed to repair service tables");
                     if attempt > 0 {

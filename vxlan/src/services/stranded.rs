@@ -27,7 +27,8 @@ use crate::{OverlayNetwork, tables::ingress::ROUTER_BIT};
 #[derive(Debug, Default)]
 pub(super) struct FormerBackends {
     since: BTreeMap<SocketAddr, Instant>,
-    /// The request count of each of their flows, and the time at which it was first read.
+    /// The request count of each flow to a former backend, and the time at which that count was
+    /// first seen.
     requests: BTreeMap<Identity, (u64, Instant)>,
     /// Whether a sweep has looked for the ports that were removed while no agent ran.
     has_swept: bool,
@@ -71,6 +72,7 @@ impl FormerBackends {
         let mut stranded = Vec::new();
         for flow in flows().filter(|flow| self.since.contains_key(&flow.to)) {
             let (requests, _) = flow.packets;
+            // A flow has been idle for as long as its request count has stayed the same.
             let idle_since = match known.get(&flow.identity) {
                 Some(&(count, since)) if count == requests => since,
                 _ => now,
@@ -83,7 +85,8 @@ impl FormerBackends {
         stranded
     }
 
-    /// Returns whether another sweep must follow soon. The other hosts may apply the change later.
+    /// Returns whether a backend lost its port so recently that another sweep must follow soon,
+    /// because other hosts may not have stopped forwarding to it yet.
     pub(super) fn needs_recheck(&self, now: Instant) -> bool {
         self.since.values().any(|since| now - *since < RECHECK_TIME)
     }

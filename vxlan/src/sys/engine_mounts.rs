@@ -57,7 +57,7 @@ fn namespace(process: &str, kind: &str) -> Option<u64> {
 }
 
 fn may_mount(pid: u32) -> bool {
-    // The process name in this file need not be UTF-8.
+    // Read bytes and convert them lossily, because the process name in this file need not be UTF-8.
     let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
     let status = String::from_utf8_lossy(&status);
     let set = status.lines().find_map(|line| line.strip_prefix("CapEff:"));

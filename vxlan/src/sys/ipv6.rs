@@ -22,7 +22,8 @@ pub fn has_ipv6() -> bool {
 /// disabled if the kernel was booted with `ipv6.disable_ipv6=1`.
 pub(crate) fn enable(namespace: &Namespace) -> Result<(), NamespaceError> {
     namespace.run(|| {
-        // If this fails, the network either needs no IPv6 address or reports the failure to add one.
+        // Ignore a failure. A network that needs IPv6 reports an error later, when it cannot add
+        // its address.
         let _ = fs::write("/proc/sys/net/ipv6/conf/default/disable_ipv6", "0");
         Ok(())
     })

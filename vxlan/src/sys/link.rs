@@ -97,7 +97,8 @@ impl NetlinkDeserializable for Link {
     }
 }
 
-/// The attributes decoded into a [`Link`]. The kernel sends about forty.
+/// The attributes decoded into a [`Link`]. The rest of the roughly forty that the kernel sends are
+/// skipped, to save time.
 const DECODED: [u16; 11] = [
     libc::IFLA_IFNAME,
     libc::IFLA_MTU,
@@ -178,7 +179,7 @@ pub(crate) fn up(name: &str) -> LinkMessage {
 
 /// Builds a message that creates a bridge.
 pub(crate) fn bridge(name: &str, data: Vec<InfoBridge>) -> LinkMessage {
-    // `LinkBridge::new` would also bring the bridge up.
+    // Use the generic builder, because `LinkBridge::new` would also bring the bridge up.
     LinkMessageBuilder::<LinkBridge>::new(name).set_info_data(InfoData::Bridge(data)).build()
 }
 

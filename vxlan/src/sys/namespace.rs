@@ -269,7 +269,8 @@ impl Directory {
     /// Unmounts a namespace and deletes its file. Succeeds if neither exists.
     pub(crate) fn remove(&self, name: &str) -> Result<(), NamespaceError> {
         let path = self.0.join(name);
-        // The unmount fails if nothing is mounted. Any real problem also makes the unlink fail.
+        // Ignore a failed unmount, because nothing may be mounted. Any real problem also makes the
+        // unlink below fail.
         let _ = umount2(&path, MntFlags::MNT_DETACH);
         match fs::remove_file(&path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -312,6 +313,7 @@ impl Directory {
             return Ok(());
         }
 
+        // Only a mount point can be shared, so bind-mount the directory onto itself and try again.
         let flags = MsFlags::MS_BIND | MsFlags::MS_REC;
         mount(Some(&self.0), &self.0, None::<&str>, flags, None::<&str>)
             .and_then(|()| shared())

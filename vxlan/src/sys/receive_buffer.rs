@@ -9,7 +9,7 @@ use std::{
 /// networks has hundreds of netlink sockets but reads few at a time.
 pub(crate) struct ReceiveBuffer(Vec<u8>);
 
-/// Buffer size in bytes. The kernel puts at most 32 KiB in a dump datagram.
+/// Buffer size in bytes, twice the 32 KiB that the kernel puts in a dump datagram at most.
 const SIZE: usize = 64 << 10;
 
 thread_local! {

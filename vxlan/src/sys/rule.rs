@@ -30,8 +30,8 @@ pub(crate) struct Rule {
 }
 
 impl Netlink {
-    /// Returns the rules of `family`. It has none if the kernel lacks policy routing for it, for
-    /// example with `ipv6.disable=1`.
+    /// Returns the routing rules of `family`. The list is empty if the kernel lacks policy routing
+    /// for that family, for example with `ipv6.disable=1`.
     pub(crate) fn rule_messages(
         &mut self,
         family: AddressFamily,
@@ -57,7 +57,8 @@ impl Netlink {
     /// Adds a rule. Succeeds if it already exists.
     pub(crate) fn add_rule(&mut self, rule: Rule) -> Result<(), NetlinkError> {
         let mut message = rule.encode();
-        // systemd-networkd deletes the rules of other programs, unless they have this protocol.
+        // Set the protocol to `kernel`, because systemd-networkd deletes other programs' rules that
+        // have any other protocol.
         message.attributes.push(RuleAttribute::Protocol(RouteProtocol::Kernel));
         let message = RouteNetlinkMessage::NewRule(message);
         ignore_existing(self.request(message, NLM_F_CREATE | NLM_F_EXCL))

@@ -31,19 +31,21 @@ pub(crate) fn network(id: NetworkId) -> Settings {
     [
         ("net/ipv4/ip_forward", "1"),
         ("net/ipv6/conf/all/forwarding", "1"),
-        // Almost all traffic is forwarded, so the early socket lookup per packet would be wasted.
+        // Disable the early socket lookup for each packet, because almost all traffic is forwarded.
         ("net/ipv4/ip_early_demux", "0"),
         ("net/ipv4/conf/all/send_redirects", "0"),
         ("net/ipv4/conf/br0/send_redirects", "0"),
-        // Packets from external clients can arrive on the bridge through another host's ingress.
-        // The bridge rules check the source addresses of local ports instead.
+        // Disable reverse path filtering, which would drop external clients' packets that reach the
+        // bridge through another host's ingress. The bridge rules still stop local ports from
+        // spoofing addresses.
         ("net/ipv4/conf/all/rp_filter", "0"),
         ("net/ipv4/conf/br0/rp_filter", "0"),
         // Learn from gratuitous ARP and unsolicited advertisements, which is how floating IPs are
         // found.
         ("net/ipv4/conf/br0/arp_accept", "1"),
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
-        // Packet counters reveal connections that get no replies.
+        // Enable conntrack's packet counters, which are used to find connections that get no
+        // replies.
         ("net/netfilter/nf_conntrack_acct", "1"),
         // The fast path hides most packets of a connection from conntrack. Conntrack must
         // therefore accept out-of-window packets, and must not shorten the timeout of connections
@@ -52,11 +54,12 @@ pub(crate) fn network(id: NetworkId) -> Settings {
         ("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst", "1"),
         ("net/netfilter/nf_conntrack_tcp_timeout_max_retrans", "432000"),
         ("net/netfilter/nf_conntrack_tcp_timeout_unacknowledged", "432000"),
-        // A client may close its side and then wait long for the response. The default is a minute.
+        // Keep half-closed connections for 15 minutes, because a client may close its side and then
+        // wait longer for the response than the default timeout allows.
         ("net/netfilter/nf_conntrack_tcp_timeout_fin_wait", "900"),
         ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "900"),
-        // After a backend's RST, conntrack sends a new connection from the same port to that
-        // backend. The entry must expire before the client retransmits its SYN.
+        // Expire a reset connection after one second, before the client retransmits its SYN. The
+        // old entry would otherwise send that SYN to the same backend.
         ("net/netfilter/nf_conntrack_tcp_timeout_close", "1"),
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
@@ -112,7 +115,8 @@ pub(crate) fn plan_forwarding(v4: bool, v6: bool, actual: &Settings) -> Vec<Assi
         ops.push(Assign { path: V6.into(), value: ENABLED_BY_WEFT.into() });
     }
 
-    // Forwarding can be disabled per interface even while the global setting is on.
+    // Check each interface too, because it can have forwarding disabled while the global setting is
+    // on.
     for (family, general, wanted) in [("net/ipv4/conf/", V4, v4), ("net/ipv6/conf/", V6, v6)] {
         // Turning the global setting on, as above, already covers every interface.
         if !wanted || is_off(general) {

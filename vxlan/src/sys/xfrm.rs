@@ -24,7 +24,8 @@ impl NetlinkSerializable for GetPolicies {
     fn serialize(&self, _: &mut [u8]) {}
 }
 
-/// Returns whether `namespace` has a policy that is not limited to one socket.
+/// Returns whether `namespace` has an IPsec policy, ignoring policies that apply to only one
+/// socket.
 pub(crate) fn has_policies(namespace: &Namespace) -> Result<bool, NetlinkError> {
     let mut socket = match namespace.run(|| Socket::open(NETLINK_XFRM)) {
         Err(NetlinkError::Socket(error))
@@ -47,6 +48,7 @@ pub(crate) fn subscribe(namespace: &Namespace) -> Result<Subscription, NetlinkEr
 
 const XFRM_MSG_GETPOLICY: u16 = 0x15;
 const XFRMNLGRP_POLICY: u32 = 4;
-/// The offset of `dir` in `struct xfrm_userpolicy_info`. A socket's policies have higher directions.
+/// The offset of `dir` in `struct xfrm_userpolicy_info`. A `dir` of `XFRM_POLICY_MAX` or more marks
+/// a policy that applies to only one socket.
 const DIRECTION: usize = 160;
 const XFRM_POLICY_MAX: u8 = 3;

@@ -94,8 +94,8 @@ pub(crate) fn announce(
     }
     let bridge = inside.index(BRIDGE)?;
     let entries: Vec<_> = moved.iter().map(|(ip, mac)| entry(bridge, *ip, *mac)).collect();
-    // The gateway has its own neighbour cache. Errors are ignored, because replacing a missing
-    // entry fails.
+    // Update the gateway's neighbour cache too. Ignore errors, because replacing an entry that it
+    // does not have fails.
     drop(inside.batch(&entries));
 
     let frames = moved.iter().filter_map(|(ip, mac)| announcement(*ip, *mac));
@@ -136,8 +136,8 @@ mod address {
     }
 }
 
-/// Maximum number of addresses announced when the agent starts. A container can receive only a few
-/// hundred frames in one burst.
+/// Maximum number of addresses announced when the agent starts. A network with more announces none,
+/// because a container can receive only a few hundred frames in one burst.
 const MAX_STARTUP_ANNOUNCEMENTS: usize = 512;
 
 #[cfg(test)]

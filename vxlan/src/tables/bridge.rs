@@ -21,11 +21,12 @@ pub(crate) struct Bridge {
 
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct BridgeSettings {
-    /// Set explicitly. Otherwise the bridge inherits a port's MAC, and flushes its neighbour
-    /// entries whenever that changes.
+    /// The bridge's fixed MAC address. Without one, the bridge inherits a port's MAC, and flushes
+    /// its neighbour entries whenever that MAC changes.
     pub(crate) mac: Option<MacAddr>,
     pub(crate) mtu: u32,
-    /// The alias from which a later agent identifies the namespace's network.
+    /// The bridge's interface alias. It holds the network id, so that a restarted agent can tell
+    /// which network the namespace belongs to.
     pub(crate) mark: Option<String>,
     pub(crate) snooping: bool,
     pub(crate) address_generation: bool,

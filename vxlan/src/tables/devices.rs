@@ -49,7 +49,8 @@ impl Links {
     /// Returns the desired links of `network`. A VTEP device is included only if `connected`.
     pub(crate) fn of(network: &OverlayNetwork, connected: bool) -> Self {
         let vips = network.vips.iter().copied().map(Prefix::of_host);
-        // A link with an MTU below 1280 has no IPv6 (RFC 8200 §5).
+        // Omit the IPv6 router address if the MTU is below 1280, because such a link has no IPv6
+        // (RFC 8200 §5).
         let router = (has_ipv6() && network.mtu >= link::MIN_MTU_V6).then_some(ROUTER);
         let vtep_device = if connected { VtepDevice::of(network) } else { None };
         Self {

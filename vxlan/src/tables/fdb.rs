@@ -124,7 +124,8 @@ impl KernelTable for KernelFdb<'_> {
 
     fn read(&mut self) -> Result<Fdb, KernelError> {
         if let Some(known) = &mut *self.known {
-            // The kernel deletes a link's FDB entries together with the link.
+            // Drop the cached entries of ports that no longer exist, because the kernel deletes a
+            // link's FDB entries with the link.
             let names: BTreeSet<&str> =
                 self.ports.values().map(|port| port.name.as_str()).collect_tree();
             let exists = |port: &str| [VXLAN, TAP].contains(&port) || names.contains(port);

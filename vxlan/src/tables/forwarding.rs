@@ -107,7 +107,8 @@ fn tunnel_table(
         (mac, weft_seal::RemoteEndpoint { node: endpoint.node, ips, router })
     });
     let routers = ingress_routers(network).flat_map(|(mac, node, _)| {
-        // The masking MAC is only ever used as a source address.
+        // Also list the router's masking MAC, so that the tunnel accepts frames that have it as
+        // their source.
         [mac, mac.masking()]
             .map(|mac| (mac, weft_seal::RemoteEndpoint { node, ips: Vec::new(), router: true }))
     });

@@ -114,7 +114,8 @@ pub(crate) fn sandbox_end(mtu: u32, transport: Transport) -> Vec<LinkAttribute> 
 
 /// The maximum UDP payload over IPv4 in bytes, which also limits one GSO send.
 const MAX_DATAGRAM: u32 = 65_507;
-/// From `include/linux/udp.h` before Linux 6.9, which doubled the value.
+/// The maximum number of segments in one UDP GSO send (`include/linux/udp.h`). Linux 6.9 doubled
+/// the limit, but this value works on every kernel.
 const UDP_MAX_SEGMENTS: u32 = 64;
 /// The overhead per IP packet in a tunnel datagram, in bytes: the Ethernet header plus encryption.
 const SEALED_OVERHEAD: u32 = 14 + 40;

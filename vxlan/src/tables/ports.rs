@@ -29,7 +29,8 @@ pub(crate) struct PortLink {
     /// The port's own MTU setting, which overrides the network's.
     mtu: Option<u16>,
     bridged: bool,
-    /// Should be off, because the FDB reconciler manages the port's MAC entry.
+    /// Whether the bridge learns MAC addresses on this port. It should not, because the FDB
+    /// reconciler manages the port's entry.
     learning: bool,
     up: bool,
 }

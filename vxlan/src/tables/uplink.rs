@@ -47,7 +47,7 @@ pub(crate) struct UplinkState {
     pub(crate) gateways: BTreeSet<IpAddr>,
     /// The host's routes to the network's aliases.
     pub(crate) blocks: BTreeSet<AliasBlock>,
-    /// The same routes as 0.3.0 adds them, in the main table.
+    /// The routes to the aliases that release 0.3.0 left in the main routing table.
     pub(crate) main_blocks: BTreeSet<AliasBlock>,
     /// Whether the host still depends on `main_blocks`, because no rule selects [`ALIAS_TABLE`].
     lacks_rule: bool,
@@ -164,7 +164,8 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
         ops.extend(wanted.difference(existing).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
 
-    // Settings and loopback access are never revoked. They end with the link.
+    // Only add sysctls and loopback access. They need no removal, because they disappear with the
+    // link.
     for (path, value) in &desired.settings {
         if actual.settings.get(path) != Some(value) {
             ops.push(UplinkOp::Set(Assign { path: path.into(), value: value.into() }));

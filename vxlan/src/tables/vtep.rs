@@ -93,8 +93,9 @@ impl VtepDevice {
                     l3miss: false,
                     dont_fragment,
                 }),
-                // Without a flood list the device drops unknown unicast. With one, keep such frames
-                // off the underlay.
+                // Stop flooding unknown unicast to the device if multicast is on, because the
+                // device would send it to every host in the flood list. Without that list, the
+                // device drops it.
                 VtepSettings { port_flood: !network.multicast, ..settings },
             ),
             Transport::Sealed => (

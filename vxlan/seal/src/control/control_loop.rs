@@ -147,7 +147,8 @@ impl ControlLoop {
             self.update_unconfirmed(now);
         }
         self.path_table.tick(now);
-        // An action can trigger further actions, for example after a socket error.
+        // Run several rounds, because an action can queue further actions, for example after a
+        // socket error.
         for _ in 0..MAX_ACTION_ROUNDS {
             let actions = self.path_table.actions();
             if actions.is_empty() {
@@ -212,7 +213,8 @@ impl ControlLoop {
         };
         self.opened_counters().carried(1, body.len() as u64);
 
-        // The first authentic packet under a session root confirms that root.
+        // Schedule an update of the unconfirmed session roots if this packet used one, because the
+        // first authentic packet confirms its root.
         let peer = session.peer;
         let unconfirmed = self.unconfirmed.get(&peer);
         self.roots_changed |= unconfirmed.is_some_and(|roots| roots.contains(&session.root.id()));
@@ -294,7 +296,7 @@ impl ControlLoop {
         let Ok(Relayed { node, kind, payload }) = Relayed::decode(meta, body) else {
             return false;
         };
-        // A packet may pass through only one relay.
+        // Reject nested relaying, because a packet may pass through only one relay.
         if matches!(via, Via::Relay(_)) {
             return false;
         }

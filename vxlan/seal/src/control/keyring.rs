@@ -61,8 +61,8 @@ impl Keyring {
         for (&peer, keys) in &self.peers {
             for root in &keys.roots {
                 let session = match known.get(&root.id()) {
-                    // Two `Root` objects with the same secret have separate counters, so only one
-                    // may stay in use.
+                    // Reuse the session only for the very same `Root` object. Two objects with the
+                    // same secret have separate counters, so they must not both stay in use.
                     Some(session) if Arc::ptr_eq(&session.root, root) => Arc::clone(session),
                     _ => Arc::new(Session::new(peer, Arc::clone(root))),
                 };

@@ -64,7 +64,8 @@ fn arp(message: &[u8], headers: &Headers, lookup: impl Fn(IpAddr) -> Option<MacA
     let (Some(source), Some(sender)) = (headers.source, unicast_mac(request.sender_mac)) else {
         return Answer::Quiet;
     };
-    // An ARP announcement has the sender's own address as its target (RFC 5227 §2.3).
+    // Ignore replies and announcements. An announcement has the sender's own address as its target
+    // (RFC 5227 §2.3).
     if request.operation != ArpOperation::REQUEST || request.sender_ipv4 == request.target_ipv4 {
         return Answer::Quiet;
     }

@@ -30,7 +30,8 @@ pub fn resegment(
         return None;
     }
 
-    // Every segment gets new checksums, which must not make a corrupt packet look valid.
+    // Refuse a packet with a bad checksum, because its segments would get new checksums and look
+    // valid.
     if !is_intact(frame, &l4, vnet.checksum) {
         return None;
     }

@@ -13,7 +13,7 @@ pub const MAX_PIECES: usize = 128;
 /// A frame for the TAP, including its vnet header, as slices for a single `writev` call.
 #[derive(Debug)]
 pub struct Built<'a, K> {
-    /// The key of the packets that the frame was built from.
+    /// The caller's grouping key, shared by all packets in the frame. It is not an encryption key.
     pub key: K,
     pub vnet: VnetHeader,
     /// The number of packets coalesced into the frame.
@@ -23,7 +23,7 @@ pub struct Built<'a, K> {
     pub(super) pieces: &'a [Piece],
 }
 
-/// The position of one payload slice in the arena.
+/// The position of one packet's payload in the receive buffer.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Piece {
     start: u32,
@@ -82,7 +82,7 @@ pub(super) struct Candidate<'a, K> {
     pub(super) l4: L4,
     /// The whole frame, starting at the Ethernet header.
     pub(super) frame: &'a [u8],
-    /// The offset of the frame in the arena.
+    /// The offset of the frame in the receive buffer.
     pub(super) start: usize,
 }
 

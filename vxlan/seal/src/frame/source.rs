@@ -6,7 +6,8 @@ use super::headers::{ARP_LEN, Headers, ICMPV6, Ip, Network};
 
 /// The endpoint table of one network, used to validate the source of frames from one peer.
 pub trait RemoteEndpoints {
-    /// Returns whether `mac` is an endpoint on the peer and, if `ip` is given, owns that address.
+    /// Returns whether `mac` belongs to an endpoint on the peer. If `ip` is given, that endpoint
+    /// must also own `ip`.
     fn holds(&self, mac: MacAddr, ip: Option<IpAddr>) -> bool;
 
     /// Returns whether `mac` belongs to the anycast gateway or to the peer's router.

@@ -194,7 +194,8 @@ impl Form {
         }
     }
 
-    /// Plans a GSO frame. One whose payload fits a single segment is sent like an ordinary frame.
+    /// Plans the segmentation of a GSO frame. If the payload fits in one segment, the frame is sent
+    /// as a single packet.
     fn super_frame(
         frame: &[u8],
         headers: &Headers,

@@ -73,7 +73,8 @@ pub fn too_big(
         return Remedy::Carry;
     }
 
-    // A MAC address is `None` unless it is unicast.
+    // Drop the frame without an ICMP error unless both MAC addresses are unicast. Any other address
+    // is `None`.
     let (Some(source), Some(_)) = (headers.source, headers.destination) else {
         return Remedy::Drop;
     };

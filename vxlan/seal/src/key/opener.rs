@@ -240,7 +240,8 @@ impl ReceiveState {
         Some(generation.keys[suite_index(suite)].get_or_insert_with(|| generation.chain.key(suite)))
     }
 
-    /// Derives the generations up to `epoch`. Returns `None` if that is too far ahead.
+    /// Derives the chain keys of all epochs up to `epoch`. Returns `None` if `epoch` is more than
+    /// `Opener::AHEAD` epochs past the current one.
     #[cold]
     fn derive_to(&mut self, epoch: u16) -> Option<()> {
         if epoch > self.current.saturating_add(Opener::AHEAD) {
@@ -253,7 +254,8 @@ impl ReceiveState {
         Some(())
     }
 
-    /// Makes `epoch` the current epoch. Its generation must already exist.
+    /// Makes `epoch` the current epoch and schedules the expiry of earlier keys. `generations` must
+    /// already have an entry for `epoch`.
     #[cold]
     fn advance(&mut self, now: Instant, epoch: u16) {
         let superseded = usize::from(epoch - self.first);

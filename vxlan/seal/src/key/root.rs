@@ -117,8 +117,8 @@ impl Root {
         self.sending[slot(queue)].load(Ordering::Relaxed)
     }
 
-    /// Checks out the sealer for `queue`. A previously used queue resumes its counter in the next
-    /// epoch.
+    /// Returns the only sealer for `queue`. If the queue had a sealer before, the new one continues
+    /// the packet counter and starts a new key epoch.
     ///
     /// # Errors
     ///
@@ -134,8 +134,8 @@ impl Root {
         Ok(Sealer::new(Arc::clone(self), queue, suite, limits, state))
     }
 
-    /// Checks out the opener for the peer's `queue`, restricted to `suites`. The replay window and
-    /// epochs resume from their previous state.
+    /// Returns the only opener for the peer's `queue`, which accepts only `suites`. The opener
+    /// inherits the replay window and keys of the queue's previous opener.
     ///
     /// # Errors
     ///
@@ -194,7 +194,8 @@ impl fmt::Debug for RootId {
 /// The number of data queues plus the control queue.
 const SLOTS: usize = QUEUES as usize + 1;
 
-/// The queue states that are not currently checked out.
+/// The send and receive state of each queue. A slot is `None` while a sealer or opener owns that
+/// state.
 struct Queues {
     senders: [Option<Box<SendState>>; SLOTS],
     receivers: [Option<Box<ReceiveState>>; SLOTS],

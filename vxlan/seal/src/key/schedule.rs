@@ -60,7 +60,7 @@ impl Chain {
 
 /// The AEAD key of one queue for one epoch.
 pub(super) struct Key {
-    // `OPENSSL_free` wipes the key material on drop.
+    // Needs no `Zeroizing` wrapper, because `OPENSSL_free` wipes the key material on drop.
     aead: LessSafeKey,
     salt: Zeroizing<[u8; 4]>,
 }

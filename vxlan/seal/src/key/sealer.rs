@@ -74,7 +74,7 @@ pub struct Sealer {
     limits: Limits,
     // Always `Some` until the sealer is dropped.
     state: Option<Box<SendState>>,
-    /// The header template, whose `counter` is that of the next packet.
+    /// The header for the next packet.
     header: Header,
     key: Option<Key>,
     packets_left: u64,
@@ -250,7 +250,7 @@ impl fmt::Debug for Sealer {
 
 /// The send state of one queue, which must persist for the lifetime of the session root.
 pub(super) struct SendState {
-    /// The chain key for `epoch`, the next unused epoch, or `None` once all epochs are used.
+    /// The chain key for the next unused epoch (`epoch`). `None` once all epochs are used.
     chain: Option<Chain>,
     epoch: u16,
     counter: u64,

@@ -184,8 +184,8 @@ impl PathCandidate {
         self.next = now + timeout;
     }
 
-    /// Records probe `id`, so that its reply also validates this path if the probe had another
-    /// purpose.
+    /// Remembers that probe `id` was sent on this path, so that its reply validates the path. Also
+    /// used for probes sent during MTU discovery or session confirmation.
     pub(super) fn track_probe(&mut self, now: Instant, id: u32) {
         if self.probes.len() == MAX_TRACKED_PROBES {
             self.probes.pop_front();
@@ -218,7 +218,8 @@ impl PathCandidate {
         true
     }
 
-    /// Records a reply to an MTU probe, which ends a series of losses as any other reply does.
+    /// Resets the count of consecutive lost probes. Called for a reply to an MTU probe, which also
+    /// shows that the path works.
     pub(super) fn clear_losses(&mut self) {
         self.lost = 0;
     }

@@ -65,7 +65,8 @@ impl LossMeter {
 
 const HISTORY: usize = 50;
 const RECENT: usize = 20;
-/// The number of separate losses in the history that make the loss lasting.
+/// The number of separate runs of lost probes, within the last `HISTORY` probes, at which loss is
+/// reported as persistent.
 const LASTING_GAPS: usize = 5;
 
 #[cfg(test)]

@@ -20,7 +20,8 @@ const TRIES: u32 = 3;
 /// is higher than during a search, because congestion also drops probes.
 const BLACK_HOLE_LOSSES: u32 = 8;
 
-/// The number of consecutive rounds without a reply at the current size that put it in doubt.
+/// The number of consecutive rounds without a reply at the current size after which that size
+/// counts as unconfirmed.
 const DOUBT_AFTER: u32 = 3;
 
 /// The number of rounds without a reply at the current size after which random loss is an unlikely
@@ -89,11 +90,13 @@ struct PendingProbe {
     size: u16,
     sent: Instant,
     until: Instant,
-    /// The id of the round's probe of the current size, if `size` is another.
+    /// The id of the extra probe that checks the current packet size in this round. `None` if
+    /// `size` is the current size.
     current_size_id: Option<u32>,
     /// The ids of the unanswered control probes.
     controls: Vec<u32>,
-    /// The number of control probes that may stay unanswered in a conclusive round.
+    /// The number of control probes that may be lost. If more are, the round's losses are
+    /// attributed to congestion instead of packet size.
     spare_controls: usize,
 }
 
@@ -165,12 +168,14 @@ impl Mtu {
         if is_proved { self.packet } else { self.floor }
     }
 
-    /// Puts the current size in doubt until the next reply proves it.
+    /// Marks the current size as unconfirmed, so that `safe_packet` returns the minimum until a
+    /// probe reply confirms the size.
     pub(super) fn doubt(&mut self) {
         self.rounds_since_proof = None;
     }
 
-    /// Puts the current size in doubt and probes at once, because packets now take another path.
+    /// Marks the current size as unconfirmed and probes at once, because packets now take another
+    /// path.
     pub(super) fn path_changed(&mut self, now: Instant) {
         self.doubt();
         self.probe = None;
@@ -238,7 +243,8 @@ impl Mtu {
         }
         if self.search.is_none() && now >= self.next_raise {
             self.next_raise = now + MAX_RAISE_INTERVAL;
-            // The local link's MTU may have grown. If it has not, the next send fails immediately.
+            // Restore the initial upper bound, because the local link's MTU may have grown. If it
+            // has not, the next send fails and lowers the bound again.
             self.ceiling = self.initial_ceiling;
             if self.packet < self.ceiling {
                 self.begin_search(now, self.packet, self.ceiling);
@@ -285,7 +291,8 @@ impl Mtu {
         let needed = if may_decrease { usize::from(size.div_ceil(self.floor.max(1))) } else { 0 };
         let probe = self.probe.as_mut().expect("the probe was just recorded");
         probe.current_size_id = current_size_id;
-        // Spare probes let a search finish on a path that is both narrow and lossy.
+        // Add spare control probes, so that random loss does not make every round look congested
+        // and stall the search.
         probe.spare_controls =
             if self.failed_rounds < PERSISTENT_ROUNDS { needed.div_ceil(2) } else { 2 * needed };
         for _ in 0..needed + probe.spare_controls {
@@ -355,7 +362,7 @@ impl Mtu {
         self.next = now;
     }
 
-    /// Returns to `size`, even if the search for a smaller one has already ended.
+    /// Restores `size` as the packet size, even if the search for a smaller one has already ended.
     fn cancel_decrease(&mut self, now: Instant, size: u16) {
         self.overtaken.clear();
         self.packet = size;
@@ -402,7 +409,8 @@ impl Mtu {
                 MAX_RAISE_INTERVAL.min(self.pause * 2)
             };
             if low != self.packet {
-                // The reply at this size may be as old as the search, so wait for another.
+                // Treat the new size as unconfirmed until another reply arrives, because its last
+                // reply may date from the start of the search.
                 self.doubt();
             }
             self.packet = low;

@@ -201,6 +201,8 @@ impl Peer {
 
         let before = std::mem::replace(&mut self.record, record);
         let paths = |record: PeerRecord| (record.address, record.public, record.queues);
+        // If the addresses have changed, drop the old ones that are down, and keep the live ones as
+        // observed addresses.
         if paths(before) != paths(record) {
             self.candidates
                 .retain(|candidate| !candidate.source.is_advertised() || candidate.is_live());
@@ -246,7 +248,8 @@ impl Peer {
         for &root in roots {
             self.confirming.entry(root).or_insert(Backoff { next: now, wait: FIRST_PROBE_TIMEOUT });
         }
-        // A new session may revive paths that failed only for lack of keys.
+        // If a session root was added, retry the failed paths and relays, which may only have
+        // lacked keys.
         if self.confirming.len() > kept {
             self.relays.clear_penalties();
             self.candidates

@@ -20,7 +20,8 @@ pub(super) struct RelayTrials {
     current: Option<Via>,
     /// The relay that the current one replaced after a failure. It is tried first.
     failed: Option<Via>,
-    /// The relays that have had their turn in this pass.
+    /// The relays that have already been tested. The set is cleared once every promising relay is
+    /// in it.
     tried: BTreeSet<NodeId>,
     /// The fastest round trip through the current relay in each recent interval, newest first.
     recent_rtts: VecDeque<Duration>,
@@ -126,7 +127,8 @@ impl RelayTrials {
     }
 }
 
-/// Returns whether `rtt` saves enough that jitter cannot move the route back and forth.
+/// Returns whether `rtt` is lower than `current` by at least a quarter and at least `MIN_GAIN`. The
+/// margin keeps jitter from moving the route back and forth.
 fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
     rtt + MIN_GAIN.max(current / 4) <= current
 }

@@ -88,8 +88,8 @@ impl OpenWorker {
             shared.syscalls.opening[self.queue].add(1);
             match self.receives.receive(&shared.sockets[self.queue]) {
                 Ok(count) => self.open_batch(count),
-                // Sleep only if no steered packets were found. A backlog larger than one batch gets
-                // no second wake-up.
+                // Sleep only if no packets from other workers were found. Otherwise more may be
+                // queued, and they would not wake this worker again.
                 Err(Errno::EAGAIN) if steered == 0 => self.wait(),
                 Err(Errno::EAGAIN) => {}
                 // Ignore pending socket errors, which come from ICMP responses to earlier sends.
@@ -223,6 +223,8 @@ impl OpenWorker {
         let delivery = Delivery::new(writer, *queue, peer, network)?;
         delivery.counters.carried(1, body.len() as u64);
 
+        // The pieces of a frame have consecutive counters, so the first piece's counter identifies
+        // the frame.
         let first_counter = counter.wrapping_sub(part.index.into());
         let id = FrameId { session, queue: peer_queue.number(), network, first_counter };
         let piece = Piece { index: part.index, is_last: part.last, bytes: &receives.arena()[body] };

@@ -91,7 +91,8 @@ fn classify_rules(range: IpNet) -> Vec<String> {
             "ct direction original ct status dnat ct reply ip saddr {range} \
              ct mark & {SITE_SERVER:#x} == 0 {mark}"
         ),
-        // The operator may exempt a server of the host from conntrack.
+        // Also mark untracked packets, because the operator may have exempted a server on the host
+        // from conntrack.
         format!("ip daddr {range} ct state invalid,untracked {mark}"),
     ]
 }

@@ -46,8 +46,9 @@ pub(crate) struct AliasRouting {
 }
 
 impl AliasRouting {
-    /// Applies the ranges of `host`. `is_mark_defeated` is whether another firewall ignores or
-    /// overwrites the mark. The routes must then lead to the uplinks without it.
+    /// Installs the packet marking rules and routing rules for the alias ranges of `host`. Set
+    /// `is_mark_defeated` if another firewall ignores or overwrites the mark. The routing rules
+    /// then also match unmarked packets.
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
@@ -141,28 +142,36 @@ enum RuleOp {
     Remove(Rule),
 }
 
-/// Returns the operations that put the rule for each of `ranges`, and `more`, directly before all
-/// other rules.
+/// Plans the `ip rule` changes that place weft's rules directly before those of other programs.
+/// weft has one rule for each alias range in `ranges`, and the container rules in `more`.
 ///
-/// A fixed priority would not do. The kernel places a rule without a priority, such as those of
-/// wg-quick, before the first existing one. It would overtake weft's rule, and a low fixed priority
-/// would make it overtake the operator's later rules too.
+/// The priority cannot be fixed, because the kernel inserts a rule without a priority, such as
+/// wg-quick's, before the first existing rule. Such a rule would always overtake weft's. If weft
+/// used a low number, it would overtake rules that the operator adds later too.
 fn plan(ranges: &[IpNet], is_shared: bool, more: &BTreeSet<Rule>, actual: &Rules) -> Vec<RuleOp> {
     let mut ops = Vec::new();
     for (rule_family, rules) in actual {
         let (installed, foreign): (BTreeSet<Rule>, BTreeSet<Rule>) =
             rules.iter().partition(|rule| rule.table == ALIAS_TABLE);
 
+        // If the site shares the IPv4 range, only packets that weft has marked may match.
         let mark = if is_shared && *rule_family == AddressFamily::Inet { TO_ALIAS } else { 0 };
-        let wanted: Vec<Rule> = match foreign.iter().find_map(|rule| rule.priority.checked_sub(1)) {
-            Some(priority) => ranges
-                .iter()
-                .map(|range| Rule { to: Some(*range), mark, table: ALIAS_TABLE, ..Rule::default() })
+        let alias_rules = ranges.iter().map(|range| Rule {
+            to: Some(*range),
+            mark,
+            table: ALIAS_TABLE,
+            ..Rule::default()
+        });
+
+        // The rules are sorted by priority. Skip priority 0, which has the kernel's `local` rule.
+        let first_foreign = foreign.iter().find(|rule| rule.priority > 0);
+        let wanted: Vec<Rule> = match first_foreign {
+            Some(first) => alias_rules
                 .chain(more.iter().copied())
                 .filter(|rule| rule.to.is_some_and(|to| family(to.addr()) == *rule_family))
-                .map(|rule| Rule { priority, ..rule })
+                .map(|rule| Rule { priority: first.priority - 1, ..rule })
                 .collect(),
-            // A family without any rule is disabled.
+            // Add nothing, because only a disabled address family lacks the default rules.
             None => Vec::new(),
         };
 

@@ -177,7 +177,8 @@ impl<'a> Filter<'a> {
                 return None;
             }
         } else if chain.hook == Some(NF_INET_FORWARD) {
-            // The exceptions take the place of the default verdict.
+            // Ignore the default verdict, because weft's exceptions accept its traffic just before
+            // that point.
             rules.retain(|rule| !rule.is_exception());
             rules.truncate(table.default_verdict(chain, &rules).position);
             drops = false;
@@ -287,7 +288,8 @@ impl Packet<'_> {
     /// Returns the address and port of the flow's local end, where they are known.
     fn local(self) -> (Option<IpAddr>, Option<u16>) {
         let stage = (self.hook, self.priority);
-        // NAT swaps the two addresses. At NAT's own priority, the order is undefined.
+        // The packet has the host's address on one side of the NAT hook, and the network's on the
+        // other. A chain with NAT's own priority may see either, so neither is assumed.
         let (has_host_address, has_network_address) = if self.is_inbound() {
             (stage < (PREROUTING, DSTNAT), stage > (PREROUTING, DSTNAT))
         } else {

@@ -102,7 +102,7 @@ impl fmt::Display for Update<'_> {
                         Some(handle) => format!("insert rule {table} {chain} position {handle}"),
                         None => format!("add rule {table} {chain}"),
                     };
-                    // iptables-nft can list only rules that have a counter.
+                    // Include a counter, because iptables-nft cannot list rules without one.
                     lines.extend(["iifname", "oifname"].map(|side| {
                         format!(
                             "{command} {side} \"{HOST_PREFIX}*\" counter accept comment \"{MARK}\""

@@ -88,7 +88,8 @@ impl Packets<'_> {
 
             let outcome = match &rule.verdict {
                 _ if rule.alters => Outcome::Found,
-                // A rate limit on logging changes nothing for the packets.
+                // Skip a rule without a verdict, such as rate-limited logging, because it does not
+                // affect the packets.
                 Verdict::Continue => continue,
                 Verdict::Return if !is_base_chain && !rule.inspects => Outcome::Returned,
                 Verdict::Accept | Verdict::Drop | Verdict::Return if varies_by_packet => {
@@ -125,7 +126,7 @@ impl Matcher for Packets<'_> {
             Key::Port => test.holds(&self.port.to_be_bytes()),
             Key::State => test.holds(&STATE_UNTRACKED.to_ne_bytes()),
             Key::IptablesState => test.holds(&XT_UNTRACKED.to_ne_bytes()),
-            // An untracked packet has no connection.
+            // Tests on the connection never match, because VXLAN packets bypass conntrack.
             Key::Status | Key::Direction | Key::OriginalPort => false,
             // These are the offsets of the two addresses in the IPv4 header.
             Key::Address(12) => of_addresses(self.sources)?,
@@ -133,7 +134,8 @@ impl Matcher for Packets<'_> {
             Key::InterfaceName => {
                 agreed(self.interfaces.iter().map(|name| test.holds(name.as_bytes())))?
             }
-            // The constant's second half is the destination port.
+            // Each constant is a source port followed by a destination port. The test fails if no
+            // constant ends with the VXLAN port.
             Key::Ports
                 if !test.negated
                     && test.constants().all(|ports| !ports.ends_with(&self.port.to_be_bytes())) =>

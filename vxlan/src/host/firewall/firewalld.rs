@@ -109,7 +109,8 @@ impl Policy {
         Some(self.describe_problem(former.as_deref(), is_open))
     }
 
-    /// Collects the result of a finished attempt, and starts `update` if another is due.
+    /// Collects the result of a finished attempt, and starts `update` if another attempt is due.
+    /// Called only while firewalld's rules still need the update.
     fn advance(&mut self, update: PolicyUpdate, host: &Namespace) {
         let has_zone_changed = update.former_zone.is_some();
         let start = || {
@@ -119,19 +120,22 @@ impl Policy {
 
         *self = match mem::take(self) {
             Self::Idle => start(),
-            Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
-            Self::Ended { retry: None, .. } if has_zone_changed => start(),
             Self::Running(job) if job.is_finished() => {
                 match job.join().unwrap_or_else(|_| Err("the update panicked".into())) {
-                    // The default zone has changed again.
+                    // Start over, because the default zone changed again during the attempt.
                     Ok(()) if has_zone_changed => start(),
+                    // The commands succeeded but had no effect, so repeating them would not help.
                     Ok(()) => {
                         Self::Ended { reason: format!("{STILL_MISSING}; {RELOAD}"), retry: None }
                     }
                     Err(reason) => Self::Ended { reason, retry: Some(Instant::now() + RETRY) },
                 }
             }
-            unchanged => unchanged,
+            // Repeat a failed attempt once its delay has passed.
+            Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
+            // Repeat an attempt that had no effect only if there is a new default zone.
+            Self::Ended { retry: None, .. } if has_zone_changed => start(),
+            waiting => waiting,
         };
     }
 
@@ -154,7 +158,7 @@ impl Policy {
     }
 }
 
-/// The work of one attempt.
+/// The inputs of one attempt to install the firewalld policy or to follow a new default zone.
 struct PolicyUpdate {
     pools: Vec<IpNet>,
     /// firewalld's default zone.
@@ -288,7 +292,8 @@ fn reload_if_harmless() -> Result<Option<String>, KernelError> {
 
     let mut runtime = String::new();
     for query in ipsets.chain(others) {
-        // The query fails for an ipset that exists only at run time.
+        // Treat a failure as an empty listing, because this query fails for an ipset that exists
+        // only at run time.
         let permanent = firewall_cmd(&[&["--permanent"], query.as_slice()].concat());
         runtime = firewall_cmd(&query)?;
         if let Some(setting) = difference(&runtime, &permanent.unwrap_or_default()) {
@@ -319,7 +324,8 @@ fn firewall_cmd(arguments: &[&str]) -> Result<String, KernelError> {
 }
 
 fn write_policy(pools: &[IpNet], zone: Option<&str>) -> Result<(), KernelError> {
-    // The parent directory is missing where firewalld is not installed, such as in a container.
+    // Do not create the parent directory. If it is missing, firewalld is not installed in this file
+    // system, and the write should fail.
     let written = match fs::create_dir(DIRECTORY) {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => fs::write(FILE, policy_text(pools, zone)),
@@ -360,7 +366,9 @@ fn sources(policy: &str) -> impl Iterator<Item = IpNet> {
 /// The name of a zone, policy or ipset, a key, and one of the key's values.
 type Setting<'a> = (&'a str, &'a str, &'a str);
 
-/// Parses a `firewall-cmd` listing. Omits weft's policy.
+/// Parses a `firewall-cmd` listing, and omits weft's policy. An unindented line, such as `public
+/// (active)`, starts a section. A line indented with spaces is `key: value value`. A line indented
+/// with a tab is one more value of the last key.
 fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
     let mut settings = BTreeSet::new();
     let mut name = "";
@@ -373,7 +381,8 @@ fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
             (key, values) = line.trim().split_once(':').unwrap_or(("", line));
             settings.extend(values.split_whitespace().map(|value| (name, key, value)));
         } else {
-            // A direct rule is a single line.
+            // Record the heading itself as a setting, because a direct rule is listed as one
+            // unindented line with nothing below it.
             name = line.split(" (").next().unwrap_or_default();
             settings.insert((name, "", ""));
         }

@@ -28,7 +28,8 @@ pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
                 if !names.lines().any(|existing| existing == name) {
                     continue;
                 }
-                // Unlike `iptables -S`, this does not take the lock that other programs need.
+                // Use `iptables-save`, because `iptables -S` would take the lock that other
+                // programs need.
                 let saved = run(&format!("{}-save", program(family)), &["-t", name], "")?;
                 tables.push(parse(family, &saved));
             }
@@ -127,7 +128,8 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
                     _ if option == "-j" => rule.verdict = Verdict::Jump(value.into()),
                     _ => rule.verdict = Verdict::Goto(value.into()),
                 }
-                // The remaining options belong to the target.
+                // Stop parsing, because the remaining options configure the target and match
+                // nothing.
                 break;
             }
             // These modules test nothing by themselves. Their options follow.

@@ -58,7 +58,7 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
     let family = table.family;
     let hook = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
     let kind = string(body, NFTA_CHAIN_TYPE);
-    // NAT chains do not see untracked packets.
+    // Give NAT chains no direction, because they never see tunnel packets, which are untracked.
     let is_inbound =
         if kind == "nat" { None } else { hook.and_then(|hook| is_inbound(family, hook)) };
 
@@ -169,9 +169,7 @@ fn decode(
     };
     let mut entries = Vec::new();
 
-    // The value in the register, and the number of loads since the last comparison.
-    let mut loaded = Test::OTHER;
-    let mut loads = 0;
+    let mut register = Register { value: Test::OTHER, has_untested_load: false };
     for (_, expression) in attributes(attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
         let name = string(expression, NFTA_EXPR_NAME);
@@ -195,27 +193,19 @@ fn decode(
                 Some(verdict) => rule.verdict = verdict,
                 None => rule.tests.push(Test::OTHER),
             },
-            "bitwise" => loaded.mask = Some(value(data, NFTA_BITWISE_MASK).to_vec()),
-            "cmp" => {
-                rule.tests.push(decode_comparison(&loaded, data));
-                loads = 0;
-            }
-            "range" => {
-                rule.tests.push(decode_range(&loaded, data));
-                loads = 0;
-            }
+
+            // These expressions mask or test the value in the register.
+            "bitwise" => register.value.mask = Some(value(data, NFTA_BITWISE_MASK).to_vec()),
+            "cmp" => rule.tests.push(decode_comparison(register.read(), data)),
+            "range" => rule.tests.push(decode_range(register.read(), data)),
             "lookup" => {
-                entries.extend(decode_lookup(&mut rule, &mut loaded, data, &mut read_set)?);
-                loads = 0;
+                entries.extend(decode_lookup(&mut rule, register.read(), data, &mut read_set)?);
             }
 
+            // Treat any other expression as a load. If it is unknown, the rule may not match.
             name => {
                 let key = loaded_key(name, data);
-                // Several loads in a row form a concatenation.
-                let tested_key = if loads == 0 { key } else { Key::Other };
-                let is_output = loads_output_interface(name, data);
-                loaded = Test { key: tested_key, is_output, ..Test::OTHER };
-                loads += usize::from(LOADS.contains(&name));
+                register.load(key, name, data);
                 if key == Key::Other {
                     rule.tests.push(Test::OTHER);
                 }
@@ -225,6 +215,31 @@ fn decode(
 
     entries.push(rule);
     Ok(entries)
+}
+
+/// The contents of the nftables register while a rule's expressions are decoded.
+struct Register {
+    /// The loaded packet property and its mask, as a test that has no constants yet.
+    value: Test,
+    /// Whether a packet property has been loaded since the last comparison or lookup.
+    has_untested_load: bool,
+}
+
+impl Register {
+    /// Records that `expression` loads the packet property `key`.
+    fn load(&mut self, key: Key, expression: &str, data: &[u8]) {
+        // Treat consecutive loads as unknown. They form a concatenation, which is not modelled.
+        let key = if self.has_untested_load { Key::Other } else { key };
+        let is_output = loads_output_interface(expression, data);
+        self.value = Test { key, is_output, ..Test::OTHER };
+        self.has_untested_load |= LOADS.contains(&expression);
+    }
+
+    /// Returns the value for a comparison or lookup. The next load then starts a new value.
+    fn read(&mut self) -> &mut Test {
+        self.has_untested_load = false;
+        &mut self.value
+    }
 }
 
 /// Decodes a comparison of the `loaded` value with a constant.
@@ -378,62 +393,102 @@ fn loaded_key(expression: &str, data: &[u8]) -> Key {
     }
 }
 
-/// Decodes an iptables match. The offsets are those of the match's structure in `xt_NAME.h`.
+/// Decodes an iptables match, such as `-m tcp`, and adds its tests to `rule`.
 fn decode_match(rule: &mut Rule, data: &[u8]) {
-    let info = attribute(data, NFTA_MATCH_INFO).unwrap_or_default();
-    let byte = |at: usize| info.get(at).copied().unwrap_or(0);
-    let word = |at: usize| u16::from_ne_bytes([byte(at), byte(at + 1)]);
+    let info = MatchInfo(attribute(data, NFTA_MATCH_INFO).unwrap_or_default());
     let revision = integer(data, NFTA_MATCH_REV).unwrap_or(0);
 
-    let test = match string(data, NFTA_MATCH_NAME).as_str() {
-        // `iptables-restore` stores a saved comment as a match.
+    match string(data, NFTA_MATCH_NAME).as_str() {
+        // Look for weft's comment here too, because `iptables-restore` stores comments as matches.
         "comment" => {
-            rule.is_marked = info.split(|byte| *byte == 0).next() == Some(MARK.as_bytes());
-            return;
+            rule.is_marked = info.0.split(|byte| *byte == 0).next() == Some(MARK.as_bytes());
         }
-        "udp" => {
-            let limits_source_port = word(0) != 0 || word(2) != u16::MAX;
-            if limits_source_port {
-                rule.tests.push(Test::OTHER);
-            }
-            Test::ports([(word(4), word(6))], byte(8) & XT_UDP_INV_DSTPT != 0)
+        "udp" => info.decode_udp(&mut rule.tests),
+        "tcp" => info.decode_tcp(&mut rule.tests),
+        "multiport" if revision == 1 => rule.tests.push(info.decode_multiport()),
+        "conntrack" if revision >= 2 => info.decode_conntrack(revision, &mut rule.tests),
+        _ => rule.tests.push(Test::OTHER),
+    }
+}
+
+/// The bytes of the C struct that holds an iptables match's options, as defined in `xt_NAME.h`.
+struct MatchInfo<'a>(&'a [u8]);
+
+impl MatchInfo<'_> {
+    /// Decodes `struct xt_udp`. A condition on the source port becomes an unknown test.
+    fn decode_udp(&self, tests: &mut Vec<Test>) {
+        let source_ports = (self.word(0), self.word(2));
+        let destination_ports = (self.word(4), self.word(6));
+        let invert_flags = self.byte(8);
+
+        if source_ports != (0, u16::MAX) {
+            tests.push(Test::OTHER);
         }
-        "tcp" => {
-            let limits_source_port = word(0) != 0 || word(2) != u16::MAX;
-            let tests_option_or_flags = byte(8) != 0 || byte(9) != 0;
-            if limits_source_port || tests_option_or_flags {
-                rule.tests.push(Test::OTHER);
-            }
-            Test::ports([(word(4), word(6))], byte(11) & XT_TCP_INV_DSTPT != 0)
+        tests.push(Test::ports([destination_ports], invert_flags & XT_UDP_INV_DSTPT != 0));
+    }
+
+    /// Decodes `struct xt_tcp`. A condition on the source port, a TCP option or the TCP flags
+    /// becomes an unknown test.
+    fn decode_tcp(&self, tests: &mut Vec<Test>) {
+        let source_ports = (self.word(0), self.word(2));
+        let destination_ports = (self.word(4), self.word(6));
+        let option = self.byte(8);
+        let flag_mask = self.byte(9);
+        let invert_flags = self.byte(11);
+
+        if source_ports != (0, u16::MAX) || option != 0 || flag_mask != 0 {
+            tests.push(Test::OTHER);
         }
-        "multiport" if revision == 1 && byte(0) != XT_MULTIPORT_SOURCE => {
-            let port = |index: usize| word(2 + 2 * index);
-            // A flag marks a port as the start of a range.
-            let last = |index: usize| port(index + usize::from(byte(32 + index) != 0));
-            let ranges = (0..usize::from(byte(1))).map(|index| (port(index), last(index)));
-            Test::ports(ranges, byte(47) != 0)
+        tests.push(Test::ports([destination_ports], invert_flags & XT_TCP_INV_DSTPT != 0));
+    }
+
+    /// Decodes `struct xt_multiport_v1`. A list of source ports becomes an unknown test.
+    fn decode_multiport(&self) -> Test {
+        let side = self.byte(0);
+        let count = usize::from(self.byte(1));
+        let port = |index: usize| self.word(2 + 2 * index);
+        let starts_range = |index: usize| self.byte(32 + index) != 0;
+        let negated = self.byte(47) != 0;
+
+        if side == XT_MULTIPORT_SOURCE {
+            return Test::OTHER;
         }
-        "conntrack" if revision >= 2 => {
-            let match_flags = word(146) & !XT_CONNTRACK_STATE_ALIAS;
-            let invert_flags = word(148);
-            let flags = (0..u16::BITS).map(|bit| 1 << bit).filter(|flag| match_flags & flag != 0);
-            rule.tests.extend(flags.map(|flag| {
-                let negated = invert_flags & flag != 0;
-                match flag {
-                    XT_CONNTRACK_STATE => Test::states(word(150), negated),
-                    XT_CONNTRACK_DIRECTION => Test::equals(Key::Direction, &[0], negated),
-                    XT_CONNTRACK_ORIGDST_PORT if revision >= 3 => {
-                        let ports = Test::ports([(word(140), word(156))], negated);
-                        Test { key: Key::OriginalPort, ..ports }
-                    }
-                    _ => Test::OTHER,
+        let ranges = (0..count).map(|first| {
+            let last = if starts_range(first) { first + 1 } else { first };
+            (port(first), port(last))
+        });
+        Test::ports(ranges, negated)
+    }
+
+    /// Decodes `struct xt_conntrack_mtinfo2` or its successor. Each bit in the struct's match flags
+    /// enables one condition, and so adds one test.
+    fn decode_conntrack(&self, revision: u32, tests: &mut Vec<Test>) {
+        let original_ports = (self.word(140), self.word(156));
+        let match_flags = self.word(146) & !XT_CONNTRACK_STATE_ALIAS;
+        let invert_flags = self.word(148);
+        let states = self.word(150);
+
+        let enabled = (0..u16::BITS).map(|bit| 1_u16 << bit).filter(|flag| match_flags & flag != 0);
+        for flag in enabled {
+            let negated = invert_flags & flag != 0;
+            tests.push(match flag {
+                XT_CONNTRACK_STATE => Test::states(states, negated),
+                XT_CONNTRACK_DIRECTION => Test::equals(Key::Direction, &[0], negated),
+                XT_CONNTRACK_ORIGDST_PORT if revision >= 3 => {
+                    Test { key: Key::OriginalPort, ..Test::ports([original_ports], negated) }
                 }
-            }));
-            return;
+                _ => Test::OTHER,
+            });
         }
-        _ => Test::OTHER,
-    };
-    rule.tests.push(test);
+    }
+
+    fn byte(&self, offset: usize) -> u8 {
+        self.0.get(offset).copied().unwrap_or(0)
+    }
+
+    fn word(&self, offset: usize) -> u16 {
+        u16::from_ne_bytes([self.byte(offset), self.byte(offset + 1)])
+    }
 }
 
 fn verdict(data: &[u8]) -> Option<Verdict> {

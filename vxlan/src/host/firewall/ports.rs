@@ -89,39 +89,76 @@ impl PortFilter {
     ) -> Option<(Self, Option<PortDenial>)> {
         let certainly_closed = ports_with(Access::Closed, table, chain, packet, ports);
         let uncertain = ports_with(Access::Uncertain, table, chain, packet, ports);
-        let closed = &certainly_closed | &uncertain;
-        // Port 0 stands for any port that no rule names.
+        let closed: BTreeSet<u16> = certainly_closed.union(&uncertain).copied().collect_tree();
+        // Use port 0 to test how the chain treats ports that no rule names.
         if closed.is_empty() && access(table, chain, Packet { port: 0, ..packet }) == Access::Open {
             return None;
         }
 
         let outbound = chain.hook == Some(NF_INET_LOCAL_OUT);
-        let packets = || closed.iter().map(|&port| Packet { port, ..packet });
-        let is_denied = packets().any(|packet| is_denied_explicitly(table, chain, packet));
-        let mut denial = is_denied.then_some(PortDenial { command: None });
-
-        let (firewall, commands, persistent) = if table.name == firewalld::TABLE {
-            ("firewalld".into(), firewalld_commands(table, packet, &closed), true)
+        let blocked: Vec<_> = closed.iter().map(|&port| Packet { port, ..packet }).collect();
+        let Remedy { firewall, commands, persistent, denial } = if table.name == firewalld::TABLE {
+            Remedy {
+                firewall: "firewalld".into(),
+                commands: firewalld_commands(table, packet, &closed),
+                persistent: true,
+                denial: explicit_denial(table, chain, &blocked),
+            }
         } else if evaluate(table, chain, packet).reaches_ufw {
             let direction = if outbound { " out" } else { "" };
             let rule = format!("allow{direction} {}/udp", ranges(&closed, ':').join(","));
-            ("ufw".into(), vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))], true)
+            Remedy {
+                firewall: "ufw".into(),
+                commands: vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))],
+                persistent: true,
+                denial: explicit_denial(table, chain, &blocked),
+            }
         } else {
-            // Any other firewall gets a rule before its default verdict, so only earlier rules deny.
-            let default_position =
-                table.default_verdict(chain, &Vec::from_iter(&chain.rules)).position;
-            let denies = |rule| packets().any(|packet| is_final(table, rule, packet));
-            denial = chain.rules[..default_position].iter().position(denies).map(|position| {
-                let (_, (command, _)) = rule_command(table, name, position, &certainly_closed);
-                PortDenial { command: (!certainly_closed.is_empty()).then_some(command) }
-            });
-            let (firewall, command) = rule_command(table, name, default_position, &closed);
-            (firewall, vec![command], false)
+            insert_accept_rule(table, name, chain, &blocked, &certainly_closed)
         };
 
         let commands = if closed.is_empty() { Vec::new() } else { commands };
         Some((Self { firewall, outbound, closed, uncertain, commands, persistent }, denial))
     }
+}
+
+/// The commands that open ports in one firewall, and any explicit rule that would defeat them.
+struct Remedy {
+    firewall: String,
+    commands: Vec<(String, String)>,
+    persistent: bool,
+    denial: Option<PortDenial>,
+}
+
+/// Builds the remedy for plain nftables or iptables: a rule that accepts the `blocked` packets,
+/// directly before the chain's default verdict.
+fn insert_accept_rule(
+    table: &Table,
+    name: &str,
+    chain: &Chain,
+    blocked: &[Packet<'_>],
+    certainly_closed: &BTreeSet<u16>,
+) -> Remedy {
+    let default_position = table.default_verdict(chain, &Vec::from_iter(&chain.rules)).position;
+
+    // If an earlier rule stops a packet, offer a second command that inserts before that rule.
+    let denying_position = chain.rules[..default_position]
+        .iter()
+        .position(|rule| blocked.iter().any(|&packet| is_final(table, rule, packet)));
+    let denial = denying_position.map(|position| {
+        let (_, (insert, _)) = rule_command(table, name, position, certainly_closed);
+        PortDenial { command: (!certainly_closed.is_empty()).then_some(insert) }
+    });
+
+    let ports: BTreeSet<u16> = blocked.iter().map(|packet| packet.port).collect_tree();
+    let (firewall, command) = rule_command(table, name, default_position, &ports);
+    Remedy { firewall, commands: vec![command], persistent: false, denial }
+}
+
+/// Returns a denial if an explicit ufw or firewalld rule drops any of `packets`.
+fn explicit_denial(table: &Table, chain: &Chain, packets: &[Packet<'_>]) -> Option<PortDenial> {
+    let is_denied = packets.iter().any(|&packet| is_denied_explicitly(table, chain, packet));
+    is_denied.then_some(PortDenial { command: None })
 }
 
 /// Returns those of `ports` to which `chain` gives the `wanted` access.
@@ -405,7 +442,9 @@ impl<'a> Evaluation<'a> {
         result
     }
 
-    /// Evaluates a chain's `rules`, and returns whether the packet may leave it without a verdict.
+    /// Evaluates a chain's `rules`, and records in `self` the verdicts that the packet may reach.
+    /// `path` describes the jumps that led here. Returns whether the packet may return from the
+    /// chain without being accepted or dropped.
     fn walk(
         &mut self,
         table: &'a Table,
@@ -422,21 +461,25 @@ impl<'a> Evaluation<'a> {
             };
 
             let path = path.through(rule, is_certain);
-            self.reaches_ufw |=
-                matches!(&rule.verdict, Verdict::Jump(to) if UFW_RULES.contains(&to.as_str()));
-
-            let mut may_return_from = |name: &str| match table.chains.get(name) {
-                Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
-                _ => true,
-            };
             match &rule.verdict {
                 Verdict::Continue => continue,
-                Verdict::Jump(name) if may_return_from(name) => continue,
+                // A packet that returns from a jump continues with the next rule.
+                Verdict::Jump(name) => {
+                    self.reaches_ufw |= UFW_RULES.contains(&name.as_str());
+                    let may_come_back = self.walk_target(table, name, packet, path);
+                    if may_come_back {
+                        continue;
+                    }
+                }
+                // A packet that returns from a goto leaves this chain too.
+                Verdict::Goto(name) => may_return |= self.walk_target(table, name, packet, path),
+                // Blame a drop rule only if every match on the way to it is certain.
                 Verdict::Drop if path.is_certain => self.dropped_by = Some(rule),
-                Verdict::Jump(_) | Verdict::Drop => {}
-                Verdict::Goto(name) => may_return |= may_return_from(name),
+                Verdict::Drop => {}
                 Verdict::Return => may_return = true,
                 Verdict::Accept => {
+                    // Assume that a rule which names the port admits the peers, even if it also has
+                    // unknown conditions.
                     let is_open = path.is_certain || path.names_port;
                     let access = if is_open { Access::Open } else { Access::Uncertain };
                     self.access = self.access.max(access);
@@ -444,12 +487,28 @@ impl<'a> Evaluation<'a> {
                 }
             }
 
-            // If the rule only may match, also follow the case in which it does not.
+            // Stop at a rule that certainly matches. Otherwise continue, to cover the case in which
+            // it does not.
             if is_certain {
                 return may_return;
             }
         }
         true
+    }
+
+    /// Evaluates the chain that a jump or goto names, and returns whether the packet may return
+    /// from it. A chain that is missing or nested too deeply counts as empty.
+    fn walk_target(
+        &mut self,
+        table: &'a Table,
+        name: &str,
+        packet: impl Matcher,
+        path: Path,
+    ) -> bool {
+        match table.chains.get(name) {
+            Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
+            _ => true,
+        }
     }
 }
 

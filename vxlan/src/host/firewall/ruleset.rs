@@ -199,7 +199,8 @@ pub(super) fn between(low: &[u8], high: &[u8]) -> Range {
 }
 
 impl Rule {
-    /// Returns whether weft added the rule. An operator's rule may have the same comment.
+    /// Returns whether weft added the rule. Checks the match and verdict as well as the comment,
+    /// because an operator's rule may have the same comment.
     pub(super) fn is_exception(&self) -> bool {
         let is_all_uplinks = |test: &Test| {
             let uplinks = Test::equals(Key::InterfaceName, HOST_PREFIX.as_bytes(), false);
@@ -277,7 +278,8 @@ impl Table {
             Verdict::Continue => Role::Empty,
             Verdict::Accept => Role::Accept,
             Verdict::Drop => Role::Drop,
-            // Docker reserves this chain for the operator's own rules.
+            // Follow every jump except the one to `DOCKER-USER`. That chain holds the operator's
+            // own rules, so it always counts as explicit.
             Verdict::Jump(name) | Verdict::Goto(name) if name != DOCKER_USER && depth > 0 => {
                 let rules = self.chains.get(name).into_iter().flat_map(|chain| &chain.rules);
                 let mut role = Role::Empty;

@@ -10,14 +10,16 @@ pub(super) struct HostCheck {
 }
 
 impl HostCheck {
-    /// Continues the `open` request, unless it dates from an earlier silence.
+    /// Records a request to check the host. It extends the `open` check if that was last requested
+    /// less than `MAX_PAUSE` ago, and otherwise starts a new check.
     pub(super) fn request(open: Option<Self>, now: Instant) -> Self {
         let open = open.filter(|open| now < open.last_requested + MAX_PAUSE);
         Self { first_requested: open.map_or(now, |open| open.first_requested), last_requested: now }
     }
 
-    /// Returns whether the reply to a probe shows that the host is up. One that was `sent` before the
-    /// silence may have been answered just before a power loss.
+    /// Returns whether a reply to the probe sent at `sent` shows that the host is up. Probes from
+    /// before the check began do not count, because the host may have answered them just before
+    /// losing power.
     pub(super) fn is_answered_by(self, sent: Instant) -> bool {
         sent >= self.first_requested
     }

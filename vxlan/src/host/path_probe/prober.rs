@@ -82,9 +82,9 @@ struct Peer {
     state: VxlanPathState,
     since: Instant,
     mtu: Mtu,
-    /// The path's packet size at the last step.
+    /// The last packet size that MTU discovery reported, kept to detect a change.
     size: u16,
-    /// The time until which that size counts as new.
+    /// The time until which the path is probed more often because its packet size has changed.
     size_settles: Instant,
     tcp: TcpProbes,
 }
@@ -214,7 +214,7 @@ impl Prober {
         let schedule = Schedule::new(age, paths);
         (0..).zip(&mut self.peers).map(move |(rank, (&to, peer))| {
             let pace = schedule.pace(rank, peer.class(now));
-            // The periods may have shrunk since the next probes were scheduled.
+            // Bring the next probes forward if the periods have shrunk since they were scheduled.
             peer.hasten(now, pace.small.period, pace.full_size.period);
             (to, peer, pace)
         })
@@ -337,20 +337,30 @@ impl Peer {
             let Some(sent) = self.take_send_time(sequence) else {
                 return;
             };
-            self.rtt = Some(now - sent);
-            self.suspected.take_if(|since| sent >= *since);
-            if self.host_check.take_if(|check| check.is_answered_by(sent)).is_some() {
-                self.has_passed_check = true;
-            }
-            self.count(false);
+            self.small_probe_answered(now, sent);
         }
 
+        // If the path has just recovered from losses, probe it again soon.
         if self.lost > 0 {
             self.next = self.next.min(now + INTERVAL);
         }
         self.unanswered_since = None;
         self.lost = 0;
         self.enter(now, VxlanPathState::Works);
+    }
+
+    /// Records the reply to a small probe that was sent at `sent`. The reply clears a suspicion or
+    /// passes a host check only if the probe is newer, because the host may have failed since.
+    fn small_probe_answered(&mut self, now: Instant, sent: Instant) {
+        self.rtt = Some(now - sent);
+        if self.suspected.is_some_and(|since| sent >= since) {
+            self.suspected = None;
+        }
+        if self.host_check.is_some_and(|check| check.is_answered_by(sent)) {
+            self.host_check = None;
+            self.has_passed_check = true;
+        }
+        self.count(false);
     }
 
     /// Removes an outstanding or expired small probe, and returns the time at which it was sent.
@@ -497,7 +507,8 @@ impl Peer {
         pending.into_iter().chain(full).chain(self.tcp.deadline()).fold(self.next, Instant::min)
     }
 
-    /// Returns the share of lost probes. That of a working path leaves out its past outages.
+    /// Returns the percentage of lost probes. For a working path, probes lost during past outages
+    /// are not counted.
     fn loss_percent(&self) -> u8 {
         if self.state == VxlanPathState::Works {
             return self.loss.loss().map_or(0, |loss| loss.percent);

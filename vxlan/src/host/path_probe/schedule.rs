@@ -81,7 +81,8 @@ impl Schedule {
             }
         };
 
-        // At worst, the peer watches all of its paths.
+        // Estimate the peer's probe interval for the worst case, in which all of its paths have
+        // faults and share the probe budget.
         let inbound = time_to_probe(self.peers, WATCHED_RATE).max(INTERVAL);
         Pace { small, full_size, inbound }
     }

@@ -28,7 +28,8 @@ impl PingSocket {
     pub(super) fn open() -> io::Result<std::net::UdpSocket> {
         let socket = Socket::new(Domain::IPV6, Type::RAW, Some(Protocol::ICMPV6))?;
         socket.set_nonblocking(true)?;
-        // Probes and their replies come in bursts. The kernel may cap these buffer sizes.
+        // Enlarge the buffers, because probes and replies come in bursts. The kernel may cap the
+        // sizes.
         socket.set_recv_buffer_size(BUFFER_BYTES)?;
         socket.set_send_buffer_size(BUFFER_BYTES)?;
         weft_seal::never_fragment(&socket, Ipv6Addr::UNSPECIFIED.into())?;

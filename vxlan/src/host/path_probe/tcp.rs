@@ -46,7 +46,8 @@ impl TcpProbes {
         self.next = Some(now + interval);
     }
 
-    /// Makes the first ping after `latest` carry a probe, unless one is due earlier.
+    /// Brings the next TCP probe forward, so that it is sent no later than with the first ping
+    /// after `latest`.
     pub(super) fn hasten(&mut self, latest: Instant) {
         self.next = self.next.min(Some(latest));
     }
@@ -84,6 +85,7 @@ impl TcpProbes {
     }
 }
 
-/// With random loss, at most one round in four loses the TCP probe but not the ping. Eight such
-/// rounds in a row then follow fewer than one in 65,000 probes.
+/// The number of consecutive lost TCP probes, each with an answered ping, after which TCP counts as
+/// failed. Random loss has that effect in at most one round in four, so a false alarm has a chance
+/// below 1 in 65,000.
 const MAX_LOSSES: u32 = 8;

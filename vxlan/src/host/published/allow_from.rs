@@ -47,7 +47,8 @@ pub(crate) struct Containers {
 }
 
 impl Containers {
-    /// Returns the addresses that need no kernel read.
+    /// Collects the addresses that the desired state provides. `read` adds those that must be read
+    /// from the kernel.
     pub(crate) fn new(host: &HostRules) -> Self {
         Self {
             aliases: UplinkPools(&host.uplink_pools).aliases(),
@@ -164,7 +165,7 @@ pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<Str
 
 /// Returns the permitted ranges of a port, or `None` if they include every client.
 fn merged(ranges: &[Cidr]) -> Option<Vec<IpNet>> {
-    // `nft` refuses overlapping intervals.
+    // Merge the ranges, because `nft` refuses overlapping intervals.
     let nets = IpNet::aggregate(&ranges.iter().map(|range| range.net()).collect());
     nets.iter().all(|net| net.prefix_len() > 0).then_some(nets)
 }

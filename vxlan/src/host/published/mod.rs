@@ -95,7 +95,8 @@ impl PublishedPorts {
         }
     }
 
-    /// Applies `desired`. `ranges` holds the subnets of the networks that its ports forward to.
+    /// Reserves the desired ports with sockets, writes their nftables rules, and flushes stale
+    /// conntrack entries. `ranges` holds the subnets of the networks that the ports forward to.
     pub(crate) fn reconcile(
         &mut self,
         nft: &mut Nft,
@@ -116,24 +117,20 @@ impl PublishedPorts {
             }
         };
 
+        // Forward only the ports that no other process has taken.
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect_tree();
-        let mut restrictions = desired.allow_from.clone();
-        restrictions.retain(|port, _| open.contains_key(port) || self.proxied.contains(port));
-        let rules = table::rules(&open, ranges, &restrictions, &self.containers);
-        self.restrictions = restrictions;
-        if self.rules != rules {
-            self.rules = rules;
-            self.applied = None;
-        }
+        self.rebuild_rules(desired, ranges, &open);
 
-        let Pass { applied, errors } = self.reconcile_table(nft, &open);
-        let is_unchanged = self.applied.as_ref() == Some(&open);
-        let repaired = applied > 0 && is_unchanged;
+        // A write that was needed although the inputs are unchanged repairs an external change.
+        let Pass { applied: writes, errors } = self.reconcile_table(nft, &open);
+        let are_inputs_unchanged = self.applied.as_ref() == Some(&open);
+        let repaired = writes > 0 && are_inputs_unchanged;
         self.applied = errors.is_empty().then(|| open.clone());
 
-        // Also flush in the first pass, because the previous agent may have exited before its flush.
-        self.flush_pending |= applied > 0 || !is_unchanged;
+        // Flush stale conntrack entries after any change. The first pass counts as a change even
+        // without a write, because the previous agent may have exited before its flush.
+        self.flush_pending |= writes > 0 || !are_inputs_unchanged;
         if self.flush_pending && errors.is_empty() {
             self.flush(nft, &open);
         }
@@ -141,6 +138,19 @@ impl PublishedPorts {
         let error = errors.first().map(|error| Chain(error).to_string());
         let pending = self.flush_pending || held.is_incomplete() || error.is_some();
         Outcome { held, open: open.into_keys().collect_tree(), repaired, error, pending }
+    }
+
+    /// Rebuilds the client restrictions and the desired rules for the `open` and proxied ports. If
+    /// the rules differ from the previous ones, marks them as not applied.
+    fn rebuild_rules(&mut self, desired: &HostPublish, ranges: &Ranges, open: &Ports) {
+        let mut restrictions = desired.allow_from.clone();
+        restrictions.retain(|port, _| open.contains_key(port) || self.proxied.contains(port));
+        let rules = table::rules(open, ranges, &restrictions, &self.containers);
+        self.restrictions = restrictions;
+        if self.rules != rules {
+            self.rules = rules;
+            self.applied = None;
+        }
     }
 
     /// Returns the time at which a pass must delete the next unreplied TCP entry.

@@ -217,7 +217,8 @@ async fn accept(
     stop: CancellationToken,
 ) {
     loop {
-        // At the connection limit, new clients wait in the listen backlog.
+        // Acquire a slot before accepting, so that at the connection limit new clients wait in the
+        // listen backlog.
         let next = async { (context.slots.acquire().await, listener.accept().await) };
         let (slot, accepted) = tokio::select! {
             () = stop.cancelled() => return,
@@ -227,8 +228,8 @@ async fn accept(
         let (client, peer) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // The client aborted or the process is out of file descriptors. Later accepts may
-                // succeed.
+                // Pause and retry, because the error is temporary: the client aborted, or the
+                // process is out of file descriptors.
                 tracing::debug!(%error, "failed to accept connection on proxied port");
                 time::sleep(ACCEPT_BACKOFF).await;
                 continue;
@@ -308,6 +309,7 @@ fn header(client: SocketAddr, at: SocketAddr) -> Vec<u8> {
     header.push(VERSION_2_PROXY);
     match (client.ip(), at.ip()) {
         (IpAddr::V4(client), IpAddr::V4(at)) => {
+            // The family is followed by the 16-bit length of both addresses and both ports.
             header.extend([TCP_OVER_IPV4, 0, 12]);
             header.extend([client.octets(), at.octets()].concat());
         }

@@ -66,7 +66,8 @@ impl HostPorts {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
             (Some(PortUse::BoundOnly), _) => Some((port, in_use(port, None))),
             (Some(PortUse::Transient), _) => None,
-            // For example, the address does not belong to this host.
+            // Treat the port as free if the bind failed for another reason, such as an address that
+            // this host does not have.
             (None, error) => {
                 tracing::debug!(%port, %error, "failed to check whether host port is free");
                 None
@@ -107,7 +108,8 @@ impl Reservations {
             // No other process listens on the port, so it can be forwarded even though it is not yet
             // reserved.
             (Some(PortUse::Transient), _) => self.pending = true,
-            // No process can use an IPv6 port on a kernel without IPv6.
+            // Ignore an IPv6 port on a kernel without IPv6, because no other process can take it
+            // either.
             (None, error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
             (None, error) => {
                 tracing::debug!(%port, %error, "failed to reserve published port");

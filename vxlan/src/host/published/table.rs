@@ -42,7 +42,8 @@ pub(super) fn rules(
     let prerouting = vec![
         "ip daddr 127.0.0.0/8 accept".into(),
         "ip6 daddr ::1 accept".into(),
-        // From an exposed network, translate only the host's address there, which policies check.
+        // For packets from an exposed network, apply DNAT only if they go to the host's address on
+        // that network, because policies check only that address.
         format!("iifname \"{EXPOSED_PREFIX}*\" fib daddr . iif type != local accept"),
         jump.clone(),
     ];

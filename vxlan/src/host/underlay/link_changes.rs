@@ -32,7 +32,8 @@ impl LinkChanges {
         Self { subscription: subscription.ok(), since: None }
     }
 
-    /// Completes [`DELAY`] after a change, or [`SHORT_DELAY`] if one `is_awaited`. Cancel-safe.
+    /// Waits for a change, and then for [`DELAY`] so that further changes are batched. Uses
+    /// [`SHORT_DELAY`] if the caller is waiting for a new uplink (`is_awaited`). Cancel-safe.
     pub(crate) async fn changed(&mut self, is_awaited: bool) {
         let Some(subscription) = &self.subscription else { return pending().await };
         if self.since.is_none() {
@@ -44,7 +45,8 @@ impl LinkChanges {
     }
 }
 
-/// Limits the rate of link dumps on a host where containers start and stop continuously.
+/// The delay between a change and its report. It limits the rate of link dumps on a host where
+/// containers start and stop continuously.
 const DELAY: Duration = Duration::from_millis(500);
 /// The delay while an uplink is awaited. It is short, so that the host has its route to a new
 /// network before the first container starts.

@@ -34,8 +34,8 @@ impl NetworkKernel {
             Some(services) => self.services.has(services),
             None => !self.has_services,
         };
-        // Both branches empty the flow cache, so that conntrack sees the next packets of the
-        // connections that it is to reset, or that are suspect.
+        // Both branches invalidate the fast path's flow cache. Conntrack must see a connection's
+        // next packets in order to reset it, or to check whether its backend responds.
         if is_applied && (pass.is_some() || self.fast_path.lacks_backends()) {
             let backends = self.services.tcp_backends();
             let (fast_path, kernel) = self.shortcuts();

@@ -62,7 +62,8 @@ impl Changes {
 impl Baseline {
     /// Returns the changes that lead to `network` and `ports`, or `None` if they need a full pass.
     pub(super) fn changes(&self, network: &OverlayNetwork, ports: &Ports) -> Option<Changes> {
-        // A provisional pass leaves entries in the kernel that no endpoint accounts for.
+        // Require a full pass if a setting has changed, or if the network is provisional and so may
+        // have kernel entries that belong to no known endpoint.
         if network.provisional || !has_same_settings(&self.network, network) {
             return None;
         }

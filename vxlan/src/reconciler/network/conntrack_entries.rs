@@ -33,8 +33,9 @@ impl NetworkKernel {
                 self.delete_connections(|ip| departed.contains_key(&ip))?;
             }
         } else {
-            // Containers may have exited while no agent ran. The first pass precedes any attach,
-            // so a port that exists now also existed then.
+            // On the first pass, delete the entries of all addresses without a port, because
+            // containers may have exited while no agent ran. No attach has run yet, so no address
+            // has been reused.
             let attached: BTreeSet<_> =
                 ports.values().flat_map(|port| &port.identity.ips).collect_tree();
             self.delete_connections(|ip| {

@@ -85,7 +85,8 @@ impl NetworkKernel {
         let links = self.inside.links_with_traffic()?;
         let port = |link: &Link| {
             let endpoint = ports::port(link, None)?.0;
-            // Only the container's end counts the packets that the fast path delivers.
+            // Read the received traffic from the container's end of the veth pair, because only
+            // that end counts packets that the fast path delivers.
             let peer = link.peer.and_then(|index| self.inside.link_in(link.peer_nsid, index).ok());
             let received = peer.map_or(link.peer_traffic.received, |peer| peer.peer_traffic.sent);
             Some((endpoint, PortTraffic { received, ..link.peer_traffic }))

@@ -129,11 +129,13 @@ pub(crate) struct NetworkKernel {
     udp_flows: udp_flows::UdpFlows,
     /// The time at which all connection counts were last deleted.
     counted_since: Instant,
-    /// The target of the last pass, unless that pass has repaired a port.
+    /// The target of the last pass, used to skip a pass with the same inputs. `None` if that pass
+    /// failed or repaired a port.
     applied: Option<Target>,
-    /// The last desired state, which names the policies of the flows until the namespace is deleted.
+    /// The last desired state. It is kept after the network is removed, to look up the policy names
+    /// of recorded flows.
     last_desired: Option<Arc<OverlayNetwork>>,
-    /// The renewal of the refused addresses that the kernel has.
+    /// The value of the renewal counter when the refused addresses were last written to the kernel.
     renewal: Option<u64>,
     seen: Seen,
 }
@@ -253,6 +255,8 @@ impl NetworkKernel {
                 && baseline.pools == goal.pools
         });
         let changes = baseline.as_ref().and_then(|baseline| baseline.changes(network, &ports));
+        // `part` holds the changed endpoints, and `before` their previous state. If the changes are
+        // unknown, `part` is the whole network.
         let whole = Part { scope: &Scope::All, network, ports: &ports };
         let part = changes.as_ref().map_or(whole, Changes::after);
         let before = changes.as_ref().map(Changes::before);
@@ -269,7 +273,8 @@ impl NetworkKernel {
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, goal.pools, &mut passes);
         self.reconcile_fast_path(goal, whole, part);
-        // This follows the fast path's step, which discards the previous agent's cached flows.
+        // Delete stale flows only now, after the fast path's step has discarded the previous
+        // agent's cached flows.
         self.delete_stale_flows(part, owners, &mut passes);
 
         if checks_mtus {
@@ -279,6 +284,7 @@ impl NetworkKernel {
         self.settled = passes.values().all(|pass| pass.errors.is_empty());
         if self.settled {
             self.mtu = Some(network.mtu);
+            // Save this pass's inputs as the baseline that the next pass compares against.
             let ports = match baseline.zip(changes) {
                 Some((baseline, changes)) => baseline.into_ports(changes),
                 None => Ports::clone(&ports),
@@ -404,7 +410,8 @@ impl NetworkKernel {
         match ports {
             Ok(ports) => Some(ports),
             Err(source) => {
-                // Planning other tables without the port list would treat every port as deleted.
+                // End the pass and report the FDB as failed too, because planning without the port
+                // list would treat every port as deleted.
                 let reason = format!("failed to list the network's ports: {}", Chain(&source));
                 let error = TableError::Read { table: Table::Ports.as_str(), source };
                 passes.entry(Table::Ports).or_default().errors.push(error);
@@ -417,7 +424,9 @@ impl NetworkKernel {
         }
     }
 
-    /// Reconciles the FDB and neighbour entries of `part`, which was `before` at the last pass.
+    /// Reconciles the FDB and neighbour entries of the changed part of the network. `before` is
+    /// that part as of the last pass, or `None` in a full pass. Nothing is removed while the
+    /// network is provisional, because its list of endpoints may be incomplete.
     fn reconcile_forwarding(
         &mut self,
         whole: Part<'_>,
@@ -615,7 +624,8 @@ impl NetworkKernel {
         };
         let mut renumbered = false;
         let pass = reconcile(&mut kernel, |actual| {
-            renumbered = !(&actual.blocks | &actual.main_blocks).is_subset(&wanted.blocks);
+            let mut routed_blocks = actual.blocks.union(&actual.main_blocks);
+            renumbered = routed_blocks.any(|block| !wanted.blocks.contains(block));
             uplink::plan(&wanted, actual)
         });
 
@@ -701,8 +711,8 @@ impl NetworkKernel {
     /// The links are deleted first, because a socket or process that still holds the namespace
     /// would keep them and their VNI alive.
     pub(crate) fn destroy(mut self, directory: &Directory) -> Result<(), KernelError> {
-        // Start with conntrack. The host's entries are found through the network's, which the kernel
-        // deletes with the uplink.
+        // Delete the conntrack entries first. The network's entries are needed to find the host's,
+        // and the kernel discards them when the uplink is deleted.
         if let Err(error) = self.delete_connections(|_| true) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
         }

@@ -81,7 +81,8 @@ impl NetworkKernel {
         Ok(FlowReading { network: self.id, at, recorded: history, open, is_last: false })
     }
 
-    /// Reads a set by key, because a dump can repeat elements while packets add others.
+    /// Reads the counter and expiry of each element in `set`. The result is a map, which removes
+    /// the duplicates that a dump can contain while the set is changing.
     fn counted(&mut self, set: SetId) -> Result<BTreeMap<Vec<u8>, Counted>, KernelError> {
         Ok(self.nft.by_key(set, |element| Counted {
             packets: element.counter().packets,

@@ -27,18 +27,20 @@ use crate::{
 /// A hash of the endpoint that has each address, as stored in [`udp::OWNERS`].
 pub(super) type Owners = BTreeMap<IpAddr, u32>;
 
-/// The state of the last deletion. It is empty while the network has no policies.
+/// The state used to delete an address's UDP flows when its owner changes. It is empty while the
+/// network has no policies.
 #[derive(Debug, Default)]
 pub(super) struct UdpFlows {
     /// `None` until the previous agent's owners have been read.
     owners: Option<Owners>,
-    /// Whether the flows of all unused addresses have been deleted. Addresses may have lost their
-    /// owners unnoticed before the first policy, or under release 0.2.0.
+    /// Whether the one-time sweep that deletes the flows of all unused addresses has run. It is
+    /// needed because owner changes are not tracked before a network's first policy, and were not
+    /// tracked by release 0.2.0.
     is_swept: bool,
 }
 
 impl UdpFlows {
-    /// Returns the owners in `scope` as of the last deletion.
+    /// Returns the owners that the addresses in `scope` had when stale flows were last deleted.
     pub(super) fn owners_in(&self, scope: &Scope) -> Option<Owners> {
         self.owners.as_ref().map(|owners| scope.by_ip(owners))
     }
@@ -150,8 +152,8 @@ pub(super) fn elements(owners: &Owners) -> Elements {
     udp::OWNERS.into_iter().zip([false, true].map(of_family)).collect_tree()
 }
 
-/// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the
-/// kernel and must not change between releases.
+/// Returns the first four bytes of the endpoint id, which serve as a hash because ids are random.
+/// The result is stored in the kernel and must not change between releases.
 fn hash(endpoint: &EndpointId) -> u32 {
     let [a, b, c, d, ..] = *endpoint.as_bytes();
     u32::from_be_bytes([a, b, c, d])

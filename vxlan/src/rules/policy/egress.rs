@@ -42,13 +42,15 @@ pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     }
     ruleset.add_marking_chains(INET, block_marks);
 
-    // An allow policy overrides all others, so admitted addresses can come first.
+    // Check the addresses that DNS answers have admitted first, because an allow policy overrides
+    // all others.
     let mut rules = if egress.has_domains() { admitted::add(ruleset) } else { Vec::new() };
     rules.extend([
         format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
         format!("meta priority set ether saddr map @{}", GROUPS.1),
     ]);
-    // The ranges are part of the rules, because kernels differ in how they update interval sets.
+    // Write the ranges into the rules instead of a named map, because kernels differ in how they
+    // update interval sets.
     for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
         let ranges = format_ranges(&egress.classes, is_v6);
         rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));

@@ -28,7 +28,8 @@ pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[
     if is_checked {
         // Only the first packet of a TCP connection is checked.
         entry.push("tcp flags & (syn | ack) != syn accept".to_owned());
-        // Policies cannot refer to link-local addresses, which would otherwise bypass them.
+        // Block link-local connections to protected endpoints. Policies cannot name link-local
+        // addresses, so such connections would bypass them.
         entry.extend(["saddr", "daddr"].map(|side| {
             let link_local = format!("ip6 {side} fe80::/10 ip6 saddr != fe80::1");
             format!("{link_local} ether daddr @{} jump link-local", GUARDED_MACS.1)
@@ -44,6 +45,7 @@ pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[
     for subnet in subnets {
         let ip = ip(&subnet);
         let family = usize::from(subnet.addr().is_ipv6());
+        // Build the nftables match for packets that are delivered to a local endpoint.
         let mut delivered = to_port.clone();
         if is_checked {
             delivered += &format!("{ip} daddr @{} ", LOCAL[family].1);

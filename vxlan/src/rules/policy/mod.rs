@@ -143,8 +143,9 @@ fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
         0 => {
             format!("meta mark set {plain} . meta l4proto . th dport map @{by_port} goto {decide}")
         }
-        // Inside `meta mark set`, nft 1.1 widens a masked port to an integer, which the map rejects.
-        // nft 0.9.8 allows no integer in a key. A verdict map works with both.
+        // Look up port blocks in a verdict map, which works with all supported versions of `nft`.
+        // Inside `meta mark set`, nft 1.1 widens a masked port to an integer, and nft 0.9.8 allows
+        // no integer in a map key.
         tag => {
             let tagged = key(&format!("(meta mark ^ {tag:#x})"));
             format!("{tagged} . meta l4proto . (th dport & {:#x}) vmap @{by_block}", block.mask())

@@ -73,7 +73,8 @@ pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> C
     let [same, reply] = keys(ADDRESSES[family]);
 
     let mut rules = vec![
-        // Older kernels would read the payload of a later fragment as its ports.
+        // Skip all fragments but the first, because older kernels would read their payload as
+        // ports.
         format!("{} return", LATER_FRAGMENT[family]),
         format!("update @{flows} {{ {reply} }}"),
         format!("{delivered}update @{flows} {{ {same} }}"),

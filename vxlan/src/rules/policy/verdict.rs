@@ -59,7 +59,7 @@ fn add_recording(ruleset: &mut PolicyRules, table: Table) {
         // The first set takes allowed flows, whose verdict bits are zero.
         for (name, verdict_operator) in names.into_iter().zip(["==", "!="]) {
             declare(name, &format!("{address} . {address} . inet_proto . inet_service . mark"));
-            // Other protocols have no port, and get zero instead.
+            // Record the destination port for TCP and UDP, and zero for all other protocols.
             for (negation, port) in [("", "th dport"), ("!= ", "th dport & 0")] {
                 rules.push(format!(
                     "meta mark & {VERDICT_BITS:#x} {verdict_operator} 0 \

@@ -142,8 +142,9 @@ impl Target {
         rules.map(|rule| nft::new_rule(REDIRECT, "output", &rule.0)).collect()
     }
 
-    /// Builds the first rule of `chain`. It accepts a packet unless an address at one of `offsets` starts
-    /// like the resolver's. The kernel compares a single byte without a function call.
+    /// Builds the first rule of `chain`, which lets unrelated packets skip the rest. It accepts a
+    /// packet if none of the addresses at `offsets` has the resolver's first byte. Only one byte is
+    /// compared because that is faster in the kernel.
     fn skip_others(self, chain: &str, offsets: &[u32]) -> Request {
         let mut rule = Expressions::default();
         for offset in offsets {
@@ -199,7 +200,8 @@ fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
 
     let mut unreachable = packet(table, SADDR_OFFSET, resolver, libc::IPPROTO_ICMP as u8);
     unreachable.field(NFT_PAYLOAD_TRANSPORT_HEADER, ICMP_TYPE_OFFSET, &[ICMP_DEST_UNREACH]);
-    // The reset that answers a SYN has the sequence number zero (RFC 9293 §3.10.7.1).
+    // Recognise the reset that refuses a connection by its sequence number, which is zero (RFC 9293
+    // §3.10.7.1).
     let mut reset = reply(table, resolver, Protocol::Tcp, DNS_PORT);
     reset.field(NFT_PAYLOAD_TRANSPORT_HEADER, SEQUENCE_OFFSET, &[0; 4]);
     let [udp, tcp] =

@@ -71,7 +71,7 @@ impl TableGuard {
     /// Deletes the tables. Blocks.
     pub(super) fn end(self) {
         let tables = lock(&self.0.tables).take();
-        // If this fails, the next redirect replaces the tables.
+        // Ignore a failure, because the next redirect replaces the tables anyway.
         let _ = tables.map(Tables::delete);
     }
 }
@@ -173,6 +173,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The budget of a container that keeps deleting the tables: `MAX_RESTORES` in each `PERIOD`.
+/// The number of times in each `PERIOD` that a container's tables are restored at once. Further
+/// restorations are delayed.
 const MAX_RESTORES: u32 = 20;
 const PERIOD: Duration = Duration::from_secs(1);

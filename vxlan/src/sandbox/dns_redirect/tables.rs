@@ -65,7 +65,8 @@ impl Tables {
         self.load(remaining.unwrap_or(keepalive::DURATION))
     }
 
-    /// Returns the rest of an earlier agent's keepalive, or of the hold that an upgrade has added.
+    /// Returns the time left on the previous agent's keepalive, or else on the one that
+    /// `hold_dns_for_upgrade` started. Returns `None` if neither exists.
     pub(super) fn remaining_keepalive(&mut self) -> Result<Option<Duration>, NetlinkError> {
         match keepalive::remaining(&mut self.requests, REDIRECT)? {
             None => keepalive::remaining(&mut self.requests, HELD),

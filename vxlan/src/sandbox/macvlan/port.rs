@@ -91,7 +91,8 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
     let mut message = link::macvlan(&temporary_name, parent.index, *mode, namespace);
     message.attributes.push(LinkAttribute::Address(spec.mac.octets().to_vec()));
     message.attributes.push(LinkAttribute::Mtu(mtu));
-    // In passthru mode, a previous macvlan that is still being deleted may hold the parent.
+    // Retry in passthru mode, because a previous macvlan that is still being deleted may hold the
+    // parent.
     let busy = |error: &NetlinkError| {
         *mode == MacvlanMode::Passthru
             && matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY))
@@ -105,7 +106,8 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
         .map_err(failed("label the port"))
         .and_then(|()| move_to_sandbox(spec, inside, &temporary_name, sandbox_ns));
     if moved.is_err() {
-        // The link still has its temporary name, but may be in either namespace.
+        // Delete the link from both namespaces, because the failed move may have left it in either,
+        // under its temporary name.
         let _ = inside.delete_link(&temporary_name);
         let _ =
             Netlink::open(sandbox_ns).and_then(|mut netlink| netlink.delete_link(&temporary_name));
@@ -149,8 +151,8 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
     let mut netlink = Netlink::open(&sandbox_link.sandbox_ns)
         .map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {
-        // A passthru macvlan inherits the parent's MAC address. Setting it also changes the
-        // parent's.
+        // Set the MAC address again, because a passthru macvlan is created with its parent's. This
+        // also changes the parent's address.
         let mac = LinkAttribute::Address(spec.mac.octets().to_vec());
         netlink
             .change_link(&sandbox_link.ifname, vec![mac])

@@ -26,7 +26,8 @@ pub(crate) fn delete_departed(
     let found = dump(network, |body| deletions(body, &has_left))?;
     let (inside, outside): (Vec<_>, Vec<_>) = found.into_iter().unzip();
     let outside: Vec<_> = outside.into_iter().flatten().collect();
-    // Start with the host, because a retry finds its entries only through the network's.
+    // Delete the host's entries first. If that fails, a retry needs the network's entries to find
+    // them again.
     if !outside.is_empty() {
         Netfilter::open(host)?.each(&outside, Errno::ENOENT)?;
     }

@@ -17,8 +17,8 @@ pub(crate) struct Dumped<'a> {
 }
 
 impl Nft {
-    /// Passes each element of a set to `collect`. A dump can repeat elements while packets add
-    /// others.
+    /// Passes each element of a set to `collect`, which must tolerate duplicates: a dump can repeat
+    /// elements while the set is changing.
     pub(crate) fn gather<T: Default>(
         &mut self,
         (table, set): (Table, &str),

@@ -113,8 +113,8 @@ pub(crate) type ChainLabels = BTreeMap<(Table, String), Vec<Option<String>>>;
 pub(crate) struct Nft {
     namespace: Namespace,
     pub(crate) socket: Netfilter,
-    /// Shared with the [siblings](Self::sibling). Locked during a transaction, so that the count
-    /// always agrees with the ruleset generation.
+    /// The number of transactions made through this connection and its [siblings](Self::sibling).
+    /// It is locked during a transaction, so that it always agrees with the ruleset generation.
     commits: Arc<Mutex<u32>>,
 }
 
@@ -134,7 +134,8 @@ impl Nft {
         let mut commits = self.commits.lock().unwrap_or_else(PoisonError::into_inner);
         let before = generation(&mut self.socket)?;
         load(&self.namespace, script)?;
-        // A script that changes nothing does not advance the generation.
+        // Count the transaction only if it advanced the generation, which a script without changes
+        // does not.
         let changed = generation(&mut self.socket)? != before;
         *commits = commits.wrapping_add(u32::from(changed));
         Ok(())
@@ -240,7 +241,7 @@ impl Nft {
 /// Returns the namespace's ruleset generation, which every transaction advances.
 fn generation(socket: &mut Netfilter) -> Result<u32, NetfilterError> {
     let response = socket.get(&request(NFT_MSG_GETGEN, NFPROTO_UNSPEC))?;
-    // The kernel never uses generation zero.
+    // Return zero if the attribute is missing. The kernel never uses zero for a real generation.
     Ok(attribute(&response.body, NFTA_GEN_ID).and_then(number).unwrap_or_default())
 }
 

@@ -40,7 +40,8 @@ pub(crate) fn output(program: &str, arguments: &[&str], input: &str) -> io::Resu
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     let written = child.stdin.take().expect("stdin is piped").write_all(input.as_bytes());
     match written {
-        // A broken pipe means that the program exited early. Its stderr has the reason.
+        // Ignore a broken pipe. It means that the program exited early, and its stderr has the
+        // reason.
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
         _ => child.wait_with_output(),
     }

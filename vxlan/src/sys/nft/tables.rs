@@ -123,7 +123,8 @@ impl KernelRules<'_> {
             (RulesOp::Load { keep, .. }, Some((ruleset, elements))) => {
                 self.load(ruleset, elements, &actual, keep)?;
                 if !keep.is_empty() {
-                    // The next pass must read which elements were retained.
+                    // Leave the cache empty, so that the next pass reads which elements were
+                    // retained.
                     return Ok(());
                 }
                 actual = Arc::new(ActualRules::of(ruleset, elements));
@@ -155,7 +156,8 @@ impl KernelRules<'_> {
             let Err(error) = self.nft.load(&(clearing + &ruleset.script_with(elements))) else {
                 return Ok(());
             };
-            // Another program may have changed a set's definition.
+            // Fall back to recreating the tables, because another program may have changed a set's
+            // definition.
             tracing::warn!(error = %Chain(&error), "failed to reload nftables rules in place; recreating the tables");
         }
         self.nft.load(&(removal(&self.tables) + &ruleset.replacement(elements)))

@@ -67,7 +67,8 @@ impl Encap {
         Ok(())
     }
 
-    /// Applies a router's remedy: fragmentation, an ICMP error or a drop.
+    /// Handles an oversized frame for a peer that cannot reassemble pieces. Like a router, it
+    /// fragments the packet, returns an ICMP error or drops it.
     fn seal_for_older_peer(
         &mut self,
         target: Target<'_>,

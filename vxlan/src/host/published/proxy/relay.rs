@@ -116,7 +116,8 @@ impl Side {
     }
 
     fn fail(&self, error: &io::Error) {
-        // Linux reports a reset that follows a FIN as `EPIPE`.
+        // Do not count `EPIPE` as a reset. It means that the peer sent its FIN first, so its data
+        // is complete.
         self.was_reset.fetch_or(error.kind() != io::ErrorKind::BrokenPipe, Ordering::Relaxed);
         self.failed.cancel();
     }

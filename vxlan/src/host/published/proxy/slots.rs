@@ -44,7 +44,7 @@ impl Slots {
     }
 }
 
-/// Lists a port as full until it is dropped.
+/// A guard that reports the port as being at its connection limit, until the guard is dropped.
 struct Waiting<'a>(&'a Slots);
 
 impl<'a> Waiting<'a> {

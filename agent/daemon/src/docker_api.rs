@@ -107,14 +107,17 @@ impl Sockets {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             let failures = self.bind(&snapshot.cluster);
 
-            catch_up.take_if(|catch_up| catch_up.is_over(&snapshot));
+            if catch_up.as_mut().is_some_and(|catch_up| catch_up.is_over(&snapshot)) {
+                catch_up = None;
+            }
             let pause = if catch_up.is_some() {
                 CATCH_UP_POLL
             } else {
                 self.update(&snapshot.cluster);
                 let has_disagreements =
                     self.served.values().any(|served| !served.disagreements.is_empty());
-                if self.withdraw(&snapshot).await {
+                let has_pending_withdrawals = self.withdraw(&snapshot).await;
+                if has_pending_withdrawals {
                     WITHDRAWAL_POLL
                 } else if has_disagreements || !failures.is_empty() {
                     RETRY_DELAY
@@ -126,6 +129,7 @@ impl Sockets {
             let lasting = self.served.values().flat_map(|served| served.disagreements.findings());
             findings.set(failures.into_iter().chain(lasting));
 
+            // Wait at most `pause` for a new snapshot. A closed channel means shutdown.
             if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
                 return;
             }

@@ -250,6 +250,8 @@ impl Drains {
         let id = local.endpoint.id;
         let name = local.endpoint.name.clone();
 
+        // `serves` lists the services, or else the Traefik sites, that still use the endpoint.
+        // `waits_for` lists the peers that have yet to confirm the drain.
         let mut serves = fallback_services(cluster, &local.endpoint);
         let mut waits_for = Vec::new();
         if serves.is_empty() {

@@ -34,7 +34,8 @@ impl Control {
         let mut copy =
             off_worker(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
 
-        // Use one task for each request, so that the work ends when the client disconnects.
+        // `advance` applies one batch of changes and returns their count. Move the copy into a new
+        // task for each batch, so that the work ends when the client disconnects.
         let changes = Arc::<[Change]>::from(changes);
         let mut index = 0;
         while index < changes.len() {

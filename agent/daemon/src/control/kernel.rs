@@ -224,6 +224,7 @@ async fn connect(
         spec.ifname = names.next();
     }
     loop {
+        // After a conflict, retry without that gateway or with the next interface name.
         match plane.attach(spec.clone()).await {
             Err(AttachError::DefaultRouteTaken { gateway, .. })
                 if spec.gateways.contains(&gateway) =>

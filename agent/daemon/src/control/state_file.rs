@@ -34,6 +34,7 @@ impl StateFile {
         let legacy_path = state_dir.join("book.json");
         let marker = state_dir.join(MARKER);
         let Some(state) = Self::at(&legacy_path).load()? else {
+            // Neither file exists. This is the first start, unless the marker shows an earlier one.
             if marker.exists() {
                 return Err(StateFileError::Lost { path });
             }
@@ -43,6 +44,7 @@ impl StateFile {
             return Ok((file, state));
         };
 
+        // Migrate `book.json` to `state.json`.
         save_for_rollback(state_dir)?;
         file.write(&state)?;
         mark(marker)?;

@@ -220,7 +220,9 @@ impl Task {
 
             // Recheck the DNS listeners on the first tick after any event, and on each tick until
             // all are open.
-            listening &= matches!(wake, Wake::Tick);
+            if !matches!(wake, Wake::Tick) {
+                listening = false;
+            }
             match wake {
                 Wake::Stop => return,
                 Wake::Event(event) => self.step(event).await,
@@ -230,8 +232,9 @@ impl Task {
                     drop(reply.send(self.core.fork()));
                 }
                 Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
-                Wake::Ended(sandbox) => self.end_sandbox(sandbox).await,
+                // Notifications were missed, so list all ports to find the lost ones.
                 Wake::Lost(None) => self.kernel.begin(weft_control::KernelWork::ListPorts),
+                Wake::Ended(sandbox) => self.end_sandbox(sandbox).await,
                 Wake::Tick => {
                     if !listening {
                         listening = self.listen();

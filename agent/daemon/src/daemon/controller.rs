@@ -50,15 +50,18 @@ pub(super) async fn restore(
     let pool = env.config.uplink_pool().trunc();
     // Keep the alias range clear of the peers, which may be reached only by the default route.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
-    let setting = env.config.uplink_pool.is_some().then_some(pool);
-    let choice = Choice::load(&env.config.state_dir, setting, &state, node, seeds)?;
-    let link_pool = choice.link_pool(pool);
-    let mut reserved = Vec::from_iter(choice.range.map(IpNet::V4));
+    let explicit_pool = env.config.uplink_pool.is_some().then_some(pool);
+    let alias_choice = Choice::load(&env.config.state_dir, explicit_pool, &state, node, seeds)?;
+
+    // Reserve the alias range. If it is one half of the uplink pool, also reserve the other half,
+    // from which the uplinks take their own addresses.
+    let link_pool = alias_choice.link_pool(pool);
+    let mut reserved = Vec::from_iter(alias_choice.range.map(IpNet::V4));
     if link_pool != pool {
         reserved.push(IpNet::V4(link_pool));
     }
     node.routes.extend(&reserved);
-    let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
+    let aliases = Aliases { range: alias_choice.range, adopted: published_targets(&env.host) };
 
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
@@ -74,6 +77,8 @@ pub(super) async fn restore(
             .trim()
             .to_owned(),
     };
+
+    // A stored endpoint that has lost its port in the kernel must be connected again.
     let stored_endpoints = start.state.endpoints.by_id.keys().copied();
     let reconnected = stored_endpoints.filter(|id| !start.ports.contains(id)).collect();
 

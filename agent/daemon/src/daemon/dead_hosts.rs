@@ -24,6 +24,7 @@ pub(super) async fn refuse(
     stop: CancellationToken,
 ) {
     let mut paths = plane.paths();
+    // Without a tunnel, use a closed channel whose status stays empty.
     let mut tunnel = tunnel.unwrap_or_else(|| watch::Sender::default().subscribe());
     let mut plain = Outages::default();
     let mut encrypted = Outages::default();

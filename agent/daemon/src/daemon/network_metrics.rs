@@ -73,6 +73,7 @@ struct Desired {
 }
 
 impl Listeners {
+    /// Opens and closes listeners to match each snapshot. Reports and retries those that fail.
     async fn follow(mut self, mut snapshots: Snapshots) {
         let reporter = self.findings.reporter();
         let mut plane_status = self.plane.status();

@@ -42,6 +42,8 @@ impl Resolver {
         upstreams: watch::Receiver<Resolvers>,
     ) -> anyhow::Result<Self> {
         let Environment { config, advertise, tracker, .. } = env;
+        // The core writes to `directory`. The history task adds former names and the host's
+        // address, and passes the result to the server through `names`.
         let empty = Arc::new(Directory::new(config.domain.clone()));
         let (directory, derived) = watch::channel(Arc::clone(&empty));
         let (served, names) = watch::channel(empty);

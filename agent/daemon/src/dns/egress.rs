@@ -184,6 +184,8 @@ impl EgressGate {
             self.lookups.add_mail_hosts(attachment.source, mail_hosts);
         }
 
+        // A failed admission makes the answer unusable only if that network may deny connections to
+        // addresses that are not admitted.
         let mut is_usable = true;
         for attachment in &client.attachments {
             if attachment.admitting.is_empty() {

@@ -47,7 +47,8 @@ impl NameHistoryTask {
         loop {
             let mut directory = known.borrow_and_update().as_ref().clone();
             directory.host.clone_from(&self.host);
-            if self.history.follow(&mut directory, clock::unix_seconds()) {
+            let needs_save = self.history.follow(&mut directory, clock::unix_seconds());
+            if needs_save {
                 save_deadline.get_or_insert_with(|| Instant::now() + DELAY);
             }
             served.send_replace(Arc::new(directory));

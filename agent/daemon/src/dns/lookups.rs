@@ -173,6 +173,7 @@ impl Lookups {
     ) {
         let mut state = self.state();
         let history = state.history(source);
+        // Number this answer. Each name is stored with the number of its latest answer.
         history.latest += 1;
 
         let previous_size = history.size;
@@ -311,8 +312,10 @@ impl Lookups {
             *is_unsaved |= refused.len() < before;
             if !exists(*endpoint) {
                 mail_hosts.clear();
+                // Count the history itself as one record, so that empty ones are limited too.
                 let records = 1 + *size + aliases.len() + refused.len() + resolved.len();
-                exited.push((*left.get_or_insert(now), *endpoint, records));
+                let exited_at = *left.get_or_insert(now);
+                exited.push((exited_at, *endpoint, records));
             }
         }
 
@@ -320,9 +323,9 @@ impl Lookups {
         // histories.
         exited.sort_unstable();
         let mut total = 0;
-        for (left, endpoint, records) in exited.into_iter().rev() {
+        for (exited_at, endpoint, records) in exited.into_iter().rev() {
             total += records;
-            if total > MAX_EXITED_RECORDS || !is_recent(left) {
+            if total > MAX_EXITED_RECORDS || !is_recent(exited_at) {
                 by_endpoint.remove(&endpoint);
                 *is_unsaved = true;
             }

@@ -328,6 +328,7 @@ impl SandboxListeners {
             self.remove_ended_rules(&state).await;
             unserved.retain(|sandbox, _| dns_sandboxes.contains_key(sandbox));
             self.serve_due(due, &mut unserved).await;
+            // Drop the token, which signals that each sandbox has been tried once.
             opening.take();
 
             let is_watched = |served: &Served| served.watch.is_some();
@@ -338,6 +339,8 @@ impl SandboxListeners {
                 () = stop.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
                 () = self.process_exited.notified() => {
+                    // Mark the closed sandboxes as unserved, so that the next pass does not reopen
+                    // them.
                     unserved.extend(self.close_exited().await.into_iter().map(|id| (id, None)));
                 }
                 () = time::sleep_until(last_poll + pause), if !dns_sandboxes.is_empty() => {
@@ -425,6 +428,7 @@ impl SandboxListeners {
                 let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
                 let dns_sandbox = dns_sandbox.clone();
                 preparing.spawn(async move {
+                    // Finish removing an earlier listener's rules before adding the new ones.
                     if let Some(ending) = ending {
                         ending.finish().await;
                     }
@@ -530,6 +534,7 @@ impl SandboxListeners {
                         due.push(next);
                     }
                 }
+                // An earlier snapshot had this sandbox, so it has been detached.
                 None if served.is_known => detached.push(sandbox.clone()),
                 // Keep the listener, because the snapshot may be older than the attach.
                 None => {}
@@ -553,6 +558,8 @@ impl SandboxListeners {
     async fn close_exited(&self) -> Vec<SandboxId> {
         let mut ended = Vec::new();
         let mut served = self.served.lock().await;
+        // A path that no longer leads to its namespace does not prove an exit. Look for another
+        // process or mount with the same inode, and close the listener only if there is none.
         let stale_paths: Vec<_> = served
             .iter()
             .filter(|(_, served)| inode(&served.path) != Some(served.inode))

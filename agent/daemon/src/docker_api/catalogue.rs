@@ -143,6 +143,8 @@ impl Decoded {
         Some(decoded)
     }
 
+    /// Adds the details of one container that uses `endpoint`. A paused container keeps its state
+    /// from before the pause, and is also recorded in `paused`.
     fn add(
         &mut self,
         id: EndpointId,
@@ -230,6 +232,7 @@ impl Published {
                 .condition(&placed)
                 .filter(|condition| condition.draining && has_withdrawals);
             for details in &decoded.containers {
+                // Use the worse of the endpoint's state and the container's own.
                 let state = standing.state.max(details.state);
                 let tier =
                     if decoded.paused.contains(&details.id) { Tier::Paused } else { standing.tier };
@@ -308,6 +311,8 @@ impl Catalogue {
         let candidates =
             known.iter().filter(|container| is_eligible(container)).map(Container::as_candidate);
         let mut conflicts = traefik::conflicts(candidates.clone());
+        // `conflicts` has the containers to omit. `remaining` has those that conflict but stay
+        // listed, so it is added to `conflicts` only after the partition.
         let remaining = traefik::remaining(
             candidates.filter(|candidate| !conflicts.contains_key(&candidate.id)),
         );
@@ -397,6 +402,7 @@ impl Feed {
             }
         }
 
+        // Drop the oldest events until both the age limit and the size limit are met.
         let expired = self.events.iter().take_while(|event| event.time + MAX_EVENT_AGE < time);
         let excess = expired.count().max(self.events.len().saturating_sub(MAX_EVENTS));
         self.events.drain(..excess);

@@ -67,6 +67,8 @@ impl Subscription {
 
     /// Sends the matching events, starting with number `next`, until the subscription or the feed
     /// ends or the client disconnects.
+    ///
+    /// Events are numbered from the start of the feed, including those that it has since dropped.
     async fn send(
         &self,
         mut feed: watch::Receiver<Feed>,

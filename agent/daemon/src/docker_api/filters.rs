@@ -29,6 +29,8 @@ enum Values {
 
 impl Filters {
     /// Parses `text`. An unsupported filter is an error, because ignoring it would widen the result.
+    ///
+    /// Clients send either `{"label": ["a=b"]}` or `{"label": {"a=b": true}}`.
     pub(super) fn parse(text: &str, supported: &[&str]) -> Result<Self, String> {
         if text.is_empty() {
             return Ok(Self::default());

@@ -143,6 +143,8 @@ pub(super) async fn follow(
             podman: pods.borrow_and_update().clone(),
         };
 
+        // Start an update for each endpoint whose listing is out of date. An endpoint has at most
+        // one running update, and `updates` keeps its latest inputs and outcome.
         let wanted = wanted(&snapshot);
         updates.retain(|id, update| update.is_running || wanted.contains_key(id));
         for (id, (local, prefixes)) in wanted {
@@ -162,6 +164,7 @@ pub(super) async fn follow(
 
             let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
             running.spawn(publish(control.clone(), inputs.clone()));
+            // Keep the previous outcome until this update ends, so that its finding stays.
             let outcome = last_update.map_or(Ok(false), |update| update.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }

@@ -39,6 +39,7 @@ impl Reserves {
 
         let mut choice = Self::default();
         for server in servers.iter().filter(|server| server.standing.tier != Tier::Regular) {
+            // Only usable servers in a better tier can take over. Better tiers sort first.
             let mut preferred = Vec::from_iter(servers);
             preferred
                 .retain(|other| other.standing.tier < server.standing.tier && is_usable(other));
@@ -46,7 +47,7 @@ impl Reserves {
 
             let services = Vec::from_iter(server.definitions.services().map(str::to_owned));
             let is_spare = server.standing.is_spare && services.is_empty();
-            let is_replaced = handover.successor(|_| true).is_some();
+            let is_replaced = handover.successor(|_any_replacement| true).is_some();
             if is_spare || is_replaced || !is_usable(server) {
                 choice.omitted.insert(server.id);
             }
@@ -54,6 +55,8 @@ impl Reserves {
                 choice.sites.insert(server.id, services);
             }
 
+            // A withdrawal names a successor in the regular tier. Schedule an update if the stored
+            // successor differs, unless the withdrawal is already in effect.
             let regular_successor =
                 handover.successor(|replacement| replacement.tier == Tier::Regular);
             if regular_successor != server.successor && !is_withdrawn(server.id, &successors) {

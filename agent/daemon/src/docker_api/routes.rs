@@ -68,6 +68,7 @@ impl Api {
         response
     }
 
+    /// Answers one request. Ignores a version prefix in the path, as in `/v1.44/containers/json`.
     async fn route(&self, method: &Method, uri: &Uri) -> Result<Response, Failure> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             let message = format!("{method} is not allowed: weft's Docker API is read-only");
@@ -156,7 +157,10 @@ impl Api {
         container_in(&feed)
     }
 
+    /// Answers `GET /containers/json` with at most `limit` matching containers, newest first.
     async fn list(&self, filters: Filters, limit: usize) -> Result<Response, Failure> {
+        // Encode one list at a time. The blocking task holds the lock, because it keeps running if
+        // the client disconnects.
         let turn = Arc::clone(&self.encoding).lock_owned().await;
         let catalogue = self.catalogue().await?;
         // Send no list during shutdown. The client would inspect each container in it, and drop those

@@ -41,6 +41,10 @@ pub(super) struct Conflict {
 impl Definitions {
     /// Reads the labels of the container `name`, and adds the objects and settings that Traefik
     /// derives from that name.
+    ///
+    /// A key has the form `traefik.PROTOCOL.KIND.NAME.SETTING`, and only the setting may contain
+    /// dots. For example, `traefik.http.routers.web.tls.options` sets `tls.options` on the object
+    /// `http.routers.web`. The result is empty if `traefik.enable` is false or invalid.
     pub(super) fn of(name: &str, labels: &Labels) -> Self {
         let mut definitions = Self::default();
         let mut is_traefik = false;

@@ -76,6 +76,7 @@ impl Keyring {
                     return true;
                 }
 
+                // Remember the session, so that its discarded key is not derived again.
                 self.spent.insert(held.session, now);
                 remaining -= 1;
                 let has_last_key_expired = is_expired && remaining == 0;

@@ -106,6 +106,8 @@ impl Sessions {
         });
     }
 
+    /// Builds the tunnel's peers, each with its root keys and any session fault. Skips members
+    /// whose node record has not arrived.
     fn members(&self, cluster: &Cluster, keyring: &Keyring) -> Members {
         let failures = self.carrier.last_failures();
         let others = cluster.members().filter(|member| member.id != self.me);

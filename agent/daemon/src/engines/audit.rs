@@ -143,6 +143,8 @@ impl Audit {
                 continue;
             }
 
+            // Discard the cached reading if the sandbox has other endpoints now. A reading that has
+            // merely expired passes the time of the first read on to its replacement.
             let siblings = &by_sandbox[&local.endpoint.sandbox];
             let cached = cached_readings
                 .remove(&local.endpoint.id)

@@ -71,6 +71,8 @@ pub(super) fn bypass(
     ))
 }
 
+/// Returns advice on closing a bypass. A Docker container whose gateway is not weft needs an extra
+/// step, because its egress uses `docker_gwbridge`.
 fn remedy(cluster: &Cluster, local: &LocalEndpoint, network: &Label) -> String {
     let has_gateway_bridge =
         matches!(local.sandbox, Sandbox::Engine(_)) && local.gateway_priority.is_none();
@@ -153,6 +155,7 @@ fn bypassed<'a>(
     other: &[Rule<'a>],
     is_routed: impl Fn(Family) -> bool,
 ) -> Option<&'a Label> {
+    // From here on, a rule is an index into `combined`. Indices below `own.len()` belong to `own`.
     let combined: Vec<Rule<'a>> = [own, other].concat();
 
     // Sweep through the addresses, and count each rule's ranges that contain the current one.

@@ -124,9 +124,11 @@ impl Inspection {
         };
 
         let mut ending = match state.status.as_str() {
+            // A container that never ran, or that a user removed or stopped, has not crashed.
             "created" => Ending::Clean,
             "removing" if !host_config.auto_remove => Ending::Clean,
             _ if state.stopped_by_user => Ending::Clean,
+            // The engine has not restarted the container, although its policy allows that.
             "exited" if self.has_restarts_left() && state.error.is_empty() => {
                 self.ending_despite_policy(history)
             }

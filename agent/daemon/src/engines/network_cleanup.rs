@@ -40,6 +40,8 @@ pub async fn follow(
     let mut next_full_scan = Instant::now();
     while stop.run_until_cancelled(poll.tick()).await.is_some() {
         let snapshot = Arc::clone(&snapshots.borrow());
+        // Collect candidates: the networks that Docker has released, and in a full scan all unused
+        // ones. A candidate is deleted only if neither engine still has it.
         let released = match &docker {
             Some(docker) => docker.take_released(RELEASE_GRACE).await,
             None => Vec::new(),

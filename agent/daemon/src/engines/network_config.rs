@@ -124,11 +124,11 @@ impl DesiredNetwork {
         if self.encrypted == Some(true) && !network.encrypted && !network.driver.is_local() {
             return Err(DesiredNetworkError::Plain { name: self.name.clone() });
         }
-        let pairs = [
+        let flags = [
             ("internal", self.internal, network.internal),
             ("encrypted", self.encrypted, network.encrypted),
         ];
-        for (what, wanted, has) in pairs {
+        for (what, wanted, has) in flags {
             if let Some(wanted) = wanted.filter(|wanted| *wanted != has) {
                 return differs(format!("{what} {wanted}"), format!("{what} {has}"));
             }

@@ -72,6 +72,7 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let mut next = stored.clone();
+        // Keep the stored containers until Docker has listed its current ones.
         if let Some(containers) = &*listed.borrow_and_update() {
             next.docker.clone_from(containers);
         }
@@ -93,6 +94,7 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
         }
 
         time::sleep(PAUSE).await;
+        // Use a timer to retry a failed publication, and to expire names that are no longer used.
         let needs_timer = published.is_none() || stored.history.has_lingering(now);
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },

@@ -120,6 +120,9 @@ impl Updater {
 
     /// Reads a container's labels again, unless nothing has changed or the last attempt has just
     /// failed.
+    ///
+    /// `regrouped` has the endpoint's new labels if the containers that share it have changed.
+    /// `selected` identifies the labels that the network's policies select.
     async fn refit(
         &mut self,
         local: &LocalEndpoint,

@@ -32,6 +32,8 @@ pub(crate) fn read(source: &mut (impl Read + AsFd)) -> Result<Vec<u8>, InputErro
     read_within(source, MAX_INPUT_BYTES, READ_TIMEOUT)
 }
 
+/// Reads `source` to its end. Fails if it exceeds `max_bytes` or takes longer than `limit` in
+/// total.
 fn read_within(
     source: &mut (impl Read + AsFd),
     max_bytes: usize,

@@ -189,6 +189,7 @@ impl<P: Prober> Checker<P> {
         result: Option<CheckResult>,
         stop: &CancellationToken,
     ) -> Running {
+        // Number each start, so that a late outcome of a replaced check can be ignored.
         self.runs += 1;
         let run = self.runs;
         let schedule =
@@ -223,6 +224,7 @@ impl<P: Prober> Checker<P> {
             let health = containers.get(&subject.endpoint).map(|container| container.health);
             let result = match health {
                 None | Some(EngineHealth::Starting) => continue,
+                // A paused backend counts as failed once another backend has replaced it.
                 Some(_) if self.paused.get(subject) == Some(&Paused::Replaced) => {
                     Err(Failure::Engine)
                 }
@@ -231,6 +233,7 @@ impl<P: Prober> Checker<P> {
                 Some(EngineHealth::Unchecked) => Err(Failure::NoEngineCheck),
             };
 
+            // Use thresholds of 1, so that a single report changes the result.
             let before = running.tally.result().cloned();
             let check = Check { rise: 1, fall: 1, ..running.target.check.clone() };
             running.tally = Tally::new(&check, before);

@@ -41,6 +41,8 @@ impl Programs {
         line: &[String],
         context: &ProgramContext,
     ) -> Result<Command, Failure> {
+        // The first word of `line` must be a plain file name, so that a check cannot name a program
+        // outside the directory.
         let (name, arguments) =
             line.split_first().map_or(("", line), |(first, rest)| (first, rest));
         let is_file_name = !name.is_empty() && !name.contains('/') && name != ".." && name != ".";
@@ -143,6 +145,7 @@ pub(super) async fn start(
             let runtime = Handle::current();
             namespace
                 .run_async(move || {
+                    // Tokio needs a runtime to spawn a child, and the namespace's thread has none.
                     let _entered = runtime.enter();
                     command.spawn().map_err(not_run)
                 })
@@ -184,6 +187,7 @@ impl Running {
             };
             tokio::pin!(read);
 
+            // Read the output while waiting, or a full pipe would block the program.
             let mut reading = true;
             let status = loop {
                 tokio::select! {

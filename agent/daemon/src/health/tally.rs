@@ -44,6 +44,10 @@ impl Tally {
     }
 
     /// Records one probe result. Returns whether the check result changed.
+    ///
+    /// `against` counts the consecutive probes that contradict the current result, which flips at a
+    /// threshold. `flaps` counts the changes to unhealthy, and is reset once `steady`, the run of
+    /// successes while healthy, is long enough.
     pub(super) fn count(&mut self, outcome: Result<(), Failure>) -> bool {
         match (self.is_healthy(), outcome) {
             (true, Ok(())) => {

@@ -275,25 +275,32 @@ impl Watcher {
                 _ = interval.tick() => None,
                 Some(reply) = refreshes.recv() => Some(reply),
             };
+            // `settled` is the time of the last complete read. Clearing it forces another read.
             let may_have_changed = changes.as_ref().map_or(true, UnderlayChanges::have_come);
             if may_have_changed {
                 polls.settled = None;
             }
+            // A refresh request needs only the current routes.
             if let Some(reply) = refresh {
                 let _ = reply.send(self.refresh_routes(&polls, &updates.node));
                 continue;
             }
 
-            if self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip)) {
+            // Drop the fallback addresses that a peer now has.
+            let have_fallbacks_changed =
+                self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip));
+            if have_fallbacks_changed {
                 Fallbacks::file(&updates.state_dir).write_later(self.fallbacks.clone());
             }
+
             if !self.is_read_due(&mut polls, &mut sources, &updates) {
                 continue;
             }
             polls.settled = None;
             let Some((successor, host)) = self.poll(&polls.vteps, &findings) else { continue };
 
-            // The address may be moving between interfaces, so wait until two polls agree.
+            // `successor` is the address that replaces the current one, if any. Wait until two polls
+            // agree on it, because the address may only be moving between interfaces.
             let previous = std::mem::replace(&mut polls.successor, successor);
             if let Some(next) = successor {
                 if previous != successor {

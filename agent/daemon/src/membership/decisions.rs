@@ -77,6 +77,7 @@ impl Decisions {
             self.dismiss(node, &issuer.authority).await?;
         }
 
+        // Record the loss of the CA key in a marker file, so that `weft status` can report it.
         let is_last_key_holder =
             matches!(self.key_holders().as_slice(), [(only, _)] if *only == node);
         if is_last_key_holder {
@@ -182,6 +183,7 @@ impl Decisions {
         for decision in decisions_by(former).filter(|decision| !already_signed.contains(decision)) {
             let renewed = match decision {
                 Decision::Replace { .. } => continue,
+                // A renewed appointment has a new certificate, so recognise it by its node.
                 Decision::Appoint { node, .. } if is_appointed(node) => continue,
                 Decision::Appoint { node, name, certificate } => {
                     let Ok(certificate) = Certificate::from_base64(&certificate) else { continue };
@@ -215,6 +217,7 @@ impl Decisions {
         let mut interval = clock::every(RETRY);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let identity = self.carrier.identity();
+            // The first CA in the list is the current one.
             let former: Vec<_> =
                 identity.authorities().skip(1).map(Certificate::authority).collect();
             if former.is_empty() {

@@ -70,6 +70,7 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             Err(error) if !is_due => {
                 tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }
+            // Keep looking for an issuer on each tick, but warn only once per `RETRY`.
             Err(RenewalError::NoIssuer) if last_warning.elapsed() < RETRY => {}
             Err(error) => {
                 tracing::warn!(%error, "failed to renew the node certificate; will retry");

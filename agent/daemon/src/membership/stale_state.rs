@@ -37,6 +37,7 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     let mut ticks = interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
+        // Peers know of a run of this agent that its state directory does not record.
         if gossip.counters().forgotten_lives > 0 {
             return StaleState::Restored;
         }
@@ -92,6 +93,7 @@ pub(crate) async fn keep_marks_reporting(
             && gossip.view().borrow().running().any(is_peer);
 
         let identity = identity.clone();
+        // Write at most one value per tick. A new generation goes first.
         let written = if generation > stored_generation {
             let written = off_worker(move || identity.keep_generation(generation)).await;
             if written.is_ok() {
@@ -112,7 +114,7 @@ pub(crate) async fn keep_marks_reporting(
             written.as_ref().err().map(|error| unwritable("its gossip generation", Chain(error))),
         );
         match written {
-            // Setting the mark fails only when the agent is shutting down.
+            // Publish a mark that was just written. This fails only during shutdown.
             Ok(()) if mark == now => drop(gossip.set_mark(mark).await),
             Ok(()) => {}
             Err(error) => {

@@ -92,7 +92,8 @@ pub(crate) fn targets_for(
 
         let mut listed = BTreeSet::new();
         for network in networks {
-            // A scraper whose networks are unknown may reach a container on only one of them.
+            // List each container once if the scraper's networks are known. Otherwise list it on
+            // every network, because the scraper may reach it on only one.
             if scraper.networks.is_none() {
                 listed.clear();
             }
@@ -114,13 +115,14 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
     ]);
 
     // A stopped agent keeps a relayed target, which is down until the node is removed.
-    let direct = node.metrics.filter(|_| member.liveness != Liveness::Left);
-    let relay = match relay {
-        Relay::Always(address) => Some(address),
-        Relay::Fallback(address) if direct.is_none() => Some(address),
-        Relay::Fallback(_) | Relay::Never => None,
+    let direct = if member.liveness == Liveness::Left { None } else { node.metrics };
+    let can_be_relayed = node.supports(Capability::PeerMetrics);
+    let relay_address = match relay {
+        Relay::Always(address) if can_be_relayed => Some(address),
+        Relay::Fallback(address) if can_be_relayed && direct.is_none() => Some(address),
+        Relay::Always(_) | Relay::Fallback(_) | Relay::Never => None,
     };
-    let Some(relay) = relay.filter(|_| node.supports(Capability::PeerMetrics)) else {
+    let Some(relay_address) = relay_address else {
         return Some(TargetGroup { targets: vec![direct?.to_string()], labels });
     };
 
@@ -132,7 +134,7 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
     labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{reference}"));
     // Set `instance`, because it defaults to the address, which all of these targets share.
     labels.insert("instance".into(), instance);
-    Some(TargetGroup { targets: vec![relay.to_owned()], labels })
+    Some(TargetGroup { targets: vec![relay_address.to_owned()], labels })
 }
 
 /// Returns the targets of the labelled containers on `network` that are not yet in `listed`, and

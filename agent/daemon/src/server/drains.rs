@@ -123,6 +123,8 @@ async fn forward<T: DeserializeOwned>(
         return Err(Refusal::new(RefusalKind::Unavailable, message));
     }
 
+    // The outer error is a transport failure. The inner one is a refusal by the peer, as an HTTP
+    // status and a message.
     let response: Result<Response<T>, _> =
         api.diagnosis.read(&snapshot, peer, &request.encode()).await;
     let response = response.map_err(|mut refusal| {

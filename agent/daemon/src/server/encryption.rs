@@ -61,6 +61,7 @@ async fn encrypt_network(
 ) -> Answer<Vec<HostFault>> {
     let snapshot = after_warm_up(&api).await;
     let network = lookup::network(&snapshot.cluster, &network)?;
+    // Fail before the tunnel test if this network cannot be encrypted.
     encryption::encrypted(&snapshot.cluster, network)?;
 
     // Repeat until all hosts are tested, because a container may start on another during the test.

@@ -68,6 +68,8 @@ impl Description {
         name: &str,
         _: H,
     ) {
+        // Derive the key of the row. For example, `/v1/networks/{network}` is listed as `GET
+        // /v1/networks/NETWORK`. A wildcard `{*name}` counts as an ordinary parameter.
         let path = path.replace("{*", "{");
         let path_parameters: Vec<&str> =
             path.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0)).collect();

@@ -106,8 +106,11 @@ impl Client {
             client.attachments.push(Attachment::new(source, &rules));
             client.resolving.extend(rules.resolving.iter().map(|(_, rule)| (*rule).clone()));
         }
+        // Domain policies limit the names that resolve only if no network leaves egress open.
         client.is_closed = has_domains && !has_open_network;
 
+        // Choose where to forward queries. A restricted container's go out from the host, where it
+        // cannot forge the answers, unless a server must be queried from the sandbox.
         if has_domains || is_restricted {
             let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
             let dns_label = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };

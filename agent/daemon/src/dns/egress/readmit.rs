@@ -57,6 +57,7 @@ impl EgressGate {
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             status.mark_unchanged();
+            // A pass skips settled endpoints, so remove those whose admission has failed since.
             for endpoint in mem::take(&mut *lock(&self.failed)) {
                 settled.remove(&endpoint);
             }
@@ -73,6 +74,7 @@ impl EgressGate {
             tokio::select! {
                 changed = snapshots.changed() => if changed.is_err() { return },
                 Ok(()) = resets.changed() => settled.clear(),
+                // After a failed pass, leave further failures to the retry timer.
                 () = self.has_failed.notified(), if !has_failures => {}
                 Ok(()) = status.changed(), if is_behind => {}
                 () = time::sleep(RETRY_INTERVAL), if has_failures || is_behind => {}

@@ -226,6 +226,8 @@ impl Conf {
 }
 
 impl RawConf {
+    /// Validates the settings and merges them with those from the runtime. `valid` lists the
+    /// attachments that GC must keep, as pairs of a container ID and an interface name.
     fn into_conf(
         self,
         version: SpecVersion,

@@ -162,6 +162,8 @@ impl Args {
             }
         }
 
+        // Podman also sets `K8S_POD_NAME`. Unlike Kubernetes, it sends no UID, and its namespace is
+        // missing or repeats the name.
         let has_kubernetes_namespace = pod_namespace.is_some() && pod_namespace != pod;
         args.is_from_podman = pod.is_some() && pod_uid.is_none() && !has_kubernetes_namespace;
         args.name = args.name.or(pod);

@@ -71,6 +71,7 @@ pub(super) fn read(input: &[u8]) -> Result<Map<String, Value>, Failure> {
     let mut json: Value =
         serde_json::from_slice(input).map_err(|error| no_json(format!(": {error}")))?;
 
+    // Rename the former key for the valid attachments. The current key wins if both are present.
     if let Some(former) = json.as_object_mut().and_then(|fields| fields.remove(FORMER_VALID))
         && json.get(VALID).is_none()
     {
@@ -125,6 +126,7 @@ fn normalise_case(value: &mut Value, known: &[&str]) {
 ///
 /// Fails on an unknown key, an unsupported capability or a non-empty `ipam` section.
 pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failure> {
+    // Accept any key with a dot or slash, which marks a namespaced extension.
     let is_unknown = |key: &str, known: &[&str]| !known.contains(&key) && !key.contains(['.', '/']);
     if let Some(key) = json.keys().find(|key| is_unknown(key, &KEYS)) {
         return Err(unsupported(format!(

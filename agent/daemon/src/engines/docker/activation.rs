@@ -51,6 +51,8 @@ impl Activation {
         let Ok(file) = fs::metadata(socket).map(|metadata| file_id(&metadata)) else {
             return false;
         };
+        // Skip the search through `/proc` if the last result still holds: the socket file is the
+        // one that the daemon created, or the daemon still has the descriptor that it inherited.
         let is_still_safe = match &*self.known() {
             Some(Listener::Direct(known)) => *known == file,
             Some(Listener::Inherited { descriptor, target }) => {

@@ -41,8 +41,9 @@ impl<'a> DockerNames<'a> {
 
         for name in directory.owned.of(project) {
             for network in client.attachments.iter().map(|attachment| attachment.network) {
-                let mut holders = self.0.get(&(network, name.as_str())).into_iter().flatten();
-                if holders.all(|holder| *holder == client.project) {
+                let mut projects_using_name =
+                    self.0.get(&(network, name.as_str())).into_iter().flatten();
+                if projects_using_name.all(|user| *user == client.project) {
                     continue;
                 }
 

@@ -83,6 +83,7 @@ fn public_ports(container: &ContainerSummary) -> impl Iterator<Item = String> {
     public.map(|port| format!("{}/{}", port.public_port, port.protocol))
 }
 
+/// Adds a container to `part`, with its volumes and its bind mounts of local directories and files.
 fn add_container(part: &mut ProjectOnHost, listed: &ContainerSummary) {
     let mut container = ProjectContainer {
         name: listed.name().unwrap_or_default().into(),

@@ -82,6 +82,7 @@ pub(super) async fn serve(
         resolvers.update(names).await;
         opening.take();
 
+        // Of the changes to the directory, wake only for those to the names that projects own.
         let new_names = async {
             directory.wait_for(|latest| !Arc::ptr_eq(&latest.owned, &owned)).await.is_ok()
         };
@@ -231,10 +232,12 @@ impl Resolvers<'_> {
                 continue;
             }
             self.stop_serving(&path).await;
+            // Wait until there is room for one more concurrent start.
             self.finish_starts(&mut starting, CONCURRENCY - 1).await;
 
             let driver = self.driver.clone();
             let listeners = self.listeners.clone();
+            // Any one of the sandbox's addresses identifies it to the DNS server.
             let client = dns_clients[0];
             let withheld = colliding(client);
             starting.spawn(async move {
@@ -242,6 +245,8 @@ impl Resolvers<'_> {
                 (path, client, served)
             });
         }
+
+        // Wait for all remaining starts.
         self.finish_starts(&mut starting, 0).await;
     }
 

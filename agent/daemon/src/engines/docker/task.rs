@@ -186,6 +186,7 @@ impl Task {
                 }
                 Some(Input::Done(id, outcome))
             }
+            // This branch is disabled while Docker's event stream is not open.
             Some(event) = async { Some(events.as_mut()?.next().await) } => {
                 if event.is_err() {
                     self.events = None;
@@ -257,6 +258,7 @@ impl Task {
         }
     }
 
+    /// Passes an output of the driver to the subsystems that use it.
     fn show(&mut self, output: Output) {
         match output {
             Output::Registry(registry) => {

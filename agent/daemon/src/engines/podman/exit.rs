@@ -43,11 +43,13 @@ pub(crate) async fn account(
     {
         return Ok(Some(account));
     }
+    // The container is removed, so ask systemd if a unit ran it.
     if let Some(unit) = unit::of(labels) {
         return Ok(Some(Unit::read(unit).await?.account(&history)));
     }
 
     // Count only a fault as a crash. Any other status could be the response to an unrecorded stop.
+    // A process that a signal kills has the status 128 plus the number of that signal.
     let has_faulted =
         FAULTS.iter().any(|signal| reliable_history.contains(&Event::Exit(128 + *signal as i32)));
     Ok(if has_faulted { Account::of_removed(reliable_history) } else { None })

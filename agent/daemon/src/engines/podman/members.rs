@@ -100,6 +100,7 @@ struct FailedInspection {
 impl Scan {
     /// Inspects the new containers, except the `owners` of endpoints.
     async fn update(&mut self, owners: &BTreeSet<&str>) {
+        // `processes` maps each process to the ID of the container that it monitors, if any.
         let before = std::mem::take(&mut self.processes);
         self.processes = spawn_blocking(|| processes(before)).await.unwrap_or_default();
         let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
@@ -137,6 +138,7 @@ impl Scan {
     fn findings(&self, snapshot: &Snapshot) -> Vec<Found> {
         let mut findings = Vec::new();
         for (id, FailedInspection { why, .. }) in &self.failed {
+            // Shorten the ID as `podman ps` does.
             let id = id.get(..12).unwrap_or(id);
             findings.push(found(
                 FindingId::ContainerEngine,

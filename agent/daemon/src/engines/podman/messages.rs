@@ -243,6 +243,7 @@ impl Network {
                 }
                 "encrypted" => options.encrypted = Some(switch(key, value)?),
                 "no_default_route" => options.default_route = !switch(key, value)?,
+                // Invert the value, because a lower metric means a higher priority.
                 "metric" => options.gateway_priority = METRIC - metric(value)?,
                 "ports" => {
                     let choices = [("here", Ports::Here), ("elsewhere", Ports::Elsewhere)];

@@ -100,6 +100,7 @@ impl Follower {
     /// failure.
     async fn persist(self: Arc<Self>, findings: Reporter, stop: &CancellationToken) {
         let mut statements = self.statements.clone();
+        // The statements that are on disk. `None` at startup and after a failed write.
         let mut saved = None;
 
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
@@ -120,6 +121,7 @@ impl Follower {
             findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
             if let Some(error) = error {
                 tracing::warn!(%error, "failed to persist membership decisions");
+                // Make the loop run again without waiting for a new statement.
                 statements.mark_changed();
                 let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
             }
@@ -173,8 +175,11 @@ impl Follower {
         }
 
         let identity = self.carrier.identity();
-        let mut former = identity.authorities().skip(1).peekable();
-        if former.peek().is_some() && former.all(|ca| known.is_retired(ca.authority())) {
+        // The first CA in the list is the current one.
+        let has_former = identity.authorities().count() > 1;
+        let are_all_retired =
+            identity.authorities().skip(1).all(|ca| known.is_retired(ca.authority()));
+        if has_former && are_all_retired {
             self.carrier.settle()?;
         }
         Ok(())

@@ -51,6 +51,8 @@ impl Decisions {
         let known = self.known();
         let changed = self.new_and_renamed(&known);
 
+        // Pair each changed member with the credential from its certificate. Skip a member whose
+        // certificate is missing or belongs to another node.
         let mut seen = Vec::new();
         if !changed.is_empty() {
             let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;

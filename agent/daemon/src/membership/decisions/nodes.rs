@@ -59,7 +59,7 @@ impl Decisions {
         let _ = timeout(WRITE_TIMEOUT, shown).await;
 
         // Update the member list now. The periodic update would miss the new name if the node
-        // stopped first.
+        // stopped first. No signer is outgoing, so the other entries keep their signatures.
         match self.carrier.identity().issuer() {
             Some(issuer) => self.sign_entries(&issuer.authority, |_| false).await,
             None => Ok(()),

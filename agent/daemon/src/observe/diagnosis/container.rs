@@ -211,6 +211,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
         );
     };
 
+    // Skip the test query if clients would never send this name to a DNS server.
     if why_never_asked(name.as_str()).is_some() {
         return steps.passed("resolver", format!("{name} uses DNS server {}", server.ip()));
     }

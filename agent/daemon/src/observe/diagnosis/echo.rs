@@ -105,6 +105,7 @@ impl Pinger {
             let started = Instant::now();
             round_starts.push(started);
 
+            // Send each smaller size once. In a retry, send several copies of the full size.
             let copies = iter::repeat_n(largest, if round == 0 { 1 } else { RETRY_COPIES });
             let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain(copies);
             // Resend every size above the largest reply so far, because its packet may have been
@@ -181,25 +182,35 @@ impl Pinger {
 /// Parses a packet from the raw socket. Returns `None` unless it responds to a request with our
 /// `identifier`. IPv4 packets include the IP header, and IPv6 packets do not.
 fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
+    const ICMP_HEADER_LEN: usize = 8;
+    const IPV6_HEADER_LEN: usize = 40;
+    const IDENTIFIER_OFFSET: usize = 4;
+    const SEQUENCE_OFFSET: usize = 6;
+    const MTU_OFFSET: usize = 6;
+
     let (message, echo_reply) = match target {
         IpAddr::V4(_) => (ipv4_payload(packet)?, ICMP_ECHOREPLY),
         IpAddr::V6(_) => (packet, ICMPV6_ECHO_REPLY),
     };
     let &[kind, code, ..] = message else { return None };
-    let is_ours = |echo: &[u8]| u16_at(echo, 4) == Some(identifier);
+    let is_ours = |echo: &[u8]| u16_at(echo, IDENTIFIER_OFFSET) == Some(identifier);
 
     if kind == echo_reply && is_ours(message) {
-        return Some(Reply::Echo { size: u16_at(message, 6)?, round: *message.get(8)? });
+        // Our requests carry their size as the sequence number, and their round in the first byte
+        // of the payload.
+        let size = u16_at(message, SEQUENCE_OFFSET)?;
+        let round = *message.get(ICMP_HEADER_LEN)?;
+        return Some(Reply::Echo { size, round });
     }
 
-    // An error message quotes our request, including its IP header, after 8 bytes.
-    let quoted = message.get(8..)?;
+    // An error message quotes our request, including its IP header, after its own header.
+    let quoted = message.get(ICMP_HEADER_LEN..)?;
     let request = match (target, kind, code) {
         (IpAddr::V4(_), ICMP_DEST_UNREACH, ICMP_FRAG_NEEDED) => ipv4_payload(quoted)?,
-        (IpAddr::V6(_), ICMPV6_PKT_TOOBIG, _) => quoted.get(40..)?,
+        (IpAddr::V6(_), ICMPV6_PKT_TOOBIG, _) => quoted.get(IPV6_HEADER_LEN..)?,
         _ => return None,
     };
-    let mtu = u16_at(message, 6)?;
+    let mtu = u16_at(message, MTU_OFFSET)?;
     is_ours(request).then_some(Reply::TooLarge(mtu))
 }
 

@@ -40,6 +40,7 @@ impl Diagnosis {
     pub(crate) async fn observations(&self, query: &FlowQuery) -> Result<Observations, Refusal> {
         let snapshot = self.report.snapshot();
         let networks = recorded(&snapshot.cluster, query)?;
+        // A query can name only one network. For several, request all and filter the responses.
         let network = (networks.len() == 1).then(|| networks[0].id.to_string());
 
         let mut reads = JoinSet::new();
@@ -155,6 +156,7 @@ impl Diagnosis {
                 unread.push(snapshot.cluster.node_name(*node));
                 continue;
             };
+            // Accept only the containers that are on the responding node.
             let hosted = snapshot.cluster.endpoints(network).filter(|placed| placed.node == *node);
             servers.extend(hosted.filter_map(|placed| read.remove_entry(&placed.endpoint.id)));
         }

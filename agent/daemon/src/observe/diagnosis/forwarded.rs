@@ -70,6 +70,7 @@ impl Diagnosis {
         if !applied.ports.contains_key(host_port) {
             return;
         }
+        // The port forwards to an uplink address. Find the network with a frontend on that address.
         let network = status.services.networks.iter().find(|(_, tables)| {
             let mut frontends = tables.applied.iter().flat_map(|balance| balance.frontends.keys());
             frontends.any(|frontend| frontend.ip == target.ip())
@@ -97,6 +98,8 @@ impl Diagnosis {
         let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
 
         let inbound = format!("packets for the network's uplink ({addresses})");
+        // Each row has a route query, a description of its packets, the keyword that selects them
+        // in the suggested `ip rule`, and the outcome of a detour.
         let queries = [
             (RouteQuery::ToNetwork { to: from }, inbound.as_str(), "to", Outcome::Failed),
             (RouteQuery::FromNetwork { network, from, to }, packets, "from", outcome),

@@ -156,9 +156,12 @@ fn capture(mark: u16) -> io::Result<Socket> {
     let socket =
         Socket::new(Domain::PACKET, Type::DGRAM.nonblocking(), Some(all_protocols.into()))?;
 
+    // `if_true` and `if_false` are the numbers of instructions that a jump skips. `k` is the
+    // operand.
     let op = |code: u32, if_true, if_false, k| SockFilter::new(code as u16, if_true, if_false, k);
     socket.attach_filter(&[
-        // Load the length of the IP header into X.
+        // Load the length of the IP header into X. The first four bits are the IP version. For
+        // version 4, `BPF_MSH` reads the length from the header. An IPv6 header has 40 bytes.
         op(BPF_LD | BPF_B | BPF_ABS, 0, 0, 0),
         op(BPF_ALU | BPF_RSH, 0, 0, 4),
         op(BPF_JMP | BPF_JEQ, 0, 2, 4),
@@ -172,6 +175,7 @@ fn capture(mark: u16) -> io::Result<Socket> {
         op(BPF_JMP | BPF_JEQ, 3, 0, mark.into()),
         op(BPF_LD | BPF_H | BPF_IND, 0, 0, 4),
         op(BPF_JMP | BPF_JEQ, 1, 0, mark.into()),
+        // Without a match, drop the packet. A match jumps past this and captures the headers.
         op(BPF_RET, 0, 0, 0),
         op(BPF_RET, 0, 0, HEADERS as u32),
     ])?;

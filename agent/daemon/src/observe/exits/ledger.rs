@@ -190,6 +190,7 @@ impl Ledger {
             return;
         }
 
+        // Only a short run continues a series of crashes. An unknown start counts as a long run.
         let started = self.started.get(&endpoint.id).copied().unwrap_or(0);
         let ran = now.saturating_sub(started);
         let previous_crash = if ran < SHORT_RUN {
@@ -295,6 +296,8 @@ impl Exit {
 
     /// Applies the engine's account. `is_back` is whether the container has an endpoint again.
     /// Returns `false` if the exit should be deleted.
+    ///
+    /// Clears `engine` once the container is removed, which ends the queries about it.
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
         let was_lost_in_reboot = self.failure == Some(Failure::HostRestarted);
         let is_first_response = self.phase.is_none();
@@ -346,6 +349,7 @@ impl Exit {
             return false;
         }
 
+        // Record since when each backend has been ready without interruption.
         let successor = self.successor(state);
         let ready = group
             .backends(cluster, successor)

@@ -226,6 +226,7 @@ fn clocks(membership: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Opti
         Some((peer.address, format!("that host is {} {direction}", offset.abs())))
     });
     let rejected = skews.iter().map(|(address, last)| (*address, last.failure.to_string()));
+    // Keep one explanation per peer. A measured offset comes last, so it replaces a rejection.
     let skewed: BTreeMap<_, _> = rejected.chain(measured).collect_tree();
 
     let (address, detail) = skewed.first_key_value()?;

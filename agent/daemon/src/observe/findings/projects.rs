@@ -26,6 +26,7 @@ pub(super) fn findings(
         };
         let Some(client) = local().find(is_client) else { continue };
 
+        // The name may collide on any of the client's networks, so try each of its endpoints.
         let mut attached = local().filter(|endpoint| endpoint.sandbox == client.sandbox);
         let finding = attached.find_map(|client| match collision {
             Collision::Ambiguous => ambiguous(&snapshot.cluster, client, name),
@@ -115,6 +116,7 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
         return None;
     }
 
+    // Find the hosts whose project lists claim this name for the project.
     let mut project_lists = ProjectLists::default();
     project_lists.update(cluster.members());
     let hosts = project_lists.iter().filter(|(_, project_list)| {

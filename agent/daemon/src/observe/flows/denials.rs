@@ -97,6 +97,7 @@ impl Denials {
         self.egress.observe(&recent, &journal.holders, cluster, now);
 
         let hosts = host_addresses(cluster);
+        // Add each denial to the series for its source, destination and port.
         for (key, tally) in recent {
             let route = &key.route;
             let Some(port) = policy_port(&route.protocol, route.port) else { continue };
@@ -225,6 +226,7 @@ impl Judge<'_> {
         ports: &BTreeMap<PolicyPort, Series>,
     ) -> Option<Found> {
         let sustained = ports.iter().filter(|(_, series)| series.is_sustained(self.now));
+        // Attempts on many ports suggest a scan, for which no allow policy should be offered.
         if sustained.clone().count() > MAX_PORTS {
             return None;
         }

@@ -39,6 +39,7 @@ pub(super) struct Tenure {
 impl Holders {
     /// Updates the tenures to the `current` holders. Returns whether any tenure has ended.
     pub(super) fn follow(&mut self, current: BTreeMap<IpAddr, Arc<Endpoint>>, now: Millis) -> bool {
+        // End the tenure of each holder that has left, and reopen that of one that is back.
         let mut has_ended = false;
         for (ip, tenures) in &mut self.tenures {
             let Some(last) = tenures.last_mut() else { continue };
@@ -53,8 +54,12 @@ impl Holders {
         // Start a tenure for each new holder, backdated so that it covers the first packets.
         for (ip, holder) in current {
             let tenures = self.tenures.entry(ip).or_default();
-            // This is `None` if the holder is unchanged, because its tenure is then still open.
-            let vacant_from = tenures.last().map_or(Some(0), |last| last.until);
+            let vacant_from = match tenures.last() {
+                // `until` is `None` if the holder is unchanged, so no new tenure starts.
+                Some(last) => last.until,
+                // The address has never had a holder.
+                None => Some(0),
+            };
             if let Some(vacant_from) = vacant_from {
                 let seen = now.saturating_sub(RECORD_DELAY);
                 let from = attached_by(&holder).map_or(seen, |attached| attached.min(seen));

@@ -192,11 +192,15 @@ impl Journal {
         }
 
         self.read_at = at;
+        // If more attempts went unrecorded, the kernel's table has overflowed since the last
+        // reading.
         if reading.recorded.unrecorded > self.unrecorded {
             self.overflowed = Some(at);
         }
         self.unrecorded = reading.recorded.unrecorded;
 
+        // `counted` has the kernel totals that are already in the journal. Rebuild it from this
+        // reading, and add only the increase over each earlier total.
         let mut counted_before = mem::take(&mut self.counted);
         for ((addresses, verdict), Total { tally, policy }) in totals(&reading.recorded, at) {
             let route = self.with_holders(&addresses, tally.last);

@@ -123,6 +123,7 @@ impl Recorder {
         let work = async { tokio::join!(follow, self.read_when_due(), self.watch_counters()) };
         stop.run_until_cancelled(work).await;
 
+        // Add the final readings of deleted namespaces, without taking a new reading.
         self.add(None);
         self.save();
         self.0.file.clone().flush().await;
@@ -241,6 +242,7 @@ impl Recorder {
                 () = self.0.wake.notified() => false,
                 _ = last_flows.changed() => false,
             };
+            // Add the final readings of deleted namespaces first.
             self.add(None);
 
             let due = {
@@ -265,14 +267,17 @@ impl Recorder {
     }
 
     /// Brings the journal of `network` up to date.
+    ///
+    /// Adds the new DNS lookups and connection attempts. Also lists the open connections on the
+    /// first read, and with `ListOpen::IfStale` whenever the last list is too old.
     pub(super) async fn read(
         &self,
         network: NetworkId,
         list_open: ListOpen,
     ) -> Result<(), QueryError> {
-        let mut listed = self.0.listed.lock().await;
+        let mut last_listed = self.0.listed.lock().await;
         if self.with(network, |journal| journal.paused.is_some()) == Some(true) {
-            listed.remove(&network);
+            last_listed.remove(&network);
             return Ok(());
         }
 
@@ -283,15 +288,15 @@ impl Recorder {
             }));
         });
 
-        let lists_open = match listed.get(&network) {
+        let should_list_open = match last_listed.get(&network) {
             Some(at) => list_open == ListOpen::IfStale && at.elapsed() >= LIST_INTERVAL,
             None => true,
         };
 
         // List the sockets before reading the flows, so that the reading includes the attempts that
         // opened them.
-        let mut open = if lists_open { self.inbound(network).await } else { Vec::new() };
-        let reading = match self.0.plane.read_flows(network, lists_open).await {
+        let mut open = if should_list_open { self.inbound(network).await } else { Vec::new() };
+        let reading = match self.0.plane.read_flows(network, should_list_open).await {
             Ok(reading) => Some(reading),
             Err(QueryError::NotServed { .. }) => None,
             Err(error) => return Err(error),
@@ -299,12 +304,12 @@ impl Recorder {
         open.extend(reading.iter().flat_map(|reading| &reading.open));
         self.add(reading);
 
-        if lists_open {
+        if should_list_open {
             let now = millis(SystemTime::now());
             self.update(network, |journal, context| journal.set_open(&open, now, context));
             let state = self.followed();
-            listed.insert(network, Instant::now());
-            listed.retain(|id, _| state.journals.contains_key(id));
+            last_listed.insert(network, Instant::now());
+            last_listed.retain(|id, _| state.journals.contains_key(id));
         }
         Ok(())
     }

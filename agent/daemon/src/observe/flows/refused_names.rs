@@ -50,6 +50,7 @@ pub(super) fn findings(
         // A client also tries a name with its search domains appended. Skip such a variant of a
         // name that is reported or allowed itself.
         let rules = NameRules::of(cluster, network, Some(from));
+        // The stems of `a.com.corp.lan` are `a.com` and `a.com.corp`.
         let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
         let is_variant =
             stems.any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());

@@ -82,6 +82,7 @@ pub(crate) async fn read(
                 && Instant::now() < deadline
                 && let Ok(Some(program)) = time::timeout_at(deadline, program(docker, local)).await
             {
+                // Report only a 16-bit hash, which lets peers compare commands without seeing them.
                 let [first, second, ..] = query.network.digest(program.command().as_bytes());
                 server.image = Some(program.image().into());
                 server.command = Some(u16::from_be_bytes([first, second]));

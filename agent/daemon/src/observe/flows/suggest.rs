@@ -108,6 +108,8 @@ impl Inputs<'_> {
             other_networks: Vec::new(),
         };
 
+        // Extend the draft for traffic that was not observed, such as that after a failover. A
+        // network that is only related gets just the egress that cluster members share.
         if is_requested {
             let recognised = clusters::find(&site, &self.flows, &hints.servers);
             let Hints { named, servers } = hints;

@@ -83,6 +83,7 @@ fn newly_refused<'a>(
     network: &Network,
     report: &'a Observations,
 ) -> BTreeMap<String, BTreeSet<&'a str>> {
+    // `UNLISTED` stands for any name that no policy lists.
     let becomes_restricted = |from: &Endpoint| {
         refusing_name(after, network, from, UNLISTED).is_some()
             && refusing_name(before, network, from, UNLISTED).is_none()
@@ -289,6 +290,7 @@ fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<P
     let Ok(from) = source.parse::<Selector>() else { return Vec::new() };
 
     let mut lists = Vec::<Vec<_>>::new();
+    // The total length of the names in the last list.
     let mut bytes = 0;
     for name in names {
         let Some(domain) = Domain::exactly(name) else { continue };

@@ -74,6 +74,8 @@ fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, observed: &mut Obs
     let port = policy_port(&flow.protocol, flow.port);
     let (verdict, policy) = ruling(cluster, network, from, to, domain, port);
 
+    // Without its domain, the flow can match no domain policy. Keep it allowed if such a policy
+    // admitted it.
     let matches_deny = matches!(verdict, FlowVerdict::Denied | FlowVerdict::Audited);
     if matches_deny && domain.is_none() && is_admitted(cluster, network, from, flow) {
         observed.current_verdict = Some(FlowVerdict::Allowed);
@@ -183,6 +185,8 @@ pub(super) fn ruling(
     domain: Option<&str>,
     port: Option<PolicyPort>,
 ) -> (FlowVerdict, Option<Label>) {
+    // DNS must first resolve the name. Domain policies then apply only to outside addresses,
+    // because they never admit a host's.
     let ruling = match (to, domain) {
         (Target::Outside(ip) | Target::Host(ip), Some(name)) => {
             if let Some(policy) = refusing_name(cluster, network, from, name) {

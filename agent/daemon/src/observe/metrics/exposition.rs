@@ -17,6 +17,9 @@ pub(crate) enum Format {
 
 impl Format {
     /// Returns the format that the client's `Accept` header prefers.
+    ///
+    /// For example, `application/openmetrics-text;q=0.5,text/plain` prefers plain text, because the
+    /// weight `q` defaults to 1.
     pub(super) fn accepted(accept: Option<&HeaderValue>) -> Self {
         let text = accept.and_then(|value| value.to_str().ok()).unwrap_or_default();
 

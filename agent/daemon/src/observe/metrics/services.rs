@@ -95,6 +95,8 @@ impl Reading {
         }
 
         let backends = backends(cluster);
+        // Keep the totals of existing services. An empty name stands for traffic that belongs to no
+        // service, whose total lasts as long as its network.
         let is_known = |key: &Key| {
             let (network, service) = key;
             backends.contains_key(key)

@@ -43,6 +43,7 @@ fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownF
     }
 
     // Add the schemas of the applicable enum variants and flattened structs, recursively.
+    // `schemas` is also the work queue, so the added schemas are expanded in turn.
     let mut next = 0;
     while let Some(&schema) = schemas.get(next) {
         let parts = ["allOf", "anyOf", "oneOf"].map(|keyword| schema[keyword].as_array());
@@ -51,6 +52,7 @@ fn visit(value: &Value, mut schemas: Vec<&Value>, path: &str) -> Option<UnknownF
     }
 
     match value {
+        // `prefixItems` describes the positions of a tuple, and `items` the elements of a list.
         Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
             let item_schemas = schemas.iter().copied();
             let item_schemas = item_schemas.filter_map(|schema| {
@@ -82,6 +84,7 @@ fn visit_object(
         .map(|(name, _)| name.clone())
         .collect();
     // If the object is a response that the client sends back, its read-only fields are valid too.
+    // A response is recognised by its marker field, and must have all fields of the request.
     let response = RESPONSES.iter().find(|(marker, response)| {
         fields.contains_key(*marker)
             && expected.iter().all(|name| response["properties"].get(name).is_some())

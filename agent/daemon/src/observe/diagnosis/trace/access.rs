@@ -299,6 +299,8 @@ impl Trace<'_> {
             port.protocol,
             list.join(", ")
         );
+        // Traffic to another host is masqueraded to an address of this one, so compare those with
+        // the ranges. That does not work for a port on this host.
         if addresses(here).any(|address| address == ip) {
             let evidence = format!("{rule}; {from} arrives with an address internal to this host");
             return self.steps.unknown("allow-from", evidence);

@@ -24,6 +24,7 @@ impl Diagnosis {
             return false;
         }
 
+        // The conditions below apply only if the host enters through the network's gateway.
         let is_exposed =
             snapshot.state.endpoints.of(network.id).any(|local| local.sandbox == Sandbox::Host);
         if is_exposed || !network.driver.has_gateway() {
@@ -73,6 +74,7 @@ impl Diagnosis {
             ));
         }
 
+        // The name of a network's uplink ends with the network's short ID.
         let is_uplink = |link: &String| link.ends_with(&network.id.short());
         let route = self.route(RouteQuery::ToNetwork { to: ip }).await;
         let is_routed_elsewhere = route.is_some_and(|route| !route.interface.iter().any(is_uplink));

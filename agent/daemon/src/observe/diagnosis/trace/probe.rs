@@ -22,6 +22,8 @@ impl Trace<'_> {
         }
     }
 
+    /// Pings `ip` from the container. A missing reply is no failure, because many hosts ignore
+    /// pings.
     async fn ping(&mut self, ip: IpAddr, port: Option<Port>) {
         let from = &self.local.endpoint.name;
         match echo(&self.sandbox, ip, SMALL).await {
@@ -45,6 +47,7 @@ impl Trace<'_> {
         }
     }
 
+    /// Attempts a TCP connection from the container to port `number`, and investigates a failure.
     async fn handshake(&mut self, ip: IpAddr, number: u16) {
         let from = &self.local.endpoint.name;
         let target = SocketAddr::new(ip, number);

@@ -243,6 +243,7 @@ fn outages(
         findings.push(outage.finding(subject, &heading));
     }
 
+    // Report single ports only if no finding covers the service itself.
     let has_crash = projects.keys().any(|project| has_crashed(crashes, service, project));
     if findings.is_empty() && service.is_from_labels() && !has_crash {
         return port_outages(cluster, network, service);

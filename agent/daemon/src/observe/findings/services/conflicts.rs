@@ -36,6 +36,7 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
     let subject = format!("{} of network {}", changes[0].object, network.name);
     let describe = |LostChange { field, writer, wanted, actual, .. }: &LostChange| {
         let host = writer.map_or_else(|| "an older agent".to_owned(), |id| cluster.node_name(id));
+        // A change without a field declared or removed the whole object.
         match field {
             Some(field) => format!("{host} set {field} to {wanted}, but it is now {actual}"),
             None if actual == "removed" => format!("{host} declared it, but it is now removed"),

@@ -79,6 +79,7 @@ impl DeniedEgress {
             }
             let Some(source) = selector(cluster, from) else { continue };
 
+            // Group by domain only if a domain policy could admit the address.
             let destination = match domain.as_deref().and_then(Domain::exactly) {
                 Some(name) if is_admissible(to) && !hosts.contains(&to) => {
                     Destination::Domain(name)
@@ -88,6 +89,8 @@ impl DeniedEgress {
             let target = (destination, policy_port(&route.protocol, route.port));
 
             let by_target = self.0.entry(source.to_string()).or_default();
+            // Take out an existing series and keep its start, so that only a new one causes an
+            // eviction.
             let first = by_target.remove(&target).map_or(last, |series| series.first.min(last));
             if by_target.len() >= MAX_SERIES {
                 evict_one(by_target);

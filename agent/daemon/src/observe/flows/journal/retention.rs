@@ -130,6 +130,7 @@ impl Journal {
     /// Deletes the oldest entries beyond [`MAX_ENTRIES`]. The denied ones have their own limit.
     pub(super) fn limit_entries(&mut self) {
         for counts_denied in [true, false] {
+            // Apply the limit first to the denied entries, and then to all others.
             let is_counted = |key: &Key| match key.verdict {
                 FlowVerdict::Denied => counts_denied,
                 _ => !counts_denied,

@@ -109,6 +109,8 @@ impl<'a> Draft<'a> {
             }
         };
 
+        // Find the policies that select both ends of the pair: those in the cluster, and the narrow
+        // ones that this draft has added. Their ports are compared for each flow below.
         let existing = Vec::from_iter(site.existing.iter().filter(|(_, policy)| admits(policy)));
         let added = self.added.iter().map(|added| &added.policy);
         let added =
@@ -324,6 +326,7 @@ fn by_source<'a>(
     siblings: &Siblings,
     flows: &'a [ObservedFlow],
 ) -> BTreeMap<Side, Group<'a>> {
+    // Map the selector of each service here to the same service on its other networks.
     let linked = BTreeMap::from_iter(siblings.on(site.network));
 
     let mut by_source: BTreeMap<Side, Group<'a>> = BTreeMap::new();

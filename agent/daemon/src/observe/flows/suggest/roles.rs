@@ -138,8 +138,9 @@ fn with_named(site: &Site<'_>, mut groups: Vec<Group>, named: &[Members]) -> Vec
     let running: Members =
         site.running().filter_map(|endpoint| selector_text(site.cluster, endpoint)).collect_tree();
 
+    // Go in reverse, so that inserting each cluster at the front preserves their order.
     for members in named.iter().rev() {
-        let members = members & &running;
+        let members: Members = members.intersection(&running).cloned().collect_tree();
         if members.is_empty() {
             continue;
         }

@@ -280,15 +280,18 @@ impl<'a> Site<'a> {
     /// Returns whether `allow` would admit egress that a policy other than the default deny denies.
     /// Its domains stand for the addresses that they have in `flows`.
     pub(super) fn would_override_egress(&self, allow: &PolicyRule, flows: &[ObservedFlow]) -> bool {
-        let mut policies = self
+        // First look for a deny policy that refuses the lookup of one of the domains.
+        let mut dismissals = self
             .existing
             .values()
             .filter(|deny| deny.is_dismissal() && self.shares(&allow.from, &deny.from));
-        if policies.any(|deny| allow.domains().iter().any(|name| deny.dismisses(&name.to_string())))
+        if dismissals
+            .any(|deny| allow.domains().iter().any(|name| deny.dismisses(&name.to_string())))
         {
             return true;
         }
 
+        // Then collect the addresses that `allow` opens, and look for a denied range that overlaps.
         let mut opened = Vec::from_iter(allow.ranges().iter().map(|range| range.net()));
         if allow.is_to_host() {
             opened.extend(self.hosts.iter().copied().map(IpNet::from));

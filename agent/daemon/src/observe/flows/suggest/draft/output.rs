@@ -75,6 +75,8 @@ impl Draft<'_> {
 
         let mut policies = Vec::new();
         for (key, group) in mergeable {
+            // Split the group so that each policy fits both limits, even if all its domains are as
+            // long as the longest.
             let domains = group.iter().flat_map(|allowed| allowed.policy.domains());
             let longest = domains.map(|domain| domain.to_string().len()).max().unwrap_or(1);
             let per_policy = MAX_DESTINATIONS.min(MAX_FIELD_BYTES / longest);

@@ -1,4 +1,5 @@
-//! Released functions that the agent does not call. Each wraps the function that it calls instead.
+//! Public functions that are kept only for compatibility with earlier releases. Each is a wrapper
+//! around its replacement.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -98,8 +99,8 @@ impl Diagnosis {
     ///
     /// # Errors
     ///
-    /// Fails if the filter names an unknown network. A host that does not respond is a gap in the
-    /// report.
+    /// Fails if the filter names an unknown network. A host that does not respond is not an error,
+    /// and is listed in the report as missing.
     pub async fn flows(&self, filter: &FlowFilter) -> Result<FlowReport, Refusal> {
         self.observations(&filter.into()).await.map(FlowReport::from)
     }

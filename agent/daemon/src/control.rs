@@ -155,7 +155,7 @@ impl Control {
             Bandwidth::of(&attach.labels)?;
         }
 
-        // The path may be on a hung file system, which must not block the runtime.
+        // Identify the sandbox on a blocking thread, because its path may be on a hung file system.
         let reference = attach.sandbox.clone();
         let sandbox = off_worker(move || reference.identify()).await.map_err(|error| {
             let why = Chain(&error);

@@ -75,10 +75,11 @@ pub(crate) fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Resul
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
 
-    // The lock outlives the runtime, which waits for the writes in progress when it is dropped.
+    // Declare the state directory's lock before the runtime, so that it is released only after the
+    // runtime has finished the writes in progress.
     let mut lock = None;
-    // Traffic is handled on dedicated threads. With a second worker here, each gossip packet would
-    // wake both, which raises the idle CPU use by a fifth.
+    // Use one worker, which is enough because traffic has dedicated threads. With two, each gossip
+    // packet would wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let error = match runtime.block_on(serve(config, findings, &mut lock)) {
@@ -169,7 +170,8 @@ impl Environment {
         F: Future<Output: Send> + Send + 'static,
     {
         let task = task(self.stop.child_token());
-        // Boxed, because tokio's code for a task is compiled again for each type.
+        // Box the future, so that tokio's task code is compiled once instead of once per future
+        // type.
         let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async { drop(task.await) });
         self.tracker.spawn(task);
     }
@@ -180,7 +182,7 @@ struct Agent {
     api: Api,
     gossip: Gossip,
     carrier: Arc<QuicCarrier>,
-    /// `None` if the Docker plugin is disabled.
+    /// The Docker plugin server. `None` if the plugin is disabled.
     docker: Option<Docker>,
     /// Cancelled when the host's underlay address changes.
     address_changed: CancellationToken,

@@ -62,7 +62,7 @@ impl Listeners {
         tracker: TaskTracker,
         findings: Findings,
     ) -> Self {
-        // A tracker's `wait` returns only if the tracker is closed.
+        // Close the tracker now, because `wait` never returns on an open tracker.
         let opening = TaskTracker::new();
         opening.close();
 

@@ -50,7 +50,8 @@ const DIRECTORY: &str = "docker-api";
 const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
 const MAX_CATCH_UP: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
-/// The interval at which a drained host checks whether a successor has passed its probation.
+/// The interval at which a drained host checks whether a replacement container has been ready for
+/// long enough to take over.
 const WITHDRAWAL_POLL: Duration = Duration::from_millis(500);
 /// The delay before a failed operation is tried again, or a disagreement is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -136,7 +137,8 @@ impl Sockets {
         }
     }
 
-    /// Requests the withdrawals that are due, and returns whether any have yet to be stored.
+    /// Asks the core to withdraw this host's drained containers whose replacements have taken over.
+    /// Returns whether any withdrawal is still pending.
     async fn withdraw(&self, snapshot: &Snapshot) -> bool {
         let mut is_pending = false;
         for served in self.served.values() {
@@ -233,7 +235,7 @@ impl Sockets {
 /// a proxy drops every container that a list omits.
 struct CatchUp {
     started: Instant,
-    /// The highest number of entries so far.
+    /// The highest number of endpoint and listing records seen so far.
     most_entries: usize,
     last_growth: Instant,
 }

@@ -39,7 +39,7 @@ use crate::{
     health::EngineContainers,
 };
 
-/// The maximum number of peers in the progress of one endpoint.
+/// The maximum number of clients that the drain status of one endpoint lists.
 const MAX_PEERS: usize = 256;
 /// The time for which a proxy may still use a container that has left the Docker API. By default,
 /// Traefik reloads at most every 2 s.
@@ -51,14 +51,14 @@ pub struct Drains {
     pub control: Control,
     pub snapshots: Snapshots,
     pub containers: watch::Receiver<Arc<EngineContainers>>,
-    /// `None` if the Docker plugin is disabled.
+    /// A handle to the Docker driver. `None` if the Docker plugin is disabled.
     pub docker: Option<docker::Handle>,
 }
 
 impl Drains {
     /// Starts draining the target and returns its progress. Idempotent.
     ///
-    /// `plane` identifies the connections of health checks.
+    /// `plane` is used to recognise the connections of health checks, so that they are not counted.
     pub(crate) async fn begin_with(
         &self,
         request: &Drain,
@@ -78,7 +78,8 @@ impl Drains {
         self.status(plane, |id| endpoints.contains(id)).await
     }
 
-    /// Ends the target's own drain. The drains of the host and of its containers are independent.
+    /// Ends the target's drain. Ending a host's drain leaves individually drained containers
+    /// draining, and vice versa.
     ///
     /// # Errors
     ///
@@ -90,7 +91,7 @@ impl Drains {
 
     /// Returns the progress of all draining endpoints on this host.
     ///
-    /// `plane` identifies the connections of health checks.
+    /// `plane` is used to recognise the connections of health checks, so that they are not counted.
     pub(crate) async fn list_with(
         &self,
         plane: Option<&DataPlane>,
@@ -264,7 +265,8 @@ impl Drains {
 
         let mut grace = Duration::ZERO;
         match sites {
-            // The endpoint has left its Traefik sites, but the proxy uses it until its next reload.
+            // Add a grace period, because the proxy keeps using a removed endpoint until its next
+            // reload.
             Some(sites) if sites.is_empty() => grace = PROXY_RELOAD,
             Some(sites) if serves.is_empty() => serves = sites,
             Some(_) | None => {}

@@ -32,14 +32,14 @@ struct Entries {
 }
 
 impl Findings {
-    /// Returns the process-wide registry. It exists only for the released functions, whose
-    /// signatures have no `Findings` parameter. Other code must not use it.
+    /// Returns the process-wide registry. It exists only for the compatibility functions in
+    /// `compat`, which have no `Findings` parameter. Other code must not use it.
     pub(crate) fn of_process() -> Self {
         static REGISTRY: LazyLock<Findings> = LazyLock::new(Findings::default);
         REGISTRY.clone()
     }
 
-    /// Returns a new, empty entry.
+    /// Creates a reporter, through which one task sets its findings. It starts with none.
     pub(crate) fn reporter(&self) -> Reporter {
         let mut entries = self.entries();
         entries.last_reporter += 1;

@@ -20,7 +20,8 @@ pub(crate) type Connections = BTreeSet<(SocketAddr, SocketAddr)>;
 pub(crate) struct InitialConnections(Arc<Mutex<BTreeMap<EndpointId, (Instant, Connections)>>>);
 
 impl InitialConnections {
-    /// Reduces `open` to the connections that `endpoint` had at the first call, or up to `grace` later.
+    /// Removes from `open` the connections that began after the drain did. The first call for
+    /// `endpoint` marks the drain's start, and connections seen within `grace` of it are kept too.
     pub(crate) fn narrow(&self, endpoint: EndpointId, open: &mut Connections, grace: Duration) {
         let mut by_endpoint = self.lock();
         let (start, initial) =
@@ -31,7 +32,8 @@ impl InitialConnections {
         initial.clone_from(open);
     }
 
-    /// Deletes the connections of the endpoints whose drain has ended, or begins again.
+    /// Forgets the recorded connections of the affected endpoints. Called when a drain ends or
+    /// restarts.
     pub(crate) fn reset(&self, is_affected: impl Fn(&EndpointId) -> bool) {
         self.lock().retain(|id, _| !is_affected(id));
     }

@@ -1,14 +1,15 @@
 //! Drains this node or its containers at the request of another member.
 //!
-//! The request travels as a remote read. It is the only one that changes state, and it cannot stop a
-//! container or reach a third node.
+//! The request uses the QUIC channel for reading a peer's API, where it is the only one that
+//! changes state. It cannot stop a container or be forwarded to a third node.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_api::{client::Client, types::Drain};
 use weft_model::Chain;
 
-/// The start of a remote read that holds a [`PeerDrain`] as JSON.
+/// The prefix that marks a peer's request as a drain instead of an API path. A [`PeerDrain`]
+/// follows as JSON.
 pub(super) const PREFIX: &str = "drain ";
 
 #[derive(Debug, Deserialize, Serialize)]

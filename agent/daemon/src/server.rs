@@ -64,7 +64,7 @@ pub struct Api {
     pub tokens: Arc<Tokens>,
     pub decisions: Arc<Decisions>,
     pub report: Report,
-    /// `None` if the Docker plugin is disabled.
+    /// A handle to the Docker driver. `None` if the Docker plugin is disabled.
     pub docker: Option<Handle>,
     pub drains: Drains,
     pub diagnosis: Diagnosis,
@@ -210,7 +210,8 @@ async fn networks(State(api): State<Api>) -> Answer<Vec<NetworkDetails>> {
     Ok(Json(networks.into_iter().map(|status| network_details(&api, status)).collect()))
 }
 
-/// Adds the settings that the released status has no field for.
+/// Adds the network's metrics setting to its status. `NetworkStatus` is a released type, so it
+/// cannot gain that field.
 fn network_details(api: &Api, status: NetworkStatus) -> NetworkDetails {
     let metrics = api.report.snapshot().cluster.metrics_address(status.network.id).is_some();
     NetworkDetails { status, metrics }

@@ -8,7 +8,7 @@ use weft_control::Snapshot;
 /// A watch channel with the latest snapshot of the cluster and local state.
 pub type Snapshots = watch::Receiver<Arc<Snapshot>>;
 
-/// The part of a snapshot that a task follows.
+/// The part of a snapshot whose changes wake a subscribing task.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Input {
     Everything,

@@ -62,7 +62,8 @@ impl Control {
                 Some(scan_ports(&self.host_ports, request, ports))
             }
             KernelWork::CheckParent { request, parent, mode, mtu } => {
-                // Accept a missing VLAN without trying it, because that would create it.
+                // Skip the test for a VLAN interface that does not exist yet, because the test
+                // would create it.
                 let is_missing = self.parents.mtu(parent).is_none();
                 let outcome = if is_missing && self.parents.fault(parent).is_none() {
                     Ok(Vec::new())

@@ -18,7 +18,8 @@ use crate::host::{clock, netns_state::NetnsState};
 
 const INTERVAL: Duration = Duration::from_millis(500);
 
-/// Reports the addresses that differ from the endpoints' claims, until `stop`.
+/// Polls the containers' interfaces for floating addresses, and has the core correct any claim that
+/// does not match. Runs until `stop` is cancelled.
 pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: CancellationToken) {
     let mut tick = clock::every(INTERVAL);
     let work = async {
@@ -40,7 +41,8 @@ pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: Can
             };
             let readings = spawn_blocking(read_all).await.unwrap_or_default();
 
-            // If the update fails, the next poll finds the same difference.
+            // Only log a failed update, because the next poll finds the same difference and
+            // retries.
             if !readings.is_empty()
                 && let Err(error) = control.correct_floating(readings).await
             {
@@ -75,7 +77,8 @@ fn read(local: &LocalEndpoint, ips: &[IpAddr]) -> Option<Vec<FloatingReading>> {
         return None;
     }
 
-    // An IPv4 address with a label, such as `eth0:1`, is listed under that label.
+    // Ignore the suffix after a colon, because an IPv4 address with a label such as `eth0:1` is
+    // listed under that label instead of its interface.
     let is_of_endpoint =
         |label: &str| interfaces.iter().any(|(name, _)| label.split(':').next() == Some(name));
     let links = inside.interfaces.iter().filter(|(label, _)| is_of_endpoint(label));

@@ -19,7 +19,7 @@ const SETUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// changes with every probe's round-trip time.
 #[derive(Default)]
 pub(super) struct PathWatcher {
-    /// `None` if this host has no tunnel.
+    /// The status of the encrypted tunnel. `None` if this host has no tunnel.
     pub(super) tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
     tunnels: Tunnels,
     reported: Paths,

@@ -60,7 +60,8 @@ pub struct Outputs {
     /// The desired kernel state. `None` until the core has computed it for the first time.
     pub desired: watch::Sender<Option<Arc<Desired>>>,
     pub directory: watch::Sender<Arc<Directory>>,
-    /// The directory that the DNS server uses, which follows `directory`.
+    /// The directory that the DNS server is using. It changes once an update to `directory` has
+    /// taken effect.
     pub served: watch::Receiver<Arc<Directory>>,
 }
 
@@ -165,7 +166,8 @@ impl Task {
         (task, control, snapshots)
     }
 
-    /// Sets the channel on which the underlay watcher takes requests.
+    /// Sets the channel for asking the underlay watcher to read the host's routes and addresses
+    /// again.
     pub(crate) fn set_underlay(&mut self, underlay: mpsc::Sender<Refresh>) {
         self.underlay = Some(underlay);
     }
@@ -197,7 +199,7 @@ impl Task {
             if let Some(network) = snapshot.cluster.network(id)
                 && network.driver.has_gateway()
             {
-                // After a failure, `listen` tries again once the network is set up.
+                // Ignore a failure, because `listen` tries again once the network is set up.
                 let _ = self.outputs.listeners.listen(id, &gateway_ips(network)).await;
             }
         }
@@ -378,7 +380,7 @@ impl Task {
                 // client expects the name to resolve.
                 self.outputs.served.mark_unchanged();
                 self.outputs.directory.send_replace(directory);
-                // The wait fails only during shutdown.
+                // Ignore the error, which occurs only during shutdown.
                 let _ = self.outputs.served.changed().await;
             }
             Effect::Show(snapshot) => {

@@ -165,7 +165,8 @@ impl Cluster {
     }
 }
 
-/// Returns the node records of `observed`, with this node's current name and issuer role.
+/// Returns a channel that forwards each node record from `observed`, after filling in this node's
+/// current name and issuer role.
 pub(super) fn complete_node_records(
     env: &Environment,
     carrier: &QuicCarrier,

@@ -24,7 +24,7 @@ pub(super) struct LocalHost {
     pub(super) encryption: Encryption,
     pub(super) plane: DataPlane,
     pub(super) parents: Parents,
-    /// The reconcilers leave the kernel alone until the core sends a first desired state.
+    /// Sends the desired kernel state to the reconcilers. They change nothing while it is `None`.
     pub(super) desired: watch::Sender<Option<Arc<Desired>>>,
 }
 

@@ -105,7 +105,8 @@ fn failed_paths(paths: &VxlanPaths) -> Vec<NodeId> {
 }
 
 fn failed_tunnels(tunnel: &TunnelStatus) -> Vec<NodeId> {
-    // A peer without a common cipher suite gets no probes.
+    // Skip peers without a common cipher suite. They are never probed, so their path status says
+    // nothing about the host.
     let probed = tunnel.peers.iter().filter(|(_, peer)| peer.suite.is_some());
     probed.filter(|(_, peer)| peer.path == PathStatus::Down).map(|(node, _)| *node).collect()
 }
@@ -114,7 +115,8 @@ fn failed_tunnels(tunnel: &TunnelStatus) -> Vec<NodeId> {
 /// succeeds with a retransmitted SYN.
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// A third of the time after which the kernel lifts a refusal.
+/// How often the refusals of connections to dead hosts are renewed. This is a third of their
+/// lifetime in the kernel.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest gap between updates. After a longer one the outage timers restart, because the agent
 /// was paused and sent no probes.

@@ -13,8 +13,8 @@ use weft_vxlan::DataPlane;
 
 use self::echo::Pings;
 
-/// Passes the peers' liveness to the path probes, and the peers that answer them to the failure
-/// detector, until `stop` is cancelled.
+/// Tells the path probes which peer agents are alive, and tells the failure detector which peers
+/// reply to path probes. Runs until `stop` is cancelled.
 pub(super) async fn report(
     plane: DataPlane,
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -42,7 +42,7 @@ pub(super) async fn report(
         let lacks_address = peers.len() < forwarding.borrow().len();
         if peers != reported {
             reported.clone_from(&peers);
-            // This fails only when the agent is shutting down.
+            // Ignore the error, which occurs only during shutdown.
             let _ = gossip.set_forwarding(peers).await;
         }
 
@@ -56,8 +56,8 @@ pub(super) async fn report(
     }
 }
 
-/// Sends a path probe or a ping with each of the failure detector's host probes, and passes on the
-/// replies, until `stop` is cancelled.
+/// Whenever the failure detector probes a host, also checks that host with a path probe or a ping,
+/// and reports any reply to the detector. Runs until `stop` is cancelled.
 pub(super) async fn check_hosts(
     plane: DataPlane,
     snapshots: watch::Receiver<Arc<Snapshot>>,
@@ -86,7 +86,7 @@ pub(super) async fn check_hosts(
         };
 
         if let Ok(node) = answered {
-            // This fails only when the agent is shutting down.
+            // Ignore the error, which occurs only during shutdown.
             let _ = gossip.host_answered(node).await;
         }
     }
@@ -94,8 +94,9 @@ pub(super) async fn check_hosts(
 
 /// Returns the address of `node`, unless it has a container on one of this host's networks.
 ///
-/// A ping must never keep a backend in use. Another machine may answer for a host that has lost
-/// power, and a firewall that drops all of weft's traffic may still pass pings.
+/// Hosts with such containers are not pinged, because a reply could keep dead backends in use.
+/// Another machine may answer for a host that has lost power, and a firewall that drops all of
+/// weft's traffic may still pass pings.
 fn address_to_ping(plane: &DataPlane, snapshot: &Snapshot, node: NodeId) -> Option<SocketAddr> {
     let member = snapshot.cluster.member(node)?;
     if member.endpoints.keys().any(|network| plane.may_carry(*network)) {

@@ -16,8 +16,8 @@ use crate::{
     server::{self, Api, discovery, node_metrics, readiness},
 };
 
-/// Starts the API server, and the metrics listeners of the host and of the networks. Those serve only
-/// metrics and scrape targets, and the host's also serves readiness.
+/// Starts the API server, and the metrics listeners of the host and of the networks. A metrics
+/// listener serves only metrics and scrape targets, plus readiness on the host's listener.
 pub(super) async fn start(
     env: &Environment,
     api: &Api,

@@ -1,8 +1,8 @@
 //! Serves metrics and scrape targets to the containers of each network that has `--metrics`.
 //!
-//! A network's listener is on its gateway address, inside its namespace. The namespace accepts no
-//! connection to that address from its uplink, so only the network's own endpoints reach the
-//! listener. It needs no rule, and so leaves nothing open when an older agent takes over.
+//! A network's listener is on its gateway address, inside its namespace. Only the network's own
+//! endpoints can reach it, because the namespace accepts no connection to that address from its
+//! uplink. The listener needs no firewall rule, so a downgrade leaves nothing open.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,8 @@ use crate::{
 
 /// The maximum number of connections to each metrics listener. Further clients wait.
 pub(super) const MAX_METRICS_CONNECTIONS: usize = 1024;
-/// The port does not follow the `metrics` setting, so that one scrape configuration fits every host.
+/// The metrics port on each network's gateway. It is independent of the `metrics` setting, so that
+/// one scrape configuration fits every host.
 const PORT: u16 = 9480;
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -88,7 +89,8 @@ impl Listeners {
 
             let changed = tokio::select! {
                 changed = snapshots.changed() => changed,
-                // The data plane may have created or replaced a namespace.
+                // Also wake up when the data plane's status changes, because it may have created or
+                // replaced a namespace.
                 changed = plane_status.changed(), if !desired.is_empty() => changed,
                 () = time::sleep(RETRY_DELAY), if has_failed => Ok(()),
             };
@@ -104,7 +106,8 @@ impl Listeners {
 
         let mut failures = Vec::new();
         for listener in desired {
-            // The data plane reports a namespace that it cannot set up.
+            // Skip a network whose namespace is not ready. The data plane reports any setup failure
+            // itself.
             let Some(namespace) = self.ready_namespace(listener.network) else { continue };
             let running = self.running.get(&listener.network);
             if running.is_some_and(|running| running.namespace.is(&namespace)) {
@@ -162,8 +165,8 @@ impl Desired {
     }
 }
 
-/// Lists a listener for each network that has the setting and a local endpoint. A socket on any
-/// other would keep an unused namespace alive.
+/// Returns a listener for each network that has metrics enabled and a local endpoint. Without a
+/// local endpoint, the socket would keep an unused namespace alive.
 fn desired_listeners(snapshot: &Snapshot) -> Vec<Desired> {
     let cluster = &snapshot.cluster;
     let mut desired = Vec::new();

@@ -1,7 +1,7 @@
 //! Ends the agent when one of its tasks or threads panics.
 //!
-//! Without that task, the agent would keep answering the watchdog while it no longer did part of
-//! its work. A restart is cheap, because kernel state outlives the agent.
+//! Otherwise the agent would keep answering the watchdog while part of it no longer worked. A
+//! restart is cheap, because kernel state outlives the agent.
 
 use std::{panic, process, thread};
 
@@ -22,7 +22,7 @@ pub(super) fn exit_on_panic() {
 
 /// Makes every later panic block its thread, so that it cannot end a process that calls `exec`.
 ///
-/// Linux refuses new threads during that call, and code that needs one panics.
+/// This is needed because Linux refuses new threads during `exec`, so code that spawns one panics.
 pub(super) fn block_on_panic() {
     panic::set_hook(Box::new(|_| {
         loop {

@@ -25,7 +25,7 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Handles to the running DNS server.
 pub(super) struct Resolver {
-    /// Takes the names that the core derives.
+    /// The channel on which the core publishes its DNS names.
     pub(super) directory: watch::Sender<Arc<Directory>>,
     /// The names being served: the core's, with the history of recently used names.
     pub(super) names: watch::Receiver<Arc<Directory>>,
@@ -54,7 +54,8 @@ impl Resolver {
             ttl: Duration::from_secs(config.dns_ttl.into()),
             ..weft_dns::Config::default()
         };
-        // The server keeps answering while the other tasks stop, until the process exits.
+        // Give the server its own tracker and a token that is never cancelled, so that it keeps
+        // answering during shutdown.
         let own_tracker = TaskTracker::new();
         let never = CancellationToken::new();
         let server = Server::start(dns_config, names.clone(), upstreams, own_tracker, never)

@@ -24,7 +24,7 @@ use crate::{
 };
 
 pub(super) struct Workloads {
-    /// `None` if the Docker plugin is disabled.
+    /// The Docker plugin server. `None` if the plugin is disabled.
     pub(super) docker: Option<Docker>,
     pub(super) drains: Drains,
 }

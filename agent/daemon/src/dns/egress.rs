@@ -36,7 +36,8 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const FIRST_PASS_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The number of answers that are recorded for a container that no egress policy selects.
 const MAX_UNRESTRICTED_ANSWERS: usize = 512;
-/// The number of cached clients. A router can send queries from any number of addresses.
+/// The maximum number of cached clients. A limit is needed because a container that routes traffic
+/// can send queries from any number of addresses.
 const MAX_CLIENTS: usize = 4096;
 
 type Address = (NetworkId, IpAddr);
@@ -58,7 +59,8 @@ pub(crate) struct EgressGate {
 struct Clients {
     snapshot: Weak<Snapshot>,
     by_address: BTreeMap<Address, Arc<Client>>,
-    /// The time until which each endpoint's queries wait for its description.
+    /// The time until which each new endpoint's queries may wait for the container's labels and DNS
+    /// settings.
     deadlines: BTreeMap<EndpointId, Instant>,
 }
 
@@ -74,7 +76,8 @@ impl EgressGate {
         }
     }
 
-    /// Returns the sender of a query under the latest snapshot.
+    /// Returns the DNS rules for the container at `address`. The result is cached until the
+    /// snapshot changes.
     fn client(&self, address: Address) -> Arc<Client> {
         let snapshot = Arc::clone(&self.snapshots.borrow());
         let mut clients = lock(&self.clients);
@@ -149,7 +152,8 @@ impl EgressGate {
                 unless_exiting(snapshots.changed().await).await;
             }
         };
-        // After the timeout, the rules for an incomplete identity apply.
+        // Ignore a timeout. The caller then applies the rules for a container whose identity is
+        // incomplete.
         let _ = time::timeout_at(deadline, described).await;
     }
 
@@ -208,7 +212,8 @@ impl EgressGate {
         is_usable
     }
 
-    /// Admits an answer on one network. Waits if the data plane is behind the snapshot.
+    /// Allows the container to connect to `addresses` through one network. Waits if the data plane
+    /// has not yet applied the latest rules.
     async fn admit_to(
         &self,
         attachment: &Attachment,

@@ -55,7 +55,7 @@ impl RuleRemoval {
     pub(super) async fn finish(mut self) {
         self.begin();
         if let Some(removal) = self.removal {
-            // A removal task that panicked has also finished.
+            // Ignore a join error, because it only matters that the task has ended.
             let _ = removal.await;
         }
     }

@@ -1,8 +1,8 @@
 //! Records the external names that each local container has resolved or was refused.
 //!
-//! The answers name the destinations of flows. They also let a new domain policy admit the addresses
-//! that a container has cached. The successful queries wait here until the flow journal takes them,
-//! so a journal also gets those that a container sent before the recording began.
+//! The recorded answers are used to show the destinations of flows by name. They also let a new
+//! domain policy admit the addresses that a container has cached. Successful queries are buffered
+//! until the flow journal collects them, so it also gets those from before the recording began.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::{host::clock, snapshots::Snapshots};
 const RETENTION: u64 = 3600;
 /// The maximum number of refused names of one endpoint.
 const MAX_REFUSED: usize = 256;
-/// The maximum number of resolved names of one endpoint that no journal has taken.
+/// The maximum number of resolved names that are buffered per endpoint for the flow journal.
 const MAX_RESOLVED: usize = 512;
 /// The maximum number of record types of one name.
 const MAX_TYPES: usize = 8;
@@ -72,7 +72,8 @@ pub(crate) struct Source {
 
 #[derive(Debug, Default)]
 struct State {
-    /// A history is shared with the write in progress, and copied only if it changes meanwhile.
+    /// Each endpoint's lookups. The `Arc` lets a disk write share a history, which is copied only
+    /// if it changes during the write.
     by_endpoint: BTreeMap<EndpointId, Arc<History>>,
     is_unsaved: bool,
 }

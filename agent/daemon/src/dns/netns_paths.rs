@@ -35,7 +35,7 @@ fn namespace_mount(line: &str) -> Option<PathBuf> {
     let mut fields = line.split(' ').skip(3);
     let root = fields.next()?;
     let path = fields.next()?;
-    // The kernel escapes spaces in the path as octal.
+    // Decode spaces in the path, which the kernel escapes as octal.
     root.starts_with("net:[").then(|| path.replace("\\040", " ").into())
 }
 

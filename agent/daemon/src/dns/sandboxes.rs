@@ -63,7 +63,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The capacity of the channel that reports exited sandboxes.
 const EXIT_CAPACITY: usize = 256;
-/// The number of sandboxes that are set up at once. Each mostly waits for the kernel.
+/// The number of sandboxes that are set up at once. It is high because the setup mostly waits for
+/// the kernel.
 pub(crate) const CONCURRENCY: usize = 32;
 
 /// Identifies a sandbox as a DNS client by its address on one network. The directory maps that
@@ -190,7 +191,7 @@ impl DnsSandbox {
             if has_resolver(&fs::read_to_string("/proc/thread-self/net/udp")?) {
                 return Err(ServeError::Taken);
             }
-            // 127.0.0.11 exists only while the loopback interface is up.
+            // Bring up the loopback interface first, because 127.0.0.11 exists only while it is up.
             inside.take_up_loopback()?;
 
             let sockets = Sockets::bind(PORT).or_else(|_| Sockets::bind(0))?;
@@ -436,7 +437,8 @@ impl SandboxListeners {
                 });
             }
 
-            // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
+            // Join errors need no handling: a task is cancelled only at shutdown, and a panic ends
+            // the agent.
             while let Some(Ok((index, prepared))) = preparing.join_next().await {
                 let dns_sandbox = batch[index];
                 let listening = match prepared {
@@ -577,8 +579,8 @@ impl SandboxListeners {
                 None => {
                     let (network, ip) = entry.client;
                     served.remove(&sandbox);
-                    // If the channel is full, the kernel's link deletion event reports the exit
-                    // shortly afterwards.
+                    // Ignore a full channel, because the kernel's link deletion event also reports
+                    // the exit shortly afterwards.
                     let _ = self.ended.try_send(sandbox.clone());
                     self.listeners.unlisten_in_sandbox(network, ip).await;
                     ended.push(sandbox);
@@ -625,7 +627,7 @@ pub(crate) fn upstream_at(
 /// Returns whether a `/proc/net/udp` table has a socket bound to 127.0.0.11, usually Docker's DNS
 /// server.
 fn has_resolver(table: &str) -> bool {
-    // The kernel prints each address as a hexadecimal integer in host byte order.
+    // Format the address as the kernel prints it: a hexadecimal integer in host byte order.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
     table.lines().skip(1).any(|line| {
         line.split_whitespace().nth(1).is_some_and(|local| local.starts_with(&resolver))

@@ -39,13 +39,14 @@ const INSPECTION_GRACE: Duration = Duration::from_secs(5);
 /// A container with an endpoint, or one that shares the network namespace of such a container.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Container {
-    /// The endpoint's ID, or for a member an ID derived from that.
+    /// The endpoint's ID. A container that shares another's network namespace gets an ID derived
+    /// from that endpoint's.
     pub(super) id: EndpointId,
     pub(super) endpoint: EndpointId,
     pub(super) node: NodeId,
     pub(super) mac: MacAddr,
     pub(super) ips: Vec<IpAddr>,
-    /// The worse of the engine's state and the state in weft's services.
+    /// The container's state according to its engine or to weft's services, whichever is worse.
     pub(super) state: RunState,
     pub(super) details: Arc<Details>,
     seq: u64,
@@ -105,7 +106,7 @@ pub(super) struct Details {
 }
 
 impl Details {
-    /// Returns the name under which a drained host withdraws the container.
+    /// Returns the key under which a drained host records that this container has been replaced.
     pub(super) fn role(&self) -> String {
         format!("/{}", self.name)
     }
@@ -167,7 +168,8 @@ impl Decoded {
             id,
             label,
             engine_id: container.id,
-            // Fall back to `seq`, which starts from the time of the attach.
+            // If the creation time is unknown, use the endpoint's `seq`, whose initial value is the
+            // time of the attach.
             created: container.created.unwrap_or(endpoint.seq),
             state: container.before_pause.unwrap_or(container.state),
             definitions: Definitions::of(&name, &listing.labels),
@@ -289,8 +291,8 @@ impl Catalogue {
             entries.iter().map(|entry| (entry.container.id, entry.standing.tier)).collect_tree();
         let mut known = Vec::from_iter(entries.into_iter().map(|entry| entry.container));
 
-        // Consider reachability only after choosing the reserves, so that this host's own path
-        // failures cannot affect a withdrawal.
+        // Apply reachability only after choosing which drained or paused containers to omit, so
+        // that this host's own path failures cannot affect a withdrawal.
         let mut omitted = reserves.omitted.clone();
         if cluster.is_impaired(id) {
             if let Some(before) = before {
@@ -366,7 +368,7 @@ pub(super) struct Event {
 /// The current catalogue of a network, with its recent events.
 #[derive(Debug, Default)]
 pub(super) struct Feed {
-    /// `None` until the agent has caught up with its peers.
+    /// The network's current containers. `None` until the agent has caught up with its peers.
     pub(super) catalogue: Option<Arc<Catalogue>>,
     pub(super) events: VecDeque<Event>,
     /// The number of events that were dropped from the front of `events`.
@@ -374,10 +376,11 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    /// Returns a container as it was listed until a moment ago.
+    /// Returns a container that has just left the list, so that it can still be inspected for
+    /// `INSPECTION_GRACE`.
     ///
-    /// A proxy inspects the containers of its list one by one. If another group replaces them in the
-    /// meantime, it would otherwise find none and drop their site.
+    /// A proxy inspects the containers of its list one by one. If all were replaced in the meantime
+    /// and could not be inspected, the proxy would drop their site.
     pub(super) fn departed(&self, id: EndpointId) -> Option<Arc<Container>> {
         let since = unix_time().saturating_sub(INSPECTION_GRACE);
         let mut recent = self.events.iter().rev().take_while(|event| event.time >= since);

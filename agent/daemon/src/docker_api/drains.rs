@@ -1,4 +1,5 @@
-//! Connects the catalogue to the drains of this host.
+//! Finds the Traefik services that still use a draining container, and withdraws this host's
+//! containers from the Docker API once others have replaced them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,9 +33,11 @@ pub(crate) fn kept_sites(
     sites
 }
 
-/// Withdraws the containers of this host that have proven successors, if it is drained.
+/// If this host is drained, withdraws each of its containers whose replacement has been ready for
+/// long enough to take over.
 ///
-/// Returns whether to call again: a successor may still be on probation, and a write may fail.
+/// Returns `true` if the caller should try again later, because a replacement may not qualify yet
+/// or a write may have failed.
 pub(super) async fn withdraw(
     control: &Control,
     snapshot: &Snapshot,
@@ -55,7 +58,7 @@ pub(super) async fn withdraw(
         return false;
     }
 
-    // These requests fail only while the agent shuts down.
+    // Ignore errors from these requests, which fail only during shutdown.
     let Ok(Answer::Endpoints(proven)) = control.send(Request::ListedSuccessors).await else {
         return false;
     };
@@ -70,7 +73,8 @@ pub(super) async fn withdraw(
     true
 }
 
-/// Returns whether `replacement` is in regular service and has passed its probation.
+/// Returns whether `replacement` can take over for good: it is neither draining nor paused, and
+/// `proven` lists it as ready for long enough.
 fn is_proven(
     catalogue: &Catalogue,
     proven: &BTreeSet<EndpointId>,

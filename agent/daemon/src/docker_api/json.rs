@@ -174,7 +174,7 @@ pub(super) fn network(network: &Network) -> Value {
     })
 }
 
-/// Returns the response to `GET /networks/ID`, which adds the members.
+/// Returns the response to `GET /networks/ID`: the network's summary and its containers.
 pub(super) fn network_inspection(catalogue: &Catalogue) -> Value {
     let members = catalogue.containers.values().map(|container| {
         let address = |family| match Address::of(&catalogue.network, container, family) {

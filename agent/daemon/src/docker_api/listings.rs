@@ -38,7 +38,8 @@ use crate::{
 
 /// The maximum number of containers that are inspected concurrently.
 const MAX_UPDATES: usize = 16;
-/// The maximum number of exposed ports per protocol. An image can expose a whole range.
+/// The maximum number of exposed ports that a listing has per protocol. A limit is needed because
+/// an image can expose a whole range.
 const MAX_PORTS: usize = 1024;
 
 /// Everything that can change a container's listing.
@@ -54,7 +55,7 @@ struct Inputs {
 struct Occupants {
     /// The Docker container behind the endpoint.
     container: Option<Arc<Inspected>>,
-    /// The containers that share its network namespace.
+    /// The other containers that share the network namespace of the endpoint's container.
     members: Vec<Arc<Inspected>>,
 }
 
@@ -270,7 +271,8 @@ async fn inspect_other(local: &LocalEndpoint) -> Result<(Inspected, Option<Strin
         container.id = id.to_owned();
     }
 
-    // An endpoint that is named by an ID has the container's name as its first alias.
+    // If the endpoint is named after the container's short ID, take the real name from its first
+    // alias.
     if container.id.get(..12) == Some(endpoint.name.as_str())
         && let Some(alias) = endpoint.aliases.first()
     {
@@ -337,7 +339,8 @@ async fn podman_ports(local: &LocalEndpoint) -> Result<Vec<String>, String> {
     let needs = Needs::valid(&["NetworkSettings.Ports"]);
     match podman::labels::inspect_container(container, needs).await {
         Ok(inspected) => Ok(inspected.network_settings.ports.into_keys().collect()),
-        // A CNI endpoint does not name its runtime, which may not be Podman.
+        // Report no ports if Podman does not know the container, because another CNI runtime may
+        // own it.
         Err(why) if labels::is_chained(labels) && podman::labels::is_foreign(&why) => {
             Ok(Vec::new())
         }

@@ -1,7 +1,8 @@
-//! Decides which containers stay in the list although this host's traffic may not arrive at them.
+//! Decides whether the Docker API lists a container that this host may be unable to reach.
 //!
-//! The order is the [`Precedence`] of weft's services, but a container's replicas are the other
-//! servers of its Traefik services. Only a container without Traefik labels follows its weft services.
+//! Such a container is omitted if a replica has a better [`Precedence`]. Its replicas are the other
+//! servers of its Traefik services or, if it has no Traefik labels, the other backends of its weft
+//! services.
 
 use std::collections::BTreeSet;
 
@@ -68,8 +69,9 @@ impl Replica<'_> {
         has_routers && definitions.routers().all(|router| self.has_route_in(better.clone(), router))
     }
 
-    /// Returns whether one of `others` takes the requests of `router`. Another version of a site can
-    /// have the same routes, but a service of its own.
+    /// Returns whether one of `others` has a router that matches the same requests as `router`.
+    /// This recognises another version of the site even if its Traefik service has a different
+    /// name.
     fn has_route_in<'a>(
         &self,
         mut others: impl Iterator<Item = &'a Definitions>,
@@ -86,9 +88,9 @@ impl Replica<'_> {
 /// The backends that this host leaves out of weft's services.
 #[derive(Default)]
 struct Backends {
-    /// Those that none of their services uses.
+    /// The backends that none of their services sends traffic to.
     unused: BTreeSet<EndpointId>,
-    /// Those that an active/standby service does not use.
+    /// The backends that an active/standby service does not currently use.
     inactive: BTreeSet<EndpointId>,
 }
 

@@ -1,7 +1,8 @@
 //! Decides whether a container stays in the list while it is paused, stopping or on a drained host.
 //!
-//! The rule is that of weft's services, but a container's replicas are the other servers of its
-//! Traefik services. Only a container without Traefik labels follows its weft services.
+//! Such a container stays listed only while no replica can take over. Its replicas are the other
+//! servers of its Traefik services or, if it has no Traefik labels, the other backends of its weft
+//! services.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +22,8 @@ pub(super) struct Server<'a> {
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct Reserves {
     pub(super) omitted: BTreeSet<EndpointId>,
-    /// The Traefik services of the containers that are not regular.
+    /// The Traefik services of each container outside the regular tier, such as a paused or
+    /// draining one.
     pub(super) sites: BTreeMap<EndpointId, Vec<String>>,
     /// The containers whose withdrawal a drained host may have to store or delete.
     pub(super) withdrawals: BTreeMap<EndpointId, Handover>,
@@ -70,11 +72,11 @@ impl Reserves {
 /// The containers that can replace each Traefik object of one container.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Handover {
-    /// The replacements for each object without which its site would break.
+    /// The possible replacements for each Traefik object that the container's site needs.
     essentials: Vec<Vec<Replacement>>,
-    /// The replacements for each of its routes. Replacing all routes is enough even without the
-    /// essentials, because another version of the site can serve the same routes with its own
-    /// service.
+    /// The possible replacements for each of the container's routers. Replacing all routers is
+    /// enough even without `essentials`, because another version of the site can serve the same
+    /// routes with its own service.
     routes: Vec<Vec<Replacement>>,
     /// The successor that the container's host has stored.
     pub(super) stored: Option<EndpointId>,
@@ -128,8 +130,8 @@ fn replacements(
         .collect()
 }
 
-/// Takes the best eligible replacement for each object, and returns the worst of those. Returns `None`
-/// if an object has none.
+/// Picks the best eligible replacement for each Traefik object, and returns the lowest-ranked of
+/// those picks. Returns `None` if any object has no replacement.
 fn weakest(
     objects: &[Vec<Replacement>],
     is_eligible: &impl Fn(&Replacement) -> bool,

@@ -18,7 +18,8 @@ use crate::{findings::Reporter, host::http};
 const MAX_CONNECTIONS: usize = 64;
 /// The idle time after which a client is assumed to have inspected all containers in its last list.
 const LINGER: Duration = Duration::from_secs(1);
-/// The longest that such a client may delay the agent's exit.
+/// The maximum time by which a client that is still inspecting containers can delay the agent's
+/// exit.
 const MAX_LINGER: Duration = Duration::from_secs(4);
 
 /// Serves `feed` until `stop`, and then until clients have finished their inspections.

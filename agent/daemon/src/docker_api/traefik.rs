@@ -98,7 +98,7 @@ impl Definitions {
         if self.names(&services).is_empty() {
             self.objects.insert(format!("{services}{name}"), Settings::new());
         }
-        // Traefik derives nothing for a container with several services.
+        // Stop if the container has several services, because Traefik then adds no router defaults.
         let [service] = &self.names(&services)[..] else { return };
 
         let routers = format!("{protocol}.routers.");
@@ -125,8 +125,8 @@ impl Definitions {
         self.objects.keys().map(String::as_str).filter(|object| is_router(object))
     }
 
-    /// Returns the objects without which a site would break: the services, the routers from
-    /// labels, and the middlewares that are not only for this container.
+    /// Returns the Traefik objects without which a site would break: all services, all routers
+    /// except the default one, and the middlewares that others may use.
     pub(super) fn essentials<'a>(
         &'a self,
         others: impl Iterator<Item = &'a Self> + Clone,
@@ -146,7 +146,8 @@ impl Definitions {
         self.objects[object].get("rule") == Some(&default_rule(name))
     }
 
-    /// Returns whether every Traefik that reads the labels of `other` reads these too.
+    /// Returns whether Traefik discovers this container whenever it discovers `other`. This is
+    /// false if only `other` has `traefik.enable=true`.
     fn is_as_visible_as(&self, other: &Self) -> bool {
         self.is_enabled || !other.is_enabled
     }
@@ -208,7 +209,8 @@ pub(super) fn conflicts<'a>(
     let groups = ranked_groups(candidates);
     let mut listed = Listed::new(&groups);
 
-    // Try the worst group first, so that a better one goes only if the worse one must stay.
+    // Try the worst group first, so that a better group is omitted only if its worse rival must
+    // stay.
     let mut omitted = BTreeMap::new();
     for (rank, group) in groups.iter().enumerate().rev() {
         if let Some(conflict) = listed.conflict_of(rank)
@@ -293,7 +295,7 @@ impl Group<'_> {
 /// The groups that have not been omitted.
 #[derive(Default)]
 struct Listed<'a> {
-    /// By rank, with the best first.
+    /// The groups by rank, where 0 is the best.
     groups: BTreeMap<usize, &'a Group<'a>>,
     /// The ranks of all groups that define each object.
     ranks: BTreeMap<&'a str, Vec<usize>>,
@@ -311,8 +313,9 @@ impl<'a> Listed<'a> {
         listed
     }
 
-    /// Returns the conflict of a group with its best rival. The rivals of a ready group share a router
-    /// with it. For any other group, one shared object is enough.
+    /// Returns the conflict between the group at `rank` and the best other group that defines a
+    /// shared object differently. A ready group is compared only with groups that share one of its
+    /// routers.
     fn conflict_of(&self, rank: usize) -> Option<Conflict> {
         let Group { definitions, is_ready, .. } = self.groups[&rank];
         let contested = definitions.objects.keys().filter(|object| !is_ready || is_router(object));
@@ -343,7 +346,8 @@ impl<'a> Listed<'a> {
 
     /// Returns whether anything outside a group may depend on its `object`.
     fn is_needed(&self, object: &str, rank: usize) -> bool {
-        // Keep a middleware that the group itself does not use, because an entry point or a file may.
+        // Keep a middleware that the group itself does not use, because an entry point or a
+        // configuration file may refer to it.
         let is_for_others = is_middleware(object) && !self.groups[&rank].definitions.uses(object);
         let mut others = self.groups.iter().filter(|(other, _)| **other != rank);
         is_router(object)
@@ -422,7 +426,8 @@ fn default_name(container: &str, labels: &Labels) -> String {
 const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
 const VERBATIM_AFTER: [&str; 4] =
     ["customrequestheaders.", "customresponseheaders.", "healthcheck.headers.", "plugin."];
-/// The defaults that configurations often spell out.
+/// Traefik's default settings. Labels that only repeat these are ignored when containers are
+/// compared.
 const DEFAULTS: [(&str, &str); 3] =
     [("loadbalancer.passhostheader", "true"), ("loadbalancer.strategy", "wrr"), ("tls", "false")];
 

@@ -46,7 +46,8 @@ pub(super) async fn read(
         && let Some(gateway) = plane.and_then(|plane| plane.namespace(network.id).ok())
     {
         let checks = connections::all(&gateway).await?;
-        // Read again, because a check that has ended since the first read may have left no socket.
+        // Read the connections again and skip those that have closed. A check that ended after the
+        // first read may be missing from `checks`.
         let still_open = read().await?.open;
         inbound.open.retain(|connection @ (from, _)| {
             !may_be_check(from) || (still_open.contains(connection) && !checks.contains(connection))
@@ -67,7 +68,8 @@ fn target_ports(cluster: &Cluster, local: &LocalEndpoint) -> BTreeSet<u16> {
         let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
         ports.extend(forwarded.map(|port| port.target.get()));
 
-        // A VIP without a list of ports forwards all of them.
+        // Include the scraped ports if the service has a VIP but no port list, because such a VIP
+        // forwards every port.
         if !service.vips.is_empty()
             && service.definition().is_some_and(|definition| definition.ports.is_empty())
         {

@@ -1,4 +1,4 @@
-//! Released functions that the agent itself no longer calls.
+//! Public functions that are kept only for compatibility with earlier releases.
 
 use std::collections::BTreeSet;
 

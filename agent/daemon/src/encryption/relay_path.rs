@@ -20,7 +20,7 @@ pub(super) fn connect(
     let (outbound, mut datagrams) = mpsc::channel(CAPACITY);
     let (deliver, inbound) = mpsc::channel(CAPACITY);
 
-    // From QUIC to the tunnel.
+    // Forward outgoing QUIC datagrams to the tunnel.
     tracker.spawn(stop.clone().run_until_cancelled_owned(async move {
         let mut id: u32 = rand::random();
         while let Some((node, datagram)) = datagrams.recv().await {
@@ -41,7 +41,7 @@ pub(super) fn connect(
         }
     }));
 
-    // From the tunnel to QUIC.
+    // Reassemble the datagrams that arrive through the tunnel, and pass them to QUIC.
     tracker.spawn(stop.run_until_cancelled_owned(async move {
         let mut reassembler = Reassembler::default();
         while let Some((node, part)) = received.recv().await {

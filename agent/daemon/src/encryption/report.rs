@@ -14,7 +14,8 @@ use weft_vxlan::{Carriage, Missing, Status};
 
 use crate::findings::{Found, found};
 
-/// The fault of a network before the data plane's first pass has ended. It is not a finding.
+/// The fault text that a network shows until the data plane's first pass ends. This state is
+/// normal, so it raises no finding.
 const SETTING_UP: &str = "the network is still being set up";
 
 /// The inputs from which the encryption status is computed.

@@ -50,7 +50,8 @@ impl Sessions {
             let is_unchanged =
                 last_cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &cluster));
             if !is_unchanged {
-                // Keep these connections open even when gossip is idle, because the keys need them.
+                // Keep the connections to tunnel peers open even when gossip is idle, because the
+                // tunnel's keys are derived from their TLS sessions.
                 self.carrier.keep(cluster.tunnel_peers(self.me));
                 self.reassembling.send_replace(nodes_with(Capability::SplitDatagrams, &cluster));
                 self.tunnel.set_piece_receivers(nodes_with(Capability::FramePieces, &cluster));
@@ -186,7 +187,8 @@ fn is_same_peer(a: &Peer, b: &Peer) -> bool {
 
 /// The TLS exporter label from which both peers derive the session's root key.
 const LABEL: &str = "weft data root";
-/// The interval at which root keys are rechecked. Key expiry and confirmation raise no event.
+/// The interval at which root keys are polled, because their expiry and confirmation raise no
+/// event.
 const INTERVAL: Duration = Duration::from_secs(5);
 const DEBOUNCE: Duration = Duration::from_millis(20);
 

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use weft_model::NodeId;
 use weft_seal::path::relay_overhead;
 
-/// The prefix of each half. A QUIC endpoint would read it as a long header with an unknown version.
+/// The prefix that marks half of a split datagram. It cannot clash with real traffic, because in
+/// QUIC it would be a long header with an unknown version.
 const MAGIC: &[u8] = b"\x80weft";
 /// The magic, the datagram's ID (4 bytes) and the index of the half (1 byte).
 const HEADER: usize = MAGIC.len() + 5;
@@ -27,7 +28,8 @@ pub(super) fn split(id: u32, datagram: Bytes) -> Vec<Bytes> {
     halves.map(|(half, index)| [MAGIC, &id.to_le_bytes(), &[index], half].concat().into()).collect()
 }
 
-/// Joins the halves of datagrams. QUIC authenticates the result.
+/// Joins the halves of split datagrams. It needs no integrity check, because QUIC authenticates the
+/// result.
 #[derive(Debug, Default)]
 pub(super) struct Reassembler {
     waiting: VecDeque<(NodeId, Bytes)>,

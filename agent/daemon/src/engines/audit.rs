@@ -96,10 +96,10 @@ struct Audit {
 
 /// The interfaces of a sandbox, as last read.
 struct Reading {
-    /// The time of the first reading with these siblings.
+    /// The time at which the sandbox was first read with its current set of endpoints.
     first: Instant,
     expires: Instant,
-    /// The sandbox's endpoints at the time. A change to them changes the interfaces.
+    /// The sandbox's endpoints when it was read. If they change, its interfaces must be read again.
     siblings: BTreeSet<EndpointId>,
     inside: NetnsState,
 }

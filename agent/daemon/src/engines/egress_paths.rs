@@ -279,13 +279,14 @@ impl Named {
     }
 }
 
-/// Splits the ports into ranges that `policies` treat alike, and returns one sample from each
-/// range.
+/// Returns one representative port for each range of ports that `policies` treat alike, plus `None`
+/// for traffic without ports.
 fn ports<'a>(policies: impl Iterator<Item = &'a PolicyRule>) -> BTreeSet<Option<PolicyPort>> {
     policies.flat_map(|policy| policy.ports.edges()).map(Some).chain([None]).collect_tree()
 }
 
-/// A deny policy that applies. An enforced one is greater than one that only audits.
+/// A deny policy that applies to some traffic. Sorts by strictness, with enforced policies above
+/// those that only audit.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct Restriction<'a> {
     is_enforced: bool,

@@ -52,7 +52,8 @@ pub(crate) struct Account {
 }
 
 impl Account {
-    /// Returns the account of a container that was removed as it exited, if it has failed.
+    /// Reconstructs the exit of a removed container from its events. Returns `None` unless it
+    /// crashed and was then removed automatically.
     pub(super) fn of_removed(history: &[Event]) -> Option<Self> {
         let ending = last_ending(history).filter(|ending| matches!(ending, Ending::Failed(_)))?;
 
@@ -83,7 +84,7 @@ pub(crate) enum Ending {
     /// The container succeeded, or was stopped on request.
     Clean,
     Failed(Failure),
-    /// The engine no longer has the events that would decide it.
+    /// The outcome is unknown, because the engine has discarded the relevant events.
     Unknown,
 }
 
@@ -93,7 +94,8 @@ pub(super) enum Event {
     Start,
     /// A request to stop or kill the container.
     Stop,
-    /// A signal that controls a running server. Docker then ignores the restart policy.
+    /// A control signal such as SIGHUP, which is not a request to stop. After one, Docker ignores
+    /// the container's restart policy.
     Signal,
     OutOfMemory,
     Exit(i32),

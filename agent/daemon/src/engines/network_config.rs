@@ -73,7 +73,7 @@ impl DesiredNetwork {
         }
         match agent.post("/v1/networks", &self.definition()).await {
             Ok(created) => Ok(created),
-            // A concurrent call created the network first.
+            // A concurrent call created the network first, so use that one.
             Err(error) if error.is_conflict() => {
                 self.find(agent).await?.ok_or_else(|| error.into())
             }

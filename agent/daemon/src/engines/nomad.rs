@@ -66,7 +66,8 @@ pub(crate) async fn follow(
 fn allocation(local: &LocalEndpoint) -> Option<&str> {
     let (engine, id) = engine_of(&local.endpoint.labels)?;
     let is_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-    // For the other task drivers, Nomad mounts a namespace that is named after the allocation.
+    // Recognise the Docker task driver by its namespace path. For all other drivers, the path ends
+    // in the allocation ID.
     let is_docker = is_uuid && engine == cni::ENGINE && !local.sandbox.path().ends_with(id);
     (is_docker && local.state == EndpointState::Attached).then_some(id)
 }

@@ -25,7 +25,8 @@ use crate::{
 
 /// The minimum time between two updates.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The interval between updates while a container lingers or the project list is not published.
+/// The interval between updates while an exited container's names have yet to expire, or publishing
+/// the project list has failed.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The contents of `projects.json`.

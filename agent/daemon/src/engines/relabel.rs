@@ -1,4 +1,5 @@
-//! Keeps the labels of endpoints up to date, except Docker's, which its watcher updates.
+//! Keeps the labels of non-Docker endpoints up to date. The Docker driver updates its own
+//! endpoints.
 //!
 //! Labels change when Podman reports them late, when a new policy selects one that did not fit into
 //! the record, when a container joins or leaves a pod, or when an earlier release stored a
@@ -39,7 +40,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// The last update of an endpoint.
 enum Outcome {
-    /// The labels were fitted for these selectors.
+    /// The update succeeded. Holds the labels that policies selected then, so that a change to them
+    /// triggers another update.
     Done(Selected),
     Failed {
         at: Instant,
@@ -189,8 +191,8 @@ fn regrouped(
         return None;
     }
 
-    // Compute the marks without the owner's labels. The marks decide which of those labels fit into
-    // the record, so the two could otherwise keep changing each other.
+    // Compute the shared-identity labels without the owner's own labels. The former decide which of
+    // the latter fit into the record, so the two sets could otherwise keep changing each other.
     let mut after = before.clone();
     shared_identity(&members, &Labels::new()).mark(&selected(), &mut after);
     (after != *before).then_some(after)

@@ -38,8 +38,8 @@ pub(super) struct DesiredChecks {
 /// The effect of a container's pause on its health check.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Paused {
-    /// Another backend is available. The check fails, so that a standby takes over and older
-    /// releases avoid the backend too.
+    /// Another backend is available, so the paused container's check is allowed to fail. A standby
+    /// then takes over, and older releases avoid the backend too.
     Replaced,
     /// No other backend is available. The check keeps its result, so that connections wait for the
     /// pause to end.

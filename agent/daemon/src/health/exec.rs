@@ -160,8 +160,8 @@ pub(super) async fn start(
 
 /// A running check program. Dropping it kills the program's whole process group.
 pub(super) struct Running {
-    // Declared first, so that it is dropped first: the process ID cannot be reused until the child
-    // is reaped.
+    // Declared before `child`, so that the group is killed before the child is reaped and its
+    // process ID can be reused.
     group: Group,
     child: Child,
 }
@@ -222,7 +222,7 @@ impl Running {
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
-            // The process group may have just exited.
+            // Ignore the error, because the process group may have just exited.
             let _ = killpg(group, Signal::SIGKILL);
         }
     }

@@ -1,4 +1,5 @@
-//! Chooses the range in which the host's firewall sees containers and services.
+//! Chooses the range of alias addresses, which represent containers and services in the host's
+//! firewall.
 //!
 //! Operators write rules for that range, so the choice is persisted. It changes only when the
 //! `uplink_pool` setting does.
@@ -17,7 +18,8 @@ use weft_storage::StateFile;
 pub(crate) struct Choice {
     /// The `uplink_pool` setting for which the choice was made.
     uplink_pool: Option<Ipv4Net>,
-    /// `None` if the firewall sees the uplinks' own addresses, as in release 0.2.0.
+    /// The alias range. `None` disables aliases, so that the firewall sees the uplinks' own
+    /// addresses, as in release 0.2.0.
     pub(crate) range: Option<Ipv4Net>,
 }
 

@@ -25,7 +25,8 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
 
     let orphan = |port: FoundPort| {
         let container = port.sandbox.as_deref().map_or_else(|| "unknown".to_owned(), describe);
-        // If the container has just exited, the kernel deletes its port too.
+        // Ignore a sandbox that cannot be identified. Its container has just exited, so the kernel
+        // will delete its port.
         let sandbox = port.sandbox.and_then(|path| Sandbox::Path(path).identify().ok());
         (
             port.endpoint,

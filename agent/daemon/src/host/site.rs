@@ -5,7 +5,8 @@ use weft_host::container::docker_config::DockerConfig;
 use weft_model::reserved::{IPV6_ONLY, SiteRange};
 use weft_vxlan::{Namespace, NetlinkError, RoutedRanges};
 
-/// Returns the ranges, encoded for the routes of the node's record.
+/// Returns the private ranges that policy routes and container engines use on this host, encoded as
+/// entries for `routes` in the node's record.
 pub(super) fn ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
     let RoutedRanges { policy, bridges, is_ipv6_only } = RoutedRanges::read(host)?;
     // Ignore an unreadable file, which the Docker driver reports. The pools only guide the

@@ -76,7 +76,7 @@ fn remove_temporary(state_dir: &Path) {
     for directory in [state_dir, &state_dir.join("identity")] {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(is_temporary) {
-                // A leftover temporary file is harmless.
+                // Ignore a failure, because a leftover temporary file is harmless.
                 let _ = fs::remove_file(entry.path());
             }
         }

@@ -55,7 +55,7 @@ pub struct Watcher {
     metrics: Option<SocketAddr>,
     selection: Selection,
     fallbacks: Fallbacks,
-    /// The underlay address when the host last had it.
+    /// The last known details of the underlay address, for use while it is missing from the host.
     last: Option<LastAddress>,
     settings: Option<SharedSettings>,
     /// The tunnel's status, which has the address at which peers see this host.
@@ -95,7 +95,7 @@ pub struct Updates {
 struct Polls {
     /// The time of the last successful read, or `None` if the next poll must read the host.
     settled: Option<time::Instant>,
-    /// The narrowest path MTU at that time.
+    /// The smallest path MTU at the time of the last successful read.
     path_mtu: u16,
     /// The VTEP addresses of the cluster members.
     vteps: Vec<VtepAddr>,
@@ -125,7 +125,7 @@ impl Watcher {
         }
     }
 
-    /// Sets the selection that gave the watcher's address, and the last known state of that address.
+    /// Records how the underlay address was selected, and its last known details.
     pub(crate) fn selected(self, selection: Selection, last: Option<LastAddress>) -> Self {
         Self { selection, last, ..self }
     }
@@ -224,7 +224,8 @@ impl Watcher {
                 version: weft_api::version().into(),
                 state: NodeState::Up,
                 underlay_mtu: mtu,
-                // Peers probe only hosts that publish this, and path probes use IPv6.
+                // Publish the MTU only if the kernel has IPv6. Publishing it makes peers send path
+                // probes, which use IPv6.
                 interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
                 routes: [underlay.routes, site::ranges(&self.host)?, self.reserved.clone()]
                     .concat(),
@@ -324,7 +325,8 @@ impl Watcher {
 
     /// Publishes the current routes and addresses if they may have changed, and returns the record.
     fn refresh_routes(&self, polls: &Polls, node: &watch::Sender<Node>) -> Node {
-        // The next poll handles a failed read or a missing underlay address.
+        // Keep the old record if the read fails or the underlay address is missing. The next poll
+        // handles both cases.
         if polls.settled.is_none()
             && let Ok(Host { node: seen, .. }) = self.look(&polls.vteps)
             && has_underlay_address(&seen)

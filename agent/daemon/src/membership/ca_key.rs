@@ -8,8 +8,9 @@ use weft_model::{Label, NodeId};
 
 /// Returns the members that are known to hold the CA key, starting with this node.
 ///
-/// A peer holds it if its record reports an issuer that was never appointed. Records of release
-/// 0.1.0 have no such field, and an absent node has no record.
+/// A peer holds the key if its record says that it is an issuer, but no statement appointed it. The
+/// list may be incomplete, because records of release 0.1.0 lack that field and an absent node has
+/// no record.
 pub(crate) fn holders(
     identity: &Identity,
     cluster: &Cluster,
@@ -33,8 +34,8 @@ pub(crate) fn holders(
     holders
 }
 
-/// Returns the path of the file that exists after this host has removed the last holder. A cluster
-/// without a holder is otherwise healthy, because the key may be stored offline.
+/// Returns the path of a marker file which records that this host removed the last node with the CA
+/// key. The marker distinguishes a lost key from one that is deliberately stored offline.
 pub(crate) fn removal_marker(state_dir: &Path) -> PathBuf {
     state_dir.join("ca-key-removed")
 }

@@ -217,7 +217,7 @@ impl Decisions {
         let mut interval = clock::every(RETRY);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             let identity = self.carrier.identity();
-            // The first CA in the list is the current one.
+            // Skip the first CA, which is the current one.
             let former: Vec<_> =
                 identity.authorities().skip(1).map(Certificate::authority).collect();
             if former.is_empty() {
@@ -293,7 +293,8 @@ impl Decisions {
         ca_key::holders(&self.carrier.identity(), &self.snapshots.borrow().cluster, &self.known())
     }
 
-    /// Dismisses an issuer. Those of its decisions and certificates that this host knows stay valid.
+    /// Revokes an issuer's role. The decisions and certificates that it has signed stay valid,
+    /// provided that this host has received them.
     async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         for statement in known.iter().filter(|statement| statement.by == Some(node)) {

@@ -21,11 +21,12 @@ use crate::host::clock;
 /// measured from the last timestamp mark, so this exceeds the interval between marks. A plain
 /// restart therefore never counts.
 const LONG_DOWNTIME_SECONDS: u64 = 20 * 60;
-/// The time for which a returning node only fetches statements. It must be well below the timeout
-/// of the check for a stale state directory, which needs a connection.
+/// The time for which a node that returns from a long downtime fetches only membership statements,
+/// to learn of removals. It must be well below the timeout of the check for a stale state
+/// directory, which needs a connection.
 const RETURN_HOLD: Duration = Duration::from_secs(1);
 
-/// The rules that the transport applies, and their persistent form.
+/// This host's rules for accepting peers, including the persisted list of blocked nodes.
 #[derive(Debug)]
 pub struct LocalRules {
     pub roster: Roster,

@@ -7,7 +7,8 @@ use weft_model::{Label, NodeId, command};
 
 use super::local_rules::LocalRules;
 
-/// The nodes that hold each name. Two issuers that cannot reach each other can grant one twice.
+/// The nodes that hold each name. A name can have several holders, because issuers on both sides of
+/// a partition can each grant it.
 pub(crate) struct Names(BTreeMap<Label, BTreeSet<NodeId>>);
 
 impl Names {

@@ -119,7 +119,7 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));
     let stale = files(state_dir).filter(|path| !is_kept(path));
     for path in stale.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
-        // A failed removal is retried after a restart.
+        // Ignore a failure, because the first save after a restart tries again.
         let _ = fs::remove_file(path);
     }
     Ok(())

@@ -53,7 +53,8 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         let carrier = Arc::clone(&carrier);
         let renewed = off_worker(move || {
             let certificate = obtained?;
-            // A new certificate from the former CA helps only if the current one is about to expire.
+            // Reject a certificate from the former CA, unless this node's certificate is due for
+            // renewal anyway.
             if !is_due && !is_by_present_authority(&carrier.identity(), &certificate) {
                 return Err(RenewalError::NoIssuer);
             }
@@ -66,7 +67,8 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
 
         match renewed.await {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
-            // After a CA replacement, issuers need a few seconds to get their own new certificates.
+            // Log only at debug level, because after a CA replacement the issuers need a few
+            // seconds to get their own new certificates.
             Err(error) if !is_due => {
                 tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }

@@ -40,7 +40,7 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
             let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
             if !current_peers.contains_key(node) && !is_excluded {
                 for address in addresses {
-                    // Adding a seed fails only when the agent is shutting down.
+                    // Ignore the error, which occurs only during shutdown.
                     let _ = gossip.add_seed(*address).await;
                 }
             }

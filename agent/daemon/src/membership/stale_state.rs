@@ -26,8 +26,8 @@ use crate::{
 const DETECTION_WINDOW: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval between timestamp marks, in seconds. A restored copy that is older than this is
-/// detected.
+/// The interval, in seconds, at which the agent stores a timestamp and publishes it to peers. A
+/// restored backup that is older than this interval can be detected.
 const MARK_SECONDS: u64 = 600;
 
 /// Completes if the state directory turns out to be a copy: another host proves that it has the
@@ -37,12 +37,14 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
     let mut ticks = interval(POLL_INTERVAL);
     loop {
         ticks.tick().await;
-        // Peers know of a run of this agent that its state directory does not record.
+        // If peers know of an agent run that the state directory does not record, the directory is
+        // an old backup.
         if gossip.counters().forgotten_lives > 0 {
             return StaleState::Restored;
         }
         if began.elapsed() >= DETECTION_WINDOW {
-            // Keep polling for an old copy, because the first response from a peer may come late.
+            // Stop looking for clones, but keep polling for a restored backup, because the first
+            // response from a peer may come late.
             ticks.reset_after(PERSIST_INTERVAL);
             continue;
         }

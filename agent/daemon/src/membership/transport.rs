@@ -66,7 +66,7 @@ pub(crate) async fn follow_public_addresses(
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let public = view.members.values().filter_map(|member| {
-            // The first address is the underlay address, and the rest are public.
+            // Skip the first address, which is the underlay address. The rest are public.
             let public: Vec<_> = member.node.as_ref()?.agent_addresses().skip(1).collect();
             (!public.is_empty()).then_some((member.id, public))
         });

@@ -18,8 +18,8 @@ use crate::peer_reads::NOT_READABLE;
 
 /// The time that a peer has to respond, on top of two round trips.
 pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The maximum number of a peer's findings with one ID. Without it, the traffic would grow with the
-/// square of the number of hosts that have failed.
+/// The maximum number of findings with the same ID that a host sends to a peer. Without a limit,
+/// each host would report every failed host, and traffic would grow quadratically.
 const MAX_PER_ID: usize = 20;
 /// The maximum size of a peer's response.
 pub(super) const MAX_BYTES: usize = 512 << 10;
@@ -131,7 +131,8 @@ pub(super) fn shorten(text: &str) -> String {
     text.chars().take(MAX_TEXT).collect()
 }
 
-/// The status of release 0.2.0, which includes some findings of other nodes.
+/// The status response of a peer that runs release 0.2.0. Its findings must be filtered by node,
+/// because some concern other nodes.
 #[derive(Deserialize)]
 struct FormerStatus {
     findings: Vec<FormerFinding>,

@@ -1,7 +1,8 @@
 //! Reports nodes that keep requesting address space while they hold too much that is unused.
 //!
-//! A node requests its next block before it publishes the endpoint that filled the last one. In a small
-//! subnet, ordinary attaches are therefore denied for some milliseconds, which is not a fault.
+//! Only lasting denials are reported. A node requests its next block before it publishes the
+//! endpoint that filled the last one, so denials of a few milliseconds are normal in a small
+//! subnet.
 
 use std::{collections::BTreeMap, time::Duration};
 

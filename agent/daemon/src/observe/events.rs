@@ -79,7 +79,7 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
     loop {
         interval.tick().await;
         let snapshot = report.snapshot();
-        // The cluster view is incomplete during warm-up, so its differences are not real events.
+        // Log nothing during warm-up, when differences come from records that are still arriving.
         if snapshot.warming_up {
             continue;
         }

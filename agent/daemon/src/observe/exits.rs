@@ -35,7 +35,8 @@ const TICK: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: u32 = 10;
 /// The maximum number of containers that the engines are asked about in one tick.
 const MAX_QUESTIONS: usize = 8;
-/// A stop request to Podman explains an exit that follows within this many seconds.
+/// The maximum number of seconds between a stop request to Podman and an exit for that exit to
+/// count as requested.
 const PODMAN_STOP_SECONDS: u64 = 15;
 
 /// A handle to the exits of this host's backends. Clones share them.
@@ -131,7 +132,8 @@ impl Exits {
         self.change(|ledger| ledger.dismiss(name, network))
     }
 
-    /// Asks about each open exit repeatedly, to notice when its container is stopped or removed.
+    /// Polls the container engines about each unresolved exit, to learn its cause and to notice
+    /// when the container is stopped or removed.
     async fn ask_engines(&self, docker: Option<&docker::Handle>) {
         let mut due: BTreeMap<EndpointId, Instant> = BTreeMap::new();
         loop {

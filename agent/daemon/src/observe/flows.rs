@@ -1,5 +1,5 @@
-//! Records the flows that this host observes, and judges those of all hosts, for `weft flows`,
-//! `weft policy suggest` and the service map.
+//! Records this host's flows, and evaluates the flows of all hosts against the current policies.
+//! Used by `weft flows`, `weft policy suggest` and the service map.
 //!
 //! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
 
@@ -84,8 +84,8 @@ impl From<&FlowFilter> for FlowQuery {
     }
 }
 
-/// Returns the policies that admit the judged flows of the `requested` networks, and deny all others.
-/// The report must also cover the [`related`] networks.
+/// Suggests policies that allow the observed flows of the `requested` networks and deny all others.
+/// `report` must include current verdicts, and also cover the [`related`] networks.
 ///
 /// # Errors
 ///

@@ -234,7 +234,7 @@ impl Sampler {
         let mut samples = self.host();
         let mut limited = Vec::new();
         for network in cluster.networks() {
-            // A network that this host does not use has no namespace.
+            // Skip a network without a namespace, which means that this host does not use it.
             let path = runtime_dir.join(namespace_name(network.id));
             let Ok(namespace) = Namespace::open(path) else { continue };
 
@@ -290,8 +290,8 @@ fn sample_network(
 
 /// The earlier readings of one neighbour table.
 ///
-/// The number of entries alone would give false warnings, because it includes weft's permanent
-/// entries. It would also miss a burst between two samples.
+/// Warnings also depend on evictions and overflows between readings. The entry count alone includes
+/// weft's permanent entries, and would miss a burst between two samples.
 #[derive(Debug, Default)]
 struct NeighbourHistory {
     last: Option<NeighbourTable>,

@@ -47,14 +47,15 @@ pub(crate) struct Scraper<'a> {
     pub(crate) networks: Option<Vec<NetworkId>>,
 }
 
-/// When another agent is scraped through this one, with the address of this agent's listener.
+/// Selects when other agents are scraped through this agent's metrics listener. The variants hold
+/// that listener's address.
 #[derive(Clone, Copy, Default)]
 pub(crate) enum Relay<'a> {
     #[default]
     Never,
-    /// Only if it has no reachable listener.
+    /// Relay only the agents that have no reachable listener of their own.
     Fallback(&'a str),
-    /// Unless it is too old for that.
+    /// Relay every agent whose release supports it.
     Always(&'a str),
 }
 
@@ -67,7 +68,8 @@ pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
     targets_for(cluster, selection, &Scraper::default())
 }
 
-/// Like [`targets`], as `scraper` reaches them.
+/// Like [`targets`], but lists only the containers on the networks of `scraper`, if those are
+/// known, and applies its relay setting to agents.
 pub(crate) fn targets_for(
     cluster: &Cluster,
     selection: Selection,
@@ -103,7 +105,8 @@ pub(crate) fn targets_for(
     groups
 }
 
-/// Returns the target of a member's agent, unless neither its own listener nor `relay` serves it.
+/// Returns the scrape target for a member's agent: its own listener, or a path on the relay.
+/// Returns `None` if neither is available.
 fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetGroup> {
     let node = member.node.as_ref()?;
     let mut labels = host_labels(cluster, member.id, cluster.is_alive(member.id));
@@ -114,7 +117,8 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
         meta("version", &node.version),
     ]);
 
-    // A stopped agent keeps a relayed target, which is down until the node is removed.
+    // Drop the direct target of an agent that has left. A relayed target stays, and shows as down
+    // until the node is removed.
     let direct = if member.liveness == Liveness::Left { None } else { node.metrics };
     let can_be_relayed = node.supports(Capability::PeerMetrics);
     let relay_address = match relay {
@@ -126,7 +130,8 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
         return Some(TargetGroup { targets: vec![direct?.to_string()], labels });
     };
 
-    // Use the name unless it is ambiguous, because that path stays valid when the host is replaced.
+    // Put the node's name in the metrics path, so that the path stays valid when the host is
+    // replaced. Use its ID if the name is ambiguous.
     let (reference, instance) = match lookup::node(cluster, node.name.as_str()) {
         Ok(_) => (node.name.to_string(), node.name.to_string()),
         Err(_) => (member.id.short(), format!("{}-{}", node.name, member.id.short())),

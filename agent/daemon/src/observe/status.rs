@@ -411,7 +411,8 @@ fn endpoint_status(
         mac: endpoint.mac,
         addresses: endpoint.ips().map(prefix).collect(),
         ifname: local
-            // Docker does not report the interface's name inside the container.
+            // Omit the interface name for Docker containers, because Docker does not report the
+            // name that it assigns.
             .filter(|local| !matches!(local.sandbox, Sandbox::Engine(_)))
             .and_then(|local| local.ifname.clone()),
         ports: local.map_or_else(Vec::new, |local| local.ports.clone()),

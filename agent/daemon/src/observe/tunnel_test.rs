@@ -63,7 +63,7 @@ impl Diagnosis {
                 && cluster.node(*id).is_some_and(|node| node.sealing.is_some())
         };
         let participants: BTreeSet<_> = tested.iter().copied().filter(has_tunnel).collect_tree();
-        // The witness also tests the paths to the other members. Prefer this host for that.
+        // Choose the one host that also tests the paths to the untested members. Prefer this host.
         let witness = match participants.first() {
             Some(first) if !participants.contains(&snapshot.me) => *first,
             Some(_) | None => snapshot.me,

@@ -74,7 +74,9 @@ impl Caller {
         })
     }
 
-    /// Chooses the agents that the caller scrapes through its listener.
+    /// Decides which agents the caller scrapes through this listener: all if `is_requested`,
+    /// otherwise only those without their own. Relaying needs the listener's address from the
+    /// request.
     fn relay(&self, is_requested: bool) -> Result<Relay<'_>, Refusal> {
         match &self.authority {
             Some(address) if is_requested => Ok(Relay::Always(address.as_str())),

@@ -82,8 +82,8 @@ async fn wait_until_added(
     Err(format!("Docker has not added these networks within {TIMEOUT:?}: {names}"))
 }
 
-/// Waits for the peers' records. A new node knows no peers, so its warm-up can end before it has the
-/// cluster's networks.
+/// Waits until records have arrived from the peers. Waiting for the warm-up is not enough, because
+/// on a new node it can end before the cluster's networks are known.
 async fn wait_for_records(api: &Api) -> Result<(), String> {
     let mut snapshots = api.control.follow(Input::Everything);
     let has_synced = |snapshot: &Arc<Snapshot>| {

@@ -94,7 +94,8 @@ fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
     })
 }
 
-/// A JSON response. axum's own type would compile a second serialiser for every type in it.
+/// A JSON response. It replaces axum's `Json`, which would compile a second serialiser for every
+/// response type.
 pub(crate) struct Json<T>(pub(crate) T);
 
 impl<T: Serialize> IntoResponse for Json<T> {

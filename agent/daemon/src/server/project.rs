@@ -1,5 +1,5 @@
-//! The route from which `weft compose check` learns each host's part of a project. Gossip lacks the
-//! containers that are stopped or on a bridge.
+//! The route from which `weft compose check` reads a project's state on each host. It is needed
+//! because gossip omits containers that are stopped or on a bridge.
 
 use std::path::Path;
 

@@ -1,8 +1,8 @@
 //! Pings the underlay address of a peer whose agent is silent (RFC 792, RFC 4443 §4).
 //!
-//! Unlike the ICMP errors that gossip's host probe needs, echo replies have no rate limit by default,
-//! and do not depend on the agent's port. But they prove no identity: any machine that takes over
-//! the address answers too.
+//! Pings supplement gossip's host probe, which relies on ICMP errors. Echo replies have no rate
+//! limit by default, and do not depend on the agent's port. But they prove no identity: any machine
+//! that takes over the address answers too.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
@@ -61,7 +61,8 @@ fn connect(mut address: SocketAddr) -> io::Result<UdpSocket> {
     address.set_port(0);
     socket.connect(&address.into())?;
 
-    // tokio has no raw socket type, and its `UdpSocket` sends and receives for any protocol.
+    // Wrap the raw socket in a `UdpSocket`, which works for any protocol. tokio has no raw socket
+    // type.
     UdpSocket::from_std(socket.into())
 }
 
@@ -77,7 +78,7 @@ impl Echo {
         message[0] = if self.is_ipv4 { ICMP_ECHO } else { ICMPV6_ECHO_REQUEST };
         message[4..].copy_from_slice(&self.token);
 
-        // The kernel computes only the checksum of ICMPv6.
+        // Fill in the checksum for IPv4. The kernel does that only for ICMPv6.
         if self.is_ipv4 {
             let checksum = internet_checksum(&message);
             message[2..4].copy_from_slice(&checksum.to_be_bytes());
@@ -96,7 +97,7 @@ impl Echo {
     }
 
     fn is_reply(&self, packet: &[u8]) -> bool {
-        // A raw socket receives the IP header only for IPv4.
+        // Skip the IP header, which a raw socket includes only for IPv4.
         let header_len = match packet.first() {
             Some(first) if self.is_ipv4 => 4 * usize::from(first & 0x0f),
             _ => 0,

@@ -42,7 +42,8 @@ pub(super) struct Attachment {
     pub(super) admitting: Vec<(Label, PolicyRule)>,
     /// Whether a connection to an address that is not admitted may be denied.
     pub(super) is_enforced: bool,
-    /// The deny policy to name for a refused query, if this network has the domain policies.
+    /// The deny policy that is reported as the cause of a refused query. Set only if this network
+    /// has domain policies for the container.
     pub(super) refusing: Option<Label>,
 }
 
@@ -50,7 +51,8 @@ pub(super) struct Attachment {
 /// to.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) enum Upstream {
-    /// No deny or audit policy for egress selects the container, so its listener decides.
+    /// Use the DNS listener's normal upstream servers, because no deny or audit policy for egress
+    /// selects the container.
     #[default]
     Unrestricted,
     /// Forward from the host's namespace to these servers, or to the host's servers if the list is
@@ -120,7 +122,8 @@ impl Client {
             client.upstream = match sandbox_only_server {
                 Some(server) => Upstream::Sandbox(server),
                 None if is_restricted => Upstream::Host(servers),
-                // An allow policy alone must not change the servers, which could break a lookup.
+                // Keep the normal servers if only allow policies apply, because other servers could
+                // break a lookup.
                 None => Upstream::Unrestricted,
             };
             client.lacks_servers = is_engine && client.is_pending;
@@ -157,7 +160,8 @@ impl Client {
         })
     }
 
-    /// Returns whether a query for `name` should wait for the container's description.
+    /// Returns whether a query for `name` should wait, because the result depends on container
+    /// labels or DNS servers that are not known yet.
     pub(super) fn is_undecided(&self, name: &str) -> bool {
         self.lacks_servers || (self.is_pending && self.refuses(name))
     }
@@ -174,7 +178,7 @@ impl Attachment {
         }
     }
 
-    /// Returns the admissions that follow from the answer `address` for `name`.
+    /// Returns one admission of `address` for each domain policy that matches `name`.
     pub(super) fn admissions(
         &self,
         name: &str,
@@ -222,8 +226,8 @@ fn needs_sandbox(
     let ip = server.ip().to_canonical();
     let is_in_container = ip.is_loopback() || ip.is_unspecified();
     let is_on_its_network = endpoints.iter().any(|(_, network)| network.pool_of(ip).is_some());
-    // Otherwise a container's label could make the agent send packets to a non-DNS port on a host
-    // or on its link.
+    // Never query a non-DNS port on a host or its link from the host's namespace. A container could
+    // otherwise use its DNS label to make the agent send packets there.
     let is_host_service = server.port() != DNS_PORT
         && (!is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip));
 
@@ -264,8 +268,9 @@ fn sender<'a>(
     }
 }
 
-/// Returns whether the host could reach `ip` as a network's gateway. The containers of other networks
-/// must not gain that access through their queries.
+/// Returns whether `ip` is in a network that the host reaches through host access, using the
+/// gateway address. Queries to it must not be sent from the host, or containers of other networks
+/// would gain that access.
 fn is_open_to_host(snapshot: &Snapshot, ip: IpAddr) -> bool {
     snapshot.cluster.networks().any(|network| {
         host_access::is_marked(network)

@@ -1,5 +1,5 @@
-//! Admits a container's earlier answers when it gains a domain policy or a write has failed, and
-//! reports the containers whose answers cannot be admitted.
+//! Allows connections to the addresses that a container resolved earlier, when a new domain policy
+//! selects it or a kernel update has failed. Reports the containers for which this is not possible.
 
 use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
@@ -23,10 +23,12 @@ use crate::findings::{Found, Reporter, found};
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An endpoint whose earlier answers are admitted.
+/// An endpoint whose recorded DNS answers have been processed for its current policies, so that
+/// later passes can skip it.
 struct Settled {
     policies: Vec<Label>,
-    /// Whether a deny or audit policy selects it too, which decides its upstream servers.
+    /// Whether a deny or audit policy also selects the endpoint. This affects the choice of
+    /// upstream DNS servers.
     is_restricted: bool,
     finding: Option<Found>,
 }
@@ -42,6 +44,7 @@ struct Pass {
 }
 
 impl EgressGate {
+    /// Admits the addresses in recorded DNS answers after a policy change or a failed admission.
     /// Runs until `stop` is cancelled.
     pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
         stop.run_until_cancelled(self.follow_policies(reporter)).await;
@@ -105,7 +108,8 @@ impl EgressGate {
                 Ok(finding) => {
                     pass.settled.insert(id, Settled { policies, is_restricted, finding });
                 }
-                // If the rules cannot be applied, the data plane reports that.
+                // Retry later without a finding, because the data plane itself reports rules that
+                // it cannot apply.
                 Err(AdmitError::NotApplied) => pass.is_behind = true,
                 Err(AdmitError::Kernel(error)) => pass.failures.push(unadmitted(
                     network,

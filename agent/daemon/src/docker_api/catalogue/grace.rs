@@ -33,7 +33,8 @@ pub(super) fn lost_containers(before: &Catalogue, cluster: &Cluster) -> Vec<Cont
         let Some(listing) = latest_listing(cluster, &placed, &before.prefixes) else { continue };
 
         for details in listing.containers.iter().filter(|details| details.state.is_ready()) {
-            // The engine's result describes the owner of the network namespace, and not its sidecars.
+            // Apply the engine's health result only to the owner of the network namespace, because
+            // it does not describe the sidecars.
             let is_owner = details.id == placed.endpoint.id;
             if is_owner && cluster.condition(&placed).and_then(engine_result).is_some() {
                 continue;

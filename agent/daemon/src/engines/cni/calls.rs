@@ -115,7 +115,8 @@ impl Plugin {
     ) -> Result<(), Failure> {
         match self.key(&container).detach(&self.agent).await {
             Ok(()) => Ok(()),
-            // When the agent starts, it removes endpoints whose namespace is gone.
+            // Succeed without the agent if the namespace is gone, because the agent removes such
+            // endpoints when it starts.
             Err(error) if error.is_unreachable() && !netns_exists(netns.as_deref()) => Ok(()),
             Err(error) => Err(error.into()),
         }
@@ -240,7 +241,8 @@ impl Plugin {
             labels.insert(BANDWIDTH_LABEL.to_owned(), bandwidth.to_string());
         }
 
-        // If Podman's process is not found, its container is attached with a pending identity.
+        // Add the labels of a Podman container. If the Podman process is not found, the identity is
+        // marked as pending, and the agent reads the labels later.
         let podman = Caller::find();
         if podman.is_some() || args.is_from_podman {
             labels = at_attach(podman, &container.id, labels).await;

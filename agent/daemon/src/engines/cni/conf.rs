@@ -101,9 +101,9 @@ struct RuntimeConfig {
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "expected a list of names, or one list for each network")]
 enum Aliases {
-    /// The form in the CNI conventions.
+    /// A plain list of aliases, as the CNI conventions specify.
     List(Vec<String>),
-    /// The form that Podman sends.
+    /// A list of aliases for each network name, as Podman sends it.
     ByNetwork(BTreeMap<String, Vec<String>>),
 }
 
@@ -298,7 +298,7 @@ fn port_requests(port_mappings: Vec<PortMapped>) -> Result<Vec<PortRequest>, Fai
     Ok(ports)
 }
 
-/// Combines the addresses from both places in the configuration, without duplicates.
+/// Combines the addresses in `runtimeConfig.ips` and `args.cni.ips`, without duplicates.
 fn requested_addresses(of_runtime: &[String], of_args: &[String]) -> Result<Vec<IpAddr>, Failure> {
     let mut addresses = Vec::new();
     for (key, texts) in [("runtimeConfig.ips", of_runtime), ("args.cni.ips", of_args)] {

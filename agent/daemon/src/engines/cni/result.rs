@@ -84,7 +84,8 @@ impl CniResult {
     /// Fails if the value is not a valid CNI result.
     pub(super) fn parse(prev: &Value) -> Result<Self, Failure> {
         let invalid = |why: String| Failure::new(Code::Configuration, why);
-        // serde would otherwise accept an array as a sequence of struct fields.
+        // Require an object, because serde would also accept an array as a sequence of struct
+        // fields.
         if !prev.is_object() {
             return Err(invalid(format!("invalid prevResult {prev}: expected an object")));
         }

@@ -29,11 +29,11 @@ pub(super) struct Activation {
 
 #[derive(Debug)]
 enum Listener {
-    /// The service manager does not listen on the socket with this identity.
+    /// This socket file is not socket-activated, so connecting to it cannot start the daemon.
     Direct(FileId),
     /// The daemon has the listener open as `descriptor`, which links to `target`.
     Inherited { descriptor: PathBuf, target: PathBuf },
-    /// Only the service manager listens.
+    /// Only the service manager listens, so a connection would start the daemon.
     Idle,
 }
 

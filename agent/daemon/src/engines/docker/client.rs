@@ -153,7 +153,8 @@ impl Client {
     /// too new.
     async fn connect(&self) -> Result<Connection, ClientError> {
         let unreachable = |source| ClientError::Unreachable { socket: self.socket.clone(), source };
-        // `podman-docker` links Docker's socket to Podman's, which loads no Docker plugins.
+        // Reject a link to Podman's socket, as `podman-docker` installs, because Podman loads no
+        // Docker plugins.
         let podman = || ClientError::Podman { socket: self.socket.clone() };
         if fs::read_link(&self.socket).is_ok_and(|target| target.ends_with("podman.sock")) {
             return Err(podman());

@@ -7,7 +7,8 @@ use weft_model::{DnsName, Endpoint};
 use super::client::Client;
 use crate::engines::exit::{Account, Event, Inspection};
 
-/// The signals with which operators control a server that keeps running.
+/// The signals that make a server reload or reopen its files. They do not count as a request to
+/// stop.
 const CONTROL_SIGNALS: [Signal; 4] =
     [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGWINCH];
 

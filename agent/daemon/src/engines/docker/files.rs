@@ -17,8 +17,9 @@ const MAX_READS: usize = 5;
 /// Describes the Docker daemon with process ID `pid`. Returns `None` if the process is not a Docker
 /// daemon, or the agent cannot read its files.
 ///
-/// The open files show the data directory, wherever options or user namespaces have moved it. The
-/// daemon opens its volume database before it restarts any container, and BuildKit's afterwards.
+/// The data directory is derived from the daemon's open files, because options or user namespaces
+/// can move it. The daemon counts as starting until it opens BuildKit's database, which it does
+/// after it has restarted its containers.
 pub(super) fn daemon(pid: u32) -> Option<DaemonProcess> {
     let descriptors = fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let open_files =

@@ -128,7 +128,8 @@ impl Handle {
         })
     }
 
-    /// Returns the program of the container that has `endpoint`, if Docker responds.
+    /// Returns the image and command line of the container that has `endpoint`, or `None` if it
+    /// cannot be inspected.
     pub(crate) async fn program(&self, endpoint: EndpointId) -> Option<Program> {
         let id = self.driver.outputs.containers.borrow().get(&endpoint)?.id.clone();
         self.client.inspect(&id, Program::NEEDS).await.ok().map(Program)
@@ -155,7 +156,8 @@ impl Handle {
         Some(stopped)
     }
 
-    /// Returns Docker's part of the Compose project `name`, and the state of each line of `paths`.
+    /// Returns this host's containers, networks and volumes for the Compose project `name`. Also
+    /// reports whether each host path in `paths`, one per line, holds data.
     pub(crate) async fn project(
         &self,
         name: &str,
@@ -315,7 +317,7 @@ impl Docker {
 /// Loads the egress source addresses of Docker's networks from the registry. The data plane needs
 /// them before its first pass, or that pass would remove their rules.
 pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
-    // `Docker::start` reports an unreadable registry.
+    // Ignore an unreadable registry here, because `Docker::start` reports it.
     registry::open(state_dir).map(|(_, registry)| registry.egress_sources()).unwrap_or_default()
 }
 

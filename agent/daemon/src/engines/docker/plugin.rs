@@ -50,8 +50,8 @@ async fn call(
     };
 
     tracing::warn!(%method, %refusal, "Docker plugin call failed");
-    // With status 200, Docker shows the message verbatim. Network drivers report it in `Err` and
-    // IPAM drivers in `Error`.
+    // Return the error with status 200, so that Docker shows it verbatim. Set both fields, because
+    // Docker reads `Err` from network drivers and `Error` from IPAM drivers.
     Json(json!({"Err": refusal.message, "Error": refusal.message})).into_response()
 }
 

@@ -82,7 +82,7 @@ pub(super) async fn serve(
         resolvers.update(names).await;
         opening.take();
 
-        // Of the changes to the directory, wake only for those to the names that projects own.
+        // Ignore changes to the DNS directory unless they affect the names that projects own.
         let new_names = async {
             directory.wait_for(|latest| !Arc::ptr_eq(&latest.owned, &owned)).await.is_ok()
         };
@@ -180,7 +180,8 @@ impl Served {
         let ports = (socket.port(), tcp.local_addr()?.port());
         let (network, ip) = client;
 
-        // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
+        // Use a random packet mark for forwarded queries, so that a container with `CAP_NET_RAW`
+        // cannot guess and forge it.
         let mark = rand::random_range(1..=u32::MAX);
         let docker = docker_resolver(&namespace, ports, mark);
         let networks = driver.lookup_order(path).await;
@@ -203,7 +204,8 @@ impl Served {
 }
 
 impl Resolvers<'_> {
-    /// Serves each joined sandbox, and updates the names that it withholds from Docker's server.
+    /// Starts DNS in each joined sandbox, and updates the names whose queries must not reach
+    /// Docker's DNS server.
     async fn update(&mut self, directory: Arc<Directory>) {
         let snapshot = Arc::clone(&self.snapshots.borrow());
         let docker_names = DockerNames::of(&snapshot.state);
@@ -237,7 +239,8 @@ impl Resolvers<'_> {
 
             let driver = self.driver.clone();
             let listeners = self.listeners.clone();
-            // Any one of the sandbox's addresses identifies it to the DNS server.
+            // Use the first address, because any of the sandbox's addresses identifies it to the
+            // DNS server.
             let client = dns_clients[0];
             let withheld = colliding(client);
             starting.spawn(async move {
@@ -260,7 +263,8 @@ impl Resolvers<'_> {
                     self.served.insert(path, served);
                 }
                 Some(Ok((path, client, Err(error)))) => self.note_failure(path, client, &error),
-                // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
+                // Ignore join errors: a task is cancelled only at shutdown, and a panic ends the
+                // agent.
                 Some(Err(_)) | None => {}
             }
         }
@@ -364,7 +368,7 @@ const LISTEN: &str = "0A";
 
 /// Returns the local port of a socket bound to 127.0.0.11 in a `/proc/net` table, other than weft's.
 fn port_of(table: impl BufRead, state: &str, weft_port: u16) -> Option<u16> {
-    // The kernel prints the address as a native-endian integer.
+    // Format the address as the kernel prints it: a hexadecimal integer in host byte order.
     let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
     table.lines().map_while(Result::ok).skip(1).find_map(|line| {
         let mut fields = line.split_whitespace().skip(1);

@@ -56,7 +56,7 @@ pub(super) struct Outputs {
     pub(super) registry: watch::Sender<Arc<RegistryState>>,
     pub(super) containers: watch::Sender<Arc<EngineContainers>>,
     pub(super) inventory: watch::Sender<Arc<Inventory>>,
-    /// `None` until Docker has listed its containers.
+    /// The containers of the projects that use weft. `None` until Docker has listed them.
     pub(super) projects: watch::Sender<Option<Vec<weft_dns::Container>>>,
 }
 
@@ -84,7 +84,7 @@ impl Requests {
     /// Subscribes to the networks of a sandbox.
     pub(super) async fn lookup_order(&self, sandbox: &Path) -> watch::Receiver<Networks> {
         let (reply, subscribed) = oneshot::channel();
-        // Both steps fail only during shutdown.
+        // Ignore channel errors, which occur only during shutdown.
         let _ = self.messages.send(Message::LookupOrder(sandbox.into(), reply)).await;
         subscribed.await.unwrap_or_else(|_| watch::Sender::default().subscribe())
     }
@@ -106,7 +106,8 @@ pub(super) struct Task {
     messages: mpsc::Receiver<Message>,
     snapshots: Snapshots,
     events: Option<Events>,
-    /// The operations in progress. They are not spawned, because tasks could begin out of order.
+    /// The operations in progress. They are polled here instead of spawned, so that they start in
+    /// the order in which the driver requested them.
     running: FuturesUnordered<Abortable<BoxFuture<'static, Finished>>>,
     aborts: BTreeMap<OperationId, AbortHandle>,
     replies: BTreeMap<CommandId, Reply>,

@@ -35,8 +35,8 @@ pub(crate) async fn account(
     let lines = run(&["events", "--stream=false", "--format=json", &since, &filter]).await;
     let history = Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event));
 
-    // Ignore a history with SIGKILL. It proves no crash, because Podman 4 can omit the event of a
-    // stop.
+    // Ignore the history if it has an exit by SIGKILL. That could be a requested stop, whose event
+    // Podman 4 can omit.
     let reliable_history = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
     if let Some(account) = inspection.map(|inspection| inspection.account(reliable_history))
         && !account.is_removed

@@ -17,7 +17,8 @@ use crate::{dns::sandboxes::RESOLVER, engines::program::Program, health::podman_
 /// The longest that reading the labels may delay a container's start.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of ancestors that may be Podman. netavark and wrapper scripts can come between.
+/// The number of ancestor processes to search for Podman. It may not be the direct parent, because
+/// of netavark and wrapper scripts.
 const MAX_ANCESTORS: usize = 4;
 /// Podman's global options that take no value.
 const SWITCHES: [&str; 5] = ["--syslog", "--transient-store", "--noout", "--debug", "-D"];
@@ -63,7 +64,8 @@ struct Spec {
 }
 
 impl Spec {
-    /// Returns the values of `--dns`, for which the output has no field.
+    /// Extracts the values of `--dns` from Podman's command line, because the spec has no field for
+    /// them.
     fn dns_servers(&self) -> Vec<IpAddr> {
         let line = self.container_create_command.as_slice();
         let words = line.strip_suffix(self.command.as_slice()).unwrap_or(line);
@@ -78,7 +80,7 @@ impl Spec {
 /// Adds a container's DNS servers to its labels, as the default of `weft.dns`.
 fn with_servers(labels: Option<Labels>, servers: &[IpAddr]) -> Labels {
     let mut labels = labels.unwrap_or_default();
-    // Forwarding to weft's own address would loop.
+    // Skip weft's own DNS address, because forwarding to it would loop.
     let servers = servers.iter().filter(|ip| **ip != RESOLVER);
     let servers: Vec<String> = servers.map(ToString::to_string).collect();
     if !servers.is_empty() {
@@ -108,7 +110,7 @@ pub(crate) async fn at_attach(
     container: &str,
     mut of_plugin: Labels,
 ) -> Labels {
-    // The containers of `podman build` have other IDs, and no labels.
+    // Skip the containers of `podman build`, which have a different ID format and no labels.
     if !is_container_id(container) {
         return of_plugin;
     }
@@ -134,7 +136,7 @@ pub(crate) async fn inspect(container: &str) -> Result<Labels, String> {
     Ok(with_servers(config.labels, &servers.map_err(unreadable)?))
 }
 
-/// Returns the program of a container, if Podman responds.
+/// Returns the image and command line of a container, or `None` if it cannot be inspected.
 pub(crate) async fn program(container: &str) -> Option<Program> {
     inspect_container(container, Program::NEEDS).await.ok().map(Program)
 }

@@ -67,7 +67,8 @@ pub(crate) async fn follow(
         members.send_if_modified(|published| {
             let should_publish = match published.as_deref() {
                 Some(published) => *published != scan.members,
-                // Hold back an incomplete first result, or it would remove the stored members.
+                // Publish the first result only if every inspection succeeded. An incomplete one
+                // would remove pod members from the stored state.
                 None => scan.failed.is_empty(),
             };
             if should_publish {

@@ -245,7 +245,7 @@ fn parse(input: &[u8]) -> Result<Value, Failure> {
 }
 
 fn typed<T: DeserializeOwned>(input: &Value) -> Result<T, Failure> {
-    // serde would otherwise accept an array as a sequence of struct fields.
+    // Require an object, because serde would also accept an array as a sequence of struct fields.
     if !input.is_object() {
         return Err(Failure(format!("invalid standard input {input}: expected a JSON object")));
     }

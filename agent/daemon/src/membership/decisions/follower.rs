@@ -20,8 +20,8 @@ use weft_storage::{FileError, StateFile, off_worker};
 use super::RETRY;
 use crate::findings::{Reporter, unwritable};
 
-/// The member list has its own file, because release 0.1.0 would send its entries to peers as
-/// decisions. The file also holds the undone removals, which older releases ignore there.
+/// The file that stores the member list and the undone removals. It is separate from the decisions
+/// file, because release 0.1.0 would send these entries to peers as decisions.
 const ENTRIES: &str = "identity/members.json";
 
 /// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
@@ -138,8 +138,8 @@ impl Follower {
 
     /// Writes the files whose statements differ from `saved`. Blocks.
     fn write(&self, saved: Option<Arc<Statements>>, known: &Statements) -> Result<(), FileError> {
-        // Write the member list first. Otherwise a crash could leave a decision that drops a signer
-        // on disk without the entries that replace those it signed.
+        // Write the member list first. Otherwise, after a crash, the disk could hold an issuer's
+        // dismissal but not the replacements for the member entries that the issuer signed.
         let has_same_entries =
             saved.as_ref().is_some_and(|saved| stored_entries(saved).eq(stored_entries(known)));
         if !has_same_entries {
@@ -175,7 +175,7 @@ impl Follower {
         }
 
         let identity = self.carrier.identity();
-        // The first CA in the list is the current one.
+        // Drop the former CAs once all are retired. They follow the current CA in the list.
         let has_former = identity.authorities().count() > 1;
         let are_all_retired =
             identity.authorities().skip(1).all(|ca| known.is_retired(ca.authority()));

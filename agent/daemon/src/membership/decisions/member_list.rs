@@ -16,8 +16,8 @@ use weft_model::{Label, NodeId};
 use super::{Decisions, RETRY, conflict, failed, short_name};
 use crate::host::clock;
 
-/// Returns the first entries of a cluster that has no member list: this node, and the peers that it
-/// knew when it last ran. Their certificates may have expired since. Empty unless this node is an
+/// Builds the initial member list for a cluster that has none: this node and its cached peers, even
+/// those whose certificates have since expired. Returns an empty list unless this node is an
 /// issuer.
 pub fn first_entries(identity: &Identity, peers: &PeerCache) -> Vec<Statement> {
     let Some(issuer) = identity.issuer() else { return Vec::new() };
@@ -30,19 +30,20 @@ pub fn first_entries(identity: &Identity, peers: &PeerCache) -> Vec<Statement> {
 }
 
 impl Decisions {
-    /// Signs the entries that are due, while this node is an issuer. Runs until `stop` is cancelled.
+    /// Periodically adds new and renamed members to the signed member list, if this node is an
+    /// issuer. Runs until `stop` is cancelled.
     pub async fn keep_member_list(self: Arc<Self>, stop: CancellationToken) {
         let mut interval = clock::every(RETRY);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
             if let Some(issuer) = self.carrier.identity().issuer() {
-                // Signing fails only when the agent is shutting down.
+                // Ignore the error, which occurs only during shutdown.
                 let _ = self.sign_entries(&issuer.authority, |_| false).await;
             }
         }
     }
 
-    /// Adds new and renamed members to the member list. Also signs again each entry whose signer
-    /// `is_outgoing` accepts.
+    /// Adds new and renamed members to the member list. Also re-signs the entries of each signer
+    /// that is about to be revoked, as selected by `is_outgoing`.
     pub(super) async fn sign_entries(
         &self,
         authority: &Authority,
@@ -124,7 +125,8 @@ impl Decisions {
             members.insert(id, MemberStatus { id, name, state, listed: known.is_listed(id) });
         };
 
-        // A later source overrides an earlier one.
+        // Start with every listed member as absent. The loops below overwrite that state for the
+        // nodes about which more is known.
         for (id, name) in known.members() {
             insert(id, name, MemberState::Absent);
         }

@@ -112,7 +112,7 @@ impl Pinger {
             // lost at random.
             for size in sizes.filter(|size| echo.largest.is_none_or(|passed| *size > passed)) {
                 match self.send(size, round) {
-                    // The packet exceeds the MTU of a local interface.
+                    // Skip a size that exceeds the MTU of a local interface.
                     Err(error) if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) => {}
                     sent => sent?,
                 }
@@ -122,7 +122,8 @@ impl Pinger {
                 match self.receive(left.max(Duration::from_millis(1)))? {
                     Some((_, Reply::Echo { size, round: sent_in_round })) => {
                         echo.largest = echo.largest.max(Some(size));
-                        // On a slow path, the reply belongs to an earlier round.
+                        // Measure from the round in which the request was sent, which on a slow
+                        // path may be an earlier one.
                         let sent = round_starts.get(usize::from(sent_in_round)).unwrap_or(&started);
                         echo.round_trip.get_or_insert_with(|| sent.elapsed());
                     }
@@ -233,9 +234,11 @@ const ICMPV6_ECHO_REPLY: u8 = 129;
 /// links.
 const SIZES: [u16; 14] =
     [100, 576, 1000, 1200, 1280, 1350, 1400, 1420, 1450, 1480, 1492, 1500, 4000, 8900];
-/// The number of ping rounds. Together they outlast the longest supported round trip of 2 s.
+/// The number of ping rounds, chosen so that their total duration exceeds the longest supported
+/// round trip of 2 s.
 const ROUNDS: u8 = 5;
-/// The number of largest packets in each retry, so that random loss does not look like a small MTU.
+/// The number of full-size packets in each retry. Several are sent so that random loss does not
+/// look like a small MTU.
 const RETRY_COPIES: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(500);
 const HOPS: u8 = 64;

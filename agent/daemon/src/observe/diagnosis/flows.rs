@@ -35,8 +35,8 @@ impl Diagnosis {
     ///
     /// # Errors
     ///
-    /// Fails if the filter names an unknown network. A host that does not respond is a gap in the
-    /// report.
+    /// Fails if the filter names an unknown network. A host that does not respond is not an error,
+    /// and is listed in the report's `gaps`.
     pub(crate) async fn observations(&self, query: &FlowQuery) -> Result<Observations, Refusal> {
         let snapshot = self.report.snapshot();
         let networks = recorded(&snapshot.cluster, query)?;
@@ -163,7 +163,8 @@ impl Diagnosis {
         unread
     }
 
-    /// Returns the selected containers of `node`, if it responds.
+    /// Fetches the details, such as listening ports, of the containers on `node` that `query`
+    /// selects. Returns `None` if the node does not respond.
     pub(crate) async fn servers(
         &self,
         node: NodeId,

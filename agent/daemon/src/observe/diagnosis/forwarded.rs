@@ -12,7 +12,7 @@ use weft_vxlan::RouteQuery;
 use super::{Diagnosis, Port};
 use crate::observe::causes::Cause;
 
-/// A network, and an address under which the host sees it.
+/// A network, with the source address that its egress has in the host's namespace.
 #[derive(Clone, Copy)]
 struct Uplink {
     network: NetworkId,
@@ -29,7 +29,8 @@ impl Diagnosis {
     /// Reports policy routing of the traffic between the networks and the Internet.
     pub(super) async fn check_routing(&self, steps: &mut Steps) {
         for to in EXTERNAL {
-            // Rules seldom distinguish weft's networks, so one network stands for all.
+            // Check only the first network, because routing rules seldom distinguish weft's
+            // networks.
             if let Some(&uplink) = self.uplinks(to).first() {
                 let packets = "egress and the replies of published ports";
                 self.detours(steps, uplink, to, packets, Outcome::Unknown).await;
@@ -45,7 +46,8 @@ impl Diagnosis {
         }
         if let Some(uplink) = self.uplinks(to).into_iter().find(|uplink| uplink.network == network)
         {
-            // Egress through a VPN can work, so the detour need not be the cause.
+            // Report policy routing as inconclusive instead of failed, because egress through a VPN
+            // can work.
             self.detours(steps, uplink, to, &format!("packets for {to}"), Outcome::Unknown).await;
         }
     }
@@ -66,7 +68,8 @@ impl Diagnosis {
             steps.caused("firewall", Cause::firewall(&format!("connections to {name}"), rule));
         }
 
-        // The host does not forward the replies of a proxied port, so they can take no detour.
+        // Skip the routing check for a proxied port, because its replies come from a local socket
+        // and are not forwarded.
         if !applied.ports.contains_key(host_port) {
             return;
         }
@@ -82,8 +85,9 @@ impl Diagnosis {
         }
     }
 
-    /// Reports policy routing in both directions of an uplink. A detour towards the network is a
-    /// failure. A detour of the network's `packets` for `to` has the given `outcome`.
+    /// Reports policy routing rules that divert an uplink's traffic. Diverting packets addressed to
+    /// the network is always a failure. Diverting the network's `packets` for `to` is reported with
+    /// `outcome`.
     async fn detours(
         &self,
         steps: &mut Steps,

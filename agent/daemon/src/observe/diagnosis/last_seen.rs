@@ -41,7 +41,8 @@ impl Diagnosis {
         to: IpAddr,
         port: Option<u16>,
     ) -> String {
-        // The packets of a macvlan network pass neither namespace.
+        // Skip macvlan networks, whose packets bypass both of the namespaces where the probe is
+        // captured.
         if !network.driver.has_gateway() {
             return String::new();
         }
@@ -122,7 +123,8 @@ fn follow(
         seen.extend(place.run(|| Ok::<_, EchoError>(sightings(&capture, mark, in_host)))?);
     }
 
-    // Among equal sightings, `max_by_key` returns the last one captured.
+    // Return the sighting that is furthest along the round trip. On a tie, `max_by_key` picks the
+    // last one captured.
     Ok(seen.into_iter().max_by_key(Sighting::progress))
 }
 
@@ -136,7 +138,7 @@ fn probe_socket(sandbox: &Namespace, to: IpAddr) -> Result<Socket, EchoError> {
     let socket = sandbox.run(open)?;
     socket.bind(&address.into())?;
 
-    // The fast path leaves a SYN with this TTL alone, so that the captures see it.
+    // Set the TTL to 255, which keeps the SYN off the fast path so that the captures see it.
     if to.is_ipv4() {
         socket.set_ttl_v4(255)?;
     } else {

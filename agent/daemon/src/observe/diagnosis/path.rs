@@ -45,7 +45,8 @@ impl Diagnosis {
         let loss = match &fault {
             Some(fault) if fault.tcp_lost_since.is_some() => Some(Loss::Tcp),
             Some(_) => Some(Loss::All),
-            // The background probes can take minutes to notice a fault on an idle path.
+            // Probe now, because the background probes can take minutes to notice a fault on an
+            // idle path.
             None => self.probe(node).await,
         };
 

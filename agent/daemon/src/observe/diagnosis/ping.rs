@@ -164,9 +164,10 @@ impl Diagnosis {
         Ok(steps.into_inner())
     }
 
-    /// Reports this host's side of a peer's test. With a `port`, these are the rules that affect the
-    /// peer's connections to that published port. Otherwise they are the underlay path, and the
-    /// cause of a failed VXLAN path.
+    /// Runs the checks that the peer `node` requests for its own ping or trace. With a `port`,
+    /// reports this host's rules that affect the peer's connections to that published port.
+    /// Otherwise tests the underlay path to the peer, and reports any local cause of a VXLAN
+    /// failure.
     pub(crate) async fn towards(&self, node: NodeId, port: Option<Port>) -> Vec<Step> {
         let snapshot = self.report.snapshot();
         let mut steps = self.steps(&snapshot);

@@ -1,4 +1,5 @@
-//! Collects the starts of services from all hosts, for `weft policy suggest`.
+//! Asks all hosts which services started while flows were being recorded, so that
+//! `weft policy suggest` can warn that the startup traffic of other services may be missing.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -22,8 +23,8 @@ use crate::{
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Diagnosis {
-    /// Returns the warnings about services of `networks` that have not started in the last `since`
-    /// seconds of the recording.
+    /// Returns warnings about the services of `networks` whose startup was not recorded in the last
+    /// `since` seconds. The suggested policies may miss connections that they make only at startup.
     pub(super) async fn unseen_starts(
         &self,
         networks: &[Arc<Network>],
@@ -77,7 +78,8 @@ impl Diagnosis {
         warnings
     }
 
-    /// Returns the starts on `node`, if it responds.
+    /// Returns which services started on `node` while flows were being recorded. Returns `None` if
+    /// the node does not respond.
     pub(crate) async fn starts(
         &self,
         snapshot: &Snapshot,

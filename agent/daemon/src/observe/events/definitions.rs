@@ -36,7 +36,8 @@ pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>
 /// the Unix time at which the agent started, and earlier records are ignored.
 fn diff(before: &Cluster, after: &Cluster, me: NodeId, since: Option<u64>) -> Vec<Change> {
     let mut diff = Diff { before, after, since, changes: Vec::new() };
-    // A network's record has no time, so a starting agent cannot tell whether it is new.
+    // Skip network events during warm-up, because a network's record has no revision time to show
+    // whether it is new.
     let includes_networks = since.is_none();
 
     if includes_networks {
@@ -79,7 +80,8 @@ impl Diff<'_> {
         }
     }
 
-    /// Compares the service records, one of which holds the network's settings.
+    /// Logs the changes to the network's service definitions and to its settings, which are stored
+    /// as a special service record.
     fn compare_services(&mut self, network: &Network) {
         let settings = NetworkSettings::record_name(network.id);
         let before = self.before.service_records(network.id);
@@ -147,7 +149,7 @@ struct Edit<'a, T> {
     name: &'a Label,
     old: Option<&'a T>,
     new: Option<&'a T>,
-    /// `None` if the record has disappeared without a tombstone.
+    /// The node that made the change. `None` if the record has disappeared without a tombstone.
     writer: Option<NodeId>,
 }
 

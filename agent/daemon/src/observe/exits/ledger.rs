@@ -28,8 +28,8 @@ pub(super) type Millis = u64;
 const SETTLE: Millis = 500;
 /// The time that an engine gets to restart a container before its crash is an outage.
 const GRACE: Millis = 5_000;
-/// The minimum time for which a backend must work to end a crash. Docker resets its restart delay
-/// after the same time.
+/// How long a backend must stay ready before its service counts as recovered from a crash. Docker
+/// resets its restart delay after the same time.
 const STABLE: Millis = 10_000;
 /// A crash after a run shorter than this counts as consecutive with the previous crash.
 const SHORT_RUN: Millis = 60_000;
@@ -41,22 +41,24 @@ const MAX_EXITS: usize = 256;
 pub(super) struct Ledger {
     /// The last exit of each container in each network, the oldest first.
     exits: Vec<Exit>,
-    /// The state in which the endpoints were last seen.
+    /// The local state at the last update. Comparing it with the next state shows which endpoints
+    /// have left.
     state: Arc<LocalState>,
     /// The start of each endpoint that was attached during this run of the agent.
     started: BTreeMap<EndpointId, Millis>,
 }
 
-/// The loss of an endpoint.
+/// The record of a local endpoint that has disappeared, possibly because its container crashed.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 pub(super) struct Exit {
     pub(super) endpoint: Endpoint,
-    /// The engine that still knows the container.
+    /// The container engine to query about this exit. `None` if no engine knows the container.
     pub(super) engine: Option<Engine>,
     pub(super) at: Millis,
-    /// `None` until the engine has given a reason.
+    /// The cause of the exit. `None` until the engine has reported one.
     pub(super) failure: Option<Failure>,
-    /// `None` until the engine has responded.
+    /// Whether the container is running, restarting or stopped. `None` until the engine has
+    /// responded.
     phase: Option<Phase>,
     is_server: bool,
     /// Whether the service has been seen with a definition.
@@ -98,7 +100,8 @@ pub(in crate::observe) struct Crash {
 pub(in crate::observe) struct Group {
     pub(in crate::observe) network: NetworkId,
     pub(in crate::observe) service: Label,
-    /// `None` for a declared service, whose backends may belong to any project.
+    /// The project to which the backends belong. `None` for a declared service, whose backends may
+    /// belong to any project.
     pub(in crate::observe) project: Option<String>,
 }
 
@@ -116,7 +119,8 @@ impl Ledger {
         self.exits.iter().filter(|exit| exit.failure.is_some()).cloned().collect()
     }
 
-    /// Returns the exits whose engine can still change the result.
+    /// Returns the exits to query the engines about: those that have not recovered, and are old
+    /// enough for the engine to have recorded them.
     pub(super) fn open_exits(&self, now: Millis) -> Vec<Exit> {
         let open =
             self.exits.iter().filter(|exit| exit.engine.is_some() && exit.recovered.is_none());
@@ -155,8 +159,8 @@ impl Ledger {
         self.started.extend(new.map(|id| (id, now)));
     }
 
-    /// Records an endpoint that has left as an exit for its engine to explain. A deliberate stop, or
-    /// one that no engine can explain, deletes the container's earlier exit instead.
+    /// Records the exit of a removed endpoint, so that its engine is asked for the cause. If the
+    /// container was stopped on purpose or has no engine, deletes its earlier exit instead.
     fn record_departure(
         &mut self,
         local: &LocalEndpoint,
@@ -177,8 +181,9 @@ impl Ledger {
         }
     }
 
-    /// Records an exit. It continues the series of an earlier crash of the service, even one of
-    /// another container, because orchestrators give each attempt a new name.
+    /// Records an exit. After a short run, it counts as consecutive with the service's previous
+    /// crash. That crash may be another container's, because orchestrators give each attempt a new
+    /// name.
     pub(super) fn add(
         &mut self,
         endpoint: &Endpoint,
@@ -227,8 +232,8 @@ impl Ledger {
         self.exits.drain(..self.exits.len().saturating_sub(MAX_EXITS));
     }
 
-    /// Applies the engine's account of the container that had `endpoint`. `None` means that the
-    /// engine does not have the container.
+    /// Updates the exit of `endpoint` with the engine's report on its container. `account` is
+    /// `None` if the engine no longer has the container.
     pub(super) fn explain(&mut self, endpoint: &Endpoint, account: Option<Account>) {
         let is_back =
             attached(&self.state).any(|local| is_same_container(&local.endpoint, endpoint));
@@ -294,8 +299,8 @@ impl Exit {
         }
     }
 
-    /// Applies the engine's account. `is_back` is whether the container has an endpoint again.
-    /// Returns `false` if the exit should be deleted.
+    /// Updates this exit with the engine's report on the container. `is_back` is whether the
+    /// container has an endpoint again. Returns `false` if the exit should be deleted.
     ///
     /// Clears `engine` once the container is removed, which ends the queries about it.
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
@@ -345,7 +350,7 @@ impl Exit {
         let is_declared = is_declared(cluster, group.network, &group.service);
         let was_declared = mem::replace(&mut self.is_declared, is_declared);
         if was_declared && !is_declared {
-            // The operator has removed the service.
+            // Drop the exit, because the operator has removed the service.
             return false;
         }
 
@@ -393,8 +398,9 @@ impl Exit {
         })
     }
 
-    /// Returns whether a backend makes up for this exit. In a crash loop, it must have been ready
-    /// before the first crash, or for long enough since. Otherwise a starting backend suffices.
+    /// Returns whether `backend` keeps the service available despite this exit. Normally a ready or
+    /// starting backend suffices. In a crash loop, it must have been ready since before the first
+    /// crash, or for long enough to count as stable.
     fn is_replaced_by(&self, backend: EndpointId, readiness: Readiness<'_>, now: Millis) -> bool {
         if !self.is_loop() {
             return matches!(
@@ -408,7 +414,8 @@ impl Exit {
         readiness == Readiness::Ready && self.ready.get(&backend).is_some_and(has_lasted)
     }
 
-    /// Returns whether a backend that has just started is likely to crash again.
+    /// Returns whether the service is in a crash loop: three consecutive crashes, or two with only
+    /// a brief run between them.
     fn is_loop(&self) -> bool {
         self.crashes > 2 || (self.crashes == 2 && self.ran < STABLE)
     }
@@ -419,10 +426,11 @@ impl Exit {
         if self.is_loop() { STABLE.max(self.ran.saturating_mul(3) / 2) } else { STABLE }
     }
 
-    /// Returns whether the container exited by itself or was lost in a reboot, and nothing shows
-    /// that it serves clients.
+    /// Returns whether the container may be a one-time job instead of a server: it exited by itself
+    /// or was lost in a reboot, and nothing shows that it serves clients.
     fn may_be_job(&self) -> bool {
-        // Only an engine's account shows whether a lost container was a server.
+        // For a container lost in a reboot, wait for the engine's report, because only that shows
+        // whether it was a server.
         let is_lost = self.failure == Some(Failure::HostRestarted) && self.phase.is_some();
         // A status of 128 or more means that a signal killed the process.
         let has_exited_by_itself = matches!(self.failure, Some(Failure::Status(..128)));
@@ -511,7 +519,8 @@ fn is_attached(state: &LocalState, id: EndpointId) -> bool {
     state.endpoints.get(id).is_some_and(|local| local.state == EndpointState::Attached)
 }
 
-/// Returns the engine that may know the container. Podman also uses the CNI plugin.
+/// Returns the engine to ask about the container. A CNI endpoint is assumed to be Podman's, because
+/// Podman can use that plugin too.
 fn engine(local: &LocalEndpoint) -> Option<Engine> {
     match local.sandbox {
         Sandbox::Engine(_) => Some(Engine::Docker),

@@ -75,7 +75,8 @@ fn refused_sources(snapshot: &Snapshot, plane: &weft_vxlan::Status) -> Vec<Found
         let network = snapshot.cluster.network(endpoint.network)?;
         let label = match network.pool_of(*ip) {
             Some(pool) if pool.is_auxiliary(*ip) => format!("weft.floating={ip}"),
-            // The container probably had this address recently, or has it on another network.
+            // Ignore an address in any weft subnet. The container probably had it recently, or has
+            // it on another network.
             _ if snapshot.cluster.networks().any(|other| other.pool_of(*ip).is_some()) => {
                 return None;
             }

@@ -302,7 +302,8 @@ fn expired((address, last): (SocketAddr, &LastFailure)) -> Found {
     let text = &last.failure.text;
     let holder = text.split(' ').find_map(|word| word.parse::<NodeId>().ok());
     let remedy = match holder {
-        // Only an earlier release reports an expiry as a clock failure.
+        // Advise an upgrade, because only earlier releases report an expired certificate as a clock
+        // failure.
         _ if last.failure.reason == FailureReason::Clock => {
             format!("upgrade weft on the host at {address}, and on an issuer")
         }

@@ -109,7 +109,8 @@ impl<'a> Paths<'a> {
         path.narrow.then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu })
     }
 
-    /// Returns the detour or the NAT that explains why a path loses all packets.
+    /// Looks for a known reason why a path loses all packets: policy routing on this host, or a NAT
+    /// between the hosts.
     fn cause_of_loss(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
         if let Some(fault) = self.faults.get(&node)
             && fault.route.detour.is_some()

@@ -90,7 +90,8 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
         );
         (problem, format!("run `{create}`"))
     } else {
-        // Any other name resolves within the client's own project, if that project has it.
+        // Without a declared service, the name is ambiguous only if the client's project lacks it
+        // and at least two other projects have it.
         let is_in_own_project = project.is_some() && holders.contains_key(&project);
         let project_count = holders.keys().flatten().count();
         if is_in_own_project || project_count < 2 {

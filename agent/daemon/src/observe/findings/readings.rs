@@ -47,7 +47,8 @@ pub(in crate::observe) struct Membership {
     pub needs_issuer: bool,
     /// Whether this host has removed the last member that is known to hold the CA key.
     pub removed_ca_key: bool,
-    /// The marker of a restored node, if it exists.
+    /// The path of the marker file that exists while a node restored from a backup has not reached
+    /// any peer.
     pub restored_marker: Option<PathBuf>,
     pub statements: Arc<Statements>,
     pub blocked: BTreeMap<NodeId, Label>,

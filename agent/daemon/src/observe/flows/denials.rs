@@ -37,8 +37,8 @@ use crate::findings::{Found, found};
 /// timeout of 10 s. It includes a client that hangs in `connect`, which retransmits its SYN after
 /// 15 or 19 s, depending on the kernel.
 const MIN_DURATION: Millis = 12_000;
-/// The pause that ends a series of attempts. It is longer than the 64 s between the last SYNs of a
-/// connection, and than the interval of a job that runs every minute.
+/// The pause after which a series of denied connection attempts counts as ended. It exceeds the 64
+/// s between a connection's last SYNs, and the interval of a job that runs every minute.
 const MAX_PAUSE: Millis = 70_000;
 /// The shortest time for which a series is reported after its last attempt.
 const MIN_HOLD: Millis = 20_000;
@@ -46,7 +46,8 @@ const MIN_HOLD: Millis = 20_000;
 const MAX_TIMES: usize = 16;
 /// The minimum interval between two recorded attempt times.
 const RESOLUTION: Millis = 1000;
-/// Sustained attempts on more ports of one destination count as a port scan, and are not reported.
+/// The maximum number of denied ports to report for one destination. Sustained attempts on more
+/// ports count as a port scan, and raise no finding.
 const MAX_PORTS: usize = 8;
 
 /// The recently denied flows of one network.
@@ -59,14 +60,14 @@ pub(super) struct Denials {
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Pair {
-    /// The text of a selector.
+    /// The policy selector that identifies the source, as text.
     source: String,
     destination: Destination,
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Destination {
-    /// The text of a selector.
+    /// A service or container, identified by its policy selector as text.
     Service(String),
     /// A domain, and an address of it that domain policies cannot admit.
     Domain(String, IpAddr),
@@ -75,10 +76,10 @@ enum Destination {
 /// The attempts to reach one port.
 #[derive(Debug)]
 struct Series {
-    /// The containers of the latest attempt.
+    /// The source container of the latest attempt.
     from: EndpointId,
     to: Option<EndpointId>,
-    /// The time of the last attempt in each reading, oldest first.
+    /// The times of recent attempts, oldest first. Each read of the flow table adds at most one.
     times: VecDeque<Millis>,
 }
 
@@ -144,7 +145,8 @@ impl Denials {
 }
 
 impl Pair {
-    /// Returns the ends of a denied flow, if such a flow can raise a finding.
+    /// Returns the source and destination of a denied flow, or `None` if such a flow cannot raise a
+    /// finding.
     fn of(
         key: &Key,
         holders: &Holders,
@@ -209,7 +211,7 @@ impl Series {
     }
 }
 
-/// The state against which the series are judged.
+/// The inputs for deciding whether repeated denials should be reported under the current policies.
 struct Judge<'a> {
     cluster: &'a Cluster,
     network: &'a Network,
@@ -256,7 +258,8 @@ impl Judge<'_> {
         ))
     }
 
-    /// Returns the policy that still denies a series between containers, unless that is intended.
+    /// Returns the policy that still denies these connection attempts between two containers.
+    /// Returns `None` if they are now allowed, or if a policy denies exactly this pair on purpose.
     fn unintended_deny(&self, series: &Series, port: PolicyPort) -> Option<Label> {
         let from = self.holders.record(series.from)?;
         let to = self.holders.record(series.to?)?;
@@ -303,8 +306,8 @@ impl Judge<'_> {
         let (kind, remedy) = if is_admissible(ip) {
             ("a host's address", format!("run `{allow}`"))
         } else {
-            // Advise against the policy, or a domain's owner could trick an operator into exposing
-            // cloud metadata.
+            // Recommend fixing DNS instead of allowing the address, or a domain's owner could trick
+            // an operator into exposing cloud metadata.
             let remedy =
                 format!("correct the DNS record; run `{allow}` only if {source} needs {ip}");
             ("a link-local, metadata or reserved address", remedy)

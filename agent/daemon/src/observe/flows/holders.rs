@@ -22,7 +22,7 @@ pub(super) const RECORD_DELAY: Millis = 2000;
 /// The current and recent holders of a network's addresses.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(super) struct Holders {
-    /// The tenures of each address, oldest first. They do not overlap.
+    /// For each address, the periods in which endpoints held it, oldest first. They do not overlap.
     tenures: BTreeMap<IpAddr, Vec<Tenure>>,
     /// The latest record of each holder, and of each former one that a flow refers to.
     records: BTreeMap<EndpointId, Arc<Endpoint>>,
@@ -37,7 +37,8 @@ pub(super) struct Tenure {
 }
 
 impl Holders {
-    /// Updates the tenures to the `current` holders. Returns whether any tenure has ended.
+    /// Records that the `current` endpoints now hold their addresses. Returns whether any endpoint
+    /// has lost an address since the last call.
     pub(super) fn follow(&mut self, current: BTreeMap<IpAddr, Arc<Endpoint>>, now: Millis) -> bool {
         // End the tenure of each holder that has left, and reopen that of one that is back.
         let mut has_ended = false;
@@ -74,8 +75,8 @@ impl Holders {
         has_ended
     }
 
-    /// Ends all tenures at `time`, because later changes were not observed. The next call of
-    /// [`follow`](Self::follow) resumes those whose holder is unchanged.
+    /// Marks every address as released at `time`, because later changes were not observed. The next
+    /// call of [`follow`](Self::follow) undoes that for addresses whose holder is unchanged.
     pub(super) fn interrupt(&mut self, time: Millis) {
         for tenure in self.tenures.values_mut().flatten() {
             tenure.until.get_or_insert(time);
@@ -91,8 +92,8 @@ impl Holders {
         self.records.get(&endpoint).map(Arc::as_ref)
     }
 
-    /// Deletes the tenures that ended before `time`, and the records that are then neither in a
-    /// tenure nor `needed`.
+    /// Forgets the address assignments that ended before `time`. Also deletes the endpoint records
+    /// that no remaining assignment refers to, unless they are in `needed`.
     pub(super) fn prune(&mut self, time: Millis, mut needed: BTreeSet<EndpointId>) {
         self.tenures.retain(|_, tenures| {
             tenures.retain(|tenure| tenure.until.is_none_or(|until| until >= time));

@@ -55,7 +55,7 @@ pub(super) struct Journal {
     pub(super) starts: BTreeMap<EndpointId, Millis>,
     /// The latest time of an attempt that the kernel or the journal had no room for.
     pub(super) overflowed: Option<Millis>,
-    /// The latest flow that was not recorded for all domains of its address.
+    /// The latest address that had too many domains to record a flow under each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) crowded: Option<CrowdedAddress>,
     /// The kernel's counts at the last reading.
@@ -109,7 +109,8 @@ pub(super) struct Tally {
     pub(super) open: u64,
 }
 
-/// The state against which a reading is interpreted.
+/// The cluster and DNS state that is needed to attribute the kernel's flows to containers and
+/// domains.
 pub(super) struct Context<'a> {
     snapshot: &'a Snapshot,
     network: &'a Network,
@@ -229,7 +230,8 @@ impl Journal {
         }
 
         if reading.is_last {
-            // The network's next namespace counts from zero.
+            // Reset the baseline, because the kernel's counters start from zero if the namespace is
+            // created again.
             self.counted.clear();
             self.unrecorded = 0;
         }
@@ -250,7 +252,7 @@ impl Journal {
         }
     }
 
-    /// Replaces the established flows.
+    /// Replaces the journal's counts of established connections with those in `open`.
     pub(super) fn set_open(&mut self, open: &[OpenFlow], now: Millis, context: &Context<'_>) {
         self.entries.values_mut().for_each(|tally| tally.open = 0);
 
@@ -269,8 +271,8 @@ impl Journal {
         self.limit_entries();
     }
 
-    /// Returns the key of an established flow from a known container. It has the verdict of a new
-    /// connection, except that it is never denied.
+    /// Returns the journal key of an established flow, or `None` if its source is unknown. The key
+    /// has the verdict that a new connection would get, except that a denial becomes `Allowed`.
     fn open_key(
         &self,
         route: Route<End>,
@@ -411,8 +413,8 @@ struct Total {
     policy: Option<Label>,
 }
 
-/// Adds up the kernel's flows that differ only in their policy, whose name is lost when the policy
-/// is removed.
+/// Sums the kernel's counters by route and verdict. The policy is not part of the key, because a
+/// flow loses its policy's name when that policy is removed.
 fn totals(recorded: &Flows, at: Millis) -> BTreeMap<(Route<IpAddr>, FlowVerdict), Total> {
     let mut totals: BTreeMap<_, Total> = BTreeMap::new();
     for flow in &recorded.flows {
@@ -437,7 +439,8 @@ fn backends(route: &Route<End>, context: &Context<'_>) -> Vec<(Route<End>, Optio
 
     let mut by_service = BTreeMap::new();
     for path in paths.filter(|path| path.addresses.contains(&route.to.address)) {
-        // The source itself counts too, because its service may get a second replica.
+        // Include a backend even if it is the source itself, because a second replica of its
+        // service would need a policy.
         for backend in &path.backends {
             let Some(address) = backend.ips().next() else { continue };
             let to = End { address, endpoint: Some(backend.id) };

@@ -36,7 +36,8 @@ pub(in crate::observe) fn peers(
 
 /// Returns a gap if the cluster state shows that a request to `peer` would fail.
 pub(in crate::observe) fn known_gap(cluster: &Cluster, peer: NodeId) -> Option<FlowGap> {
-    // Flow recording and audit policies were released together.
+    // Test for audit policies, because flow recording was released with them and has no capability
+    // of its own.
     let is_outdated =
         cluster.node(peer).is_some_and(|node| !node.supports(Capability::AuditPolicies));
     let (reason, why) = if is_outdated {
@@ -50,11 +51,13 @@ pub(in crate::observe) fn known_gap(cluster: &Cluster, peer: NodeId) -> Option<F
 }
 
 pub(in crate::observe) fn has_journal(cluster: &Cluster, peer: NodeId) -> bool {
-    // The journal and domain policies were released together.
+    // Test for domain policies, because the journal was released with them and has no capability of
+    // its own.
     cluster.node(peer).is_some_and(|node| node.supports(Capability::DomainPolicies))
 }
 
-/// Corrects the report of a 0.2.0 agent, which names each address after its current holder.
+/// Corrects the flow report of a 0.2.0 agent. That release attributes each flow to the address's
+/// current container, even if the flow is older than that container.
 pub(in crate::observe) fn without_journal(
     mut report: Observations,
     cluster: &Cluster,

@@ -37,12 +37,12 @@ use crate::{
 
 /// The interval at which the flows are read and persisted without a request.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
-/// The minimum interval between the readings that departures cause.
+/// The minimum interval between the reads of the flow table that container exits trigger.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which the counters of the deny policies are read.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
-/// The minimum interval between two listings of a network's open connections. Each enters all of
-/// the network's local containers.
+/// The minimum interval between two listings of a network's open connections. A listing is costly,
+/// because it enters the namespace of each local container.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of notes about individual denials. It is below the limit that peers accept.
 const MAX_NOTES: usize = 40;
@@ -66,7 +66,7 @@ struct Shared {
 struct State {
     journals: BTreeMap<NetworkId, Journal>,
     denials: BTreeMap<NetworkId, Denials>,
-    /// The snapshot that the journals' holders reflect.
+    /// The last snapshot that was applied to the journals.
     followed: Option<Arc<Snapshot>>,
     /// The networks whose flows are to be read now.
     due: BTreeSet<NetworkId>,
@@ -75,9 +75,9 @@ struct State {
 /// Selects when a reading also lists the open connections.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum ListOpen {
-    /// Only in the network's first reading.
+    /// List open connections only when the network is first read.
     Once,
-    /// Unless they were listed within [`LIST_INTERVAL`].
+    /// List open connections unless they were listed within [`LIST_INTERVAL`].
     IfStale,
 }
 
@@ -413,7 +413,8 @@ impl Recorder {
 }
 
 impl State {
-    /// Starts, pauses and ends the journals, and updates their holders.
+    /// Applies a new snapshot: creates, pauses or deletes each network's journal, and records which
+    /// container holds each address.
     fn follow(&mut self, snapshot: Arc<Snapshot>, now: Millis) {
         if self.followed.as_ref().is_some_and(|before| Arc::ptr_eq(before, &snapshot)) {
             return;

@@ -50,7 +50,8 @@ pub(super) fn findings(
         // A client also tries a name with its search domains appended. Skip such a variant of a
         // name that is reported or allowed itself.
         let rules = NameRules::of(cluster, network, Some(from));
-        // The stems of `a.com.corp.lan` are `a.com` and `a.com.corp`.
+        // Try the name without each possible suffix: for `a.com.corp.lan`, try `a.com` and
+        // `a.com.corp`.
         let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
         let is_variant =
             stems.any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());
@@ -96,7 +97,8 @@ fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused)
     let network = &network.name;
     let names = Vec::from_iter(refused.names);
 
-    // Of several ports, offer only those of the web, so that a database's or mail port stays closed.
+    // If there are several ports, suggest opening only 80 and 443 to all addresses, so that
+    // database and mail ports stay restricted.
     let mut ports = Vec::from_iter(refused.ports);
     if ports.len() > 1 {
         ports.retain(|used| matches!(used.port.get(), 80 | 443));
@@ -120,8 +122,8 @@ fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused)
     )
 }
 
-/// Returns whether a refusal of `name` is likely to break something. A single label is usually a
-/// missing container, and servers routinely look up the reverse names of their clients.
+/// Returns whether a refusal of `name` is worth reporting. Excludes single labels, which are
+/// usually missing containers, and reverse lookups, which servers routinely make for their clients.
 fn is_host_or_service(name: &str) -> bool {
     name.contains('.') && !name.ends_with(".arpa") && Domain::exactly(name).is_some()
 }

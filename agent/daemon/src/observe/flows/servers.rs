@@ -1,4 +1,4 @@
-//! Reads the facts about running containers that their flows do not show.
+//! Reads the image, command and sockets of running containers, which flow records do not include.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +20,12 @@ use crate::{
 };
 
 const CONCURRENCY: usize = 8;
-/// The time after which the engines' responses are left out.
+/// How long to wait for the container engines. Details that arrive later are omitted.
 pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of ports and of destinations in the report of one container.
 const MAX_ITEMS: usize = 256;
-/// The start of the ephemeral port range. Such ports differ even between identical servers.
+/// The start of the ephemeral port range. These ports are ignored when servers are compared,
+/// because they differ even between identical ones.
 const FIRST_EPHEMERAL: u16 = 32_768;
 
 /// A running container.

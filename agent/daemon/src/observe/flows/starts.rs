@@ -45,8 +45,8 @@ pub(crate) struct StartQuery {
 }
 
 impl Starts {
-    /// Returns the services without a seen start, given the starts of all hosts and the containers
-    /// that have `exited` during the recording.
+    /// Returns the services whose startup no host has recorded. Considers running and stopped
+    /// containers, and those that have `exited` during the recording.
     pub(crate) fn unseen(
         self,
         cluster: &Cluster,
@@ -112,7 +112,8 @@ fn may_return(name: &Label, service: Option<&Label>) -> bool {
 }
 
 impl Recorder {
-    /// Returns the starts on this host.
+    /// Returns the services that started on this host while flows were being recorded, and the
+    /// stopped services whose start was not recorded.
     pub(crate) async fn starts(
         &self,
         docker: Option<&docker::Handle>,
@@ -149,7 +150,7 @@ async fn stopped(
     if locals.any(|local| engine_of(&local.endpoint.labels).is_some()) {
         match podman::labels::stopped(&network.name).await {
             Ok(listed) => containers.extend(listed),
-            // Podman may not be in use, because other engines call the same plugins.
+            // Ignore a missing Podman, because the endpoints may belong to another CNI runtime.
             Err(error) if podman::labels::is_foreign(&error) => {}
             Err(_) => return None,
         }
@@ -166,7 +167,8 @@ fn learning_since(cluster: &Cluster, endpoint: &Endpoint) -> Millis {
             rule.is_learning() && rule.from.matches(cluster.identity(endpoint)).is_certain()
         })
     });
-    // A revision is the Unix time of its write.
+    // Use the policy's revision as its start time, because a revision is the Unix time of the
+    // write.
     learnings.map(|record| record.revision.saturating_mul(1000)).min().unwrap_or(0)
 }
 

@@ -31,7 +31,7 @@ use self::{
 };
 use super::servers::Servers;
 
-/// The knowledge about clusters that the flows do not provide.
+/// Information beyond the flows that helps to recognise clustered applications.
 #[derive(Default)]
 pub(in crate::observe) struct Hints {
     pub(in crate::observe) servers: Servers,
@@ -39,8 +39,8 @@ pub(in crate::observe) struct Hints {
     pub(in crate::observe) named: Vec<clusters::Members>,
 }
 
-/// Returns the policies that admit the flows in the judged `report`, and deny all others on the
-/// `requested` networks. The report must also cover the [`related`] networks.
+/// Suggests policies that allow the flows in `report`, and deny all others on the `requested`
+/// networks. The report must include current verdicts, and also cover the [`related`] networks.
 pub(super) fn suggest(
     cluster: &Cluster,
     requested: &[&Network],
@@ -57,7 +57,7 @@ pub(super) fn suggest(
         flows: narrowing::flows(cluster, report),
     };
 
-    // The first network's section contains those of the others.
+    // Return the first network's suggestion, with those for the other networks nested in it.
     let others = requested[1..].iter().copied().chain(related(cluster, requested));
     let other_networks = others
         .map(|network| inputs.section(network))
@@ -124,10 +124,11 @@ impl Inputs<'_> {
         section
     }
 
-    /// Returns the audit and learning policies that the file ends, with their revisions.
+    /// Returns the audit and learning policies that applying the suggested file will remove, with
+    /// their revisions.
     ///
-    /// If there are several, the file ends only those that select all containers or have matched a
-    /// reported flow. The others are assumed to be observing another application.
+    /// If the network has several, only those that select all containers or have matched a reported
+    /// flow are included. The others are assumed to be observing another application.
     fn audits_to_end(&self, network: &Network) -> BTreeMap<Label, u64> {
         let mut audits = audits(self.cluster, network.id);
         if audits.len() > 1 {
@@ -158,8 +159,9 @@ pub(crate) fn audits(cluster: &Cluster, network: NetworkId) -> BTreeMap<Label, u
         .collect_tree()
 }
 
-/// Returns the other networks that the suggestion has policies for: those that give its containers
-/// another path to the outside, and those that an earlier file of the same owner has changed.
+/// Returns the networks that the suggestion must cover besides the `requested` ones. These either
+/// give the same containers another egress path, or have policies from an earlier suggestion with
+/// the same owner.
 pub(in crate::observe) fn related<'a>(
     cluster: &'a Cluster,
     requested: &[&Network],

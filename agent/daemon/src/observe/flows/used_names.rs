@@ -39,7 +39,7 @@ struct Lookup<'a> {
     from: &'a Endpoint,
     source: String,
     name: &'a str,
-    /// Whether the name has resolved, and still does.
+    /// Whether the name resolved when it was queried, and the current policies still allow it.
     works: bool,
     evidence: Evidence,
 }
@@ -110,8 +110,8 @@ fn newly_refused<'a>(
     by_source
 }
 
-/// Allows the lookups in the judged `report` that the policies of `suggestion` would refuse, and
-/// lists those that it cannot allow.
+/// Extends `suggestion` with lookup policies for the names in `report` that it would otherwise make
+/// DNS refuse. Names that cannot be allowed are listed as omitted.
 pub(super) fn added_to(
     mut suggestion: Suggestion,
     cluster: &Cluster,
@@ -158,7 +158,8 @@ fn add_to_section(
             omitted.entry((&lookup.source, lookup.name)).or_default().push(lookup);
         }
     }
-    // One working lookup allows the name for the whole service.
+    // Do not list a name as omitted if another lookup of the same service has caused it to be
+    // allowed.
     omitted
         .retain(|(source, name), _| !allowed.get(source).is_some_and(|names| names.contains(name)));
 
@@ -245,7 +246,8 @@ fn lookups<'a>(
         add(&refused.source, &refused.domain, works, refused.count, refused.idle_seconds);
     }
 
-    // Add the domains of the flows too, because release 0.3.0 records no other lookups.
+    // Also treat the domains of flows as lookups, because release 0.3.0 does not record lookups
+    // separately.
     for observed in &report.flows {
         let works = observed.verdict_now() != FlowVerdict::Denied;
         if works && let Some(domain) = &observed.domain {

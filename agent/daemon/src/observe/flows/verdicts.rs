@@ -1,4 +1,5 @@
-//! Names the ends of observed flows, and judges the flows by a cluster's policies. Performs no I/O.
+//! Identifies the source and destination of observed flows, and evaluates the flows against the
+//! cluster's policies. Performs no I/O.
 
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
@@ -126,8 +127,9 @@ pub(super) fn is_relied_on(flow: &ObservedFlow) -> bool {
     flow.verdict_now() != FlowVerdict::Denied || is_learnt(flow)
 }
 
-/// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`. A
-/// crash of the agent loses the names of the latest answers, but their addresses stay admitted.
+/// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`.
+/// This recognises flows whose domain is unknown because the agent crashed before it stored the DNS
+/// answer.
 fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flow) -> bool {
     if flow.verdict != FlowVerdict::Allowed {
         return false;
@@ -154,8 +156,9 @@ fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
         || of_host.any(|ip| is_to(*ip, DNS_PORT))
 }
 
-/// Reduces a judged `report` to the flows and lookups that pass now or were learnt, and that the
-/// policies of `after` deny. A flow that only a learning policy admits counts as denied.
+/// Filters `report` to the traffic that a policy change would break: flows and lookups that pass
+/// now or passed during learning, but that `after` denies. A flow that only a learning policy
+/// allows in `after` counts as denied.
 pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
     report.refused_names.clear();
     report.flows.retain(is_relied_on);

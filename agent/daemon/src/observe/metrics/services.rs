@@ -86,7 +86,7 @@ impl Reading {
         let mut counted = BTreeMap::new();
         for (id, network) in &status.networks {
             let Some(applied) = network.applied.as_ref() else { continue };
-            // A network that was just removed no longer has counters.
+            // Skip a network whose counters cannot be read, as happens just after its removal.
             let Ok(counters) = plane.counters(*id).await else { continue };
             for (frontend, counters) in counters {
                 let Some(pool) = applied.frontends.get(&frontend) else { continue };

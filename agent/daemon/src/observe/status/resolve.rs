@@ -35,8 +35,8 @@ impl Report {
             )
         };
         let mut answers = ask(&served);
-        // A script may resolve a name directly after the command that created it, so also try the
-        // names that still wait for the kernel.
+        // Also try the names that DNS will serve once the kernel is updated, because a script may
+        // resolve a name right after creating it.
         if answers.is_empty() {
             answers = ask(&upcoming_zone(snapshot.me, &snapshot.cluster, &self.domain));
         }

@@ -62,7 +62,8 @@ impl Report {
             return Ok(service);
         };
 
-        // One project's part of an undeclared service uses the pool of the whole service.
+        // For an undeclared service, remove the project from the name, because all projects share
+        // one backend pool.
         let qualified = if service.mode == ServiceMode::Implied {
             QualifiedName::of_record(name)
         } else {

@@ -35,7 +35,8 @@ struct CarriedNetwork {
 }
 
 impl TunnelReading {
-    /// Returns the time within which a working path replies, also through a relay.
+    /// Returns how long to wait for probe replies. The wait is longer if the host started no new
+    /// probes, because the test then depends on its periodic ones.
     pub(super) fn reply_timeout(&self) -> Duration {
         Duration::from_secs(if self.probing { 10 } else { 35 })
     }
@@ -77,7 +78,7 @@ pub(super) struct Paths {
 pub(super) struct Replies(BTreeMap<NodeId, Awaited>);
 
 struct Awaited {
-    /// The number of changes to the round-trip time that are still missing.
+    /// The number of replies still awaited, each detected as a change in the round-trip time.
     changes: u8,
     last: Option<ProbedPeer>,
 }

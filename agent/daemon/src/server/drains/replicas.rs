@@ -57,7 +57,8 @@ async fn direct_connections(
         return Some(peer.connections);
     }
 
-    // A VIP keeps the client's address, so only the client's sockets show which connections are direct.
+    // Ask the client's host for the client's sockets. The server cannot tell which connections are
+    // direct, because a VIP preserves the source address.
     let query = ServerQuery { network: server.network, endpoint: Some(client.endpoint.id) };
     let containers = api.diagnosis.servers(client.node, None, query).await?;
     let outbound = &containers.get(&client.endpoint.id)?.outbound;

@@ -37,7 +37,8 @@ impl<T> Reads for Body<T> {
     const BODY: bool = true;
 }
 
-/// axum describes a handler's extractors as a tuple that starts with a marker type.
+/// Implements `Reads` for a handler's list of extractors, which axum represents as a tuple that
+/// starts with a marker type.
 macro_rules! reads {
     ($($extractor:ident)+) => {
         impl<Marker, $($extractor: Reads),+> Reads for (Marker, $($extractor),+) {
@@ -76,7 +77,7 @@ async fn check(request: Request, reads_query: bool, reads_body: bool) -> Result<
     }
     if !reads_body {
         let text = body_text(Request::new(std::mem::take(&mut body))).await?;
-        // Clients that always send JSON use `null` or `{}`.
+        // Accept `null` and `{}` as an empty body, because some clients always send JSON.
         if !text.trim().is_empty() {
             parse_body::<Option<Nothing>>(&text).map_err(super::bad_request)?;
         }

@@ -72,7 +72,8 @@ fn visit_object(
     mut schemas: Vec<&Value>,
     path: &str,
 ) -> Option<UnknownField> {
-    // A type that accepts any JSON has no schema for objects.
+    // Accept all fields if no schema describes an object, because the type then takes arbitrary
+    // JSON.
     schemas.retain(|schema| describes_object(schema));
     if schemas.is_empty() {
         return None;

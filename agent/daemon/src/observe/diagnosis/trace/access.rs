@@ -116,7 +116,7 @@ impl Trace<'_> {
     /// Records a failed step if DNS has refused the traced name because of a policy. Returns
     /// whether that is the case.
     pub(super) fn refused_name(&mut self, port: Option<PolicyPort>) -> bool {
-        // A single label is more likely a container's name than a domain.
+        // Skip a name without a dot, which is more likely a container's name than a domain.
         let name = self.domain.as_ref().map(Domain::to_string).filter(|name| name.contains('.'));
         let Some(name) = name else { return false };
 
@@ -299,8 +299,9 @@ impl Trace<'_> {
             port.protocol,
             list.join(", ")
         );
-        // Traffic to another host is masqueraded to an address of this one, so compare those with
-        // the ranges. That does not work for a port on this host.
+        // Compare this host's addresses with the allowed ranges, because traffic to another host is
+        // masqueraded to one of them. If the port is on this host, the source is an internal
+        // address, so the result is inconclusive.
         if addresses(here).any(|address| address == ip) {
             let evidence = format!("{rule}; {from} arrives with an address internal to this host");
             return self.steps.unknown("allow-from", evidence);
@@ -351,7 +352,7 @@ fn port_text(port: PolicyPort) -> String {
     format!("{}/{}", port.port, port.protocol)
 }
 
-/// The reason for a ruling that rests on an unknown identity.
+/// The clause that is appended to a policy verdict if a container's identity is incomplete.
 const INCOMPLETE: &str = ", because a container's name or labels are not known yet";
 
 pub(super) fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {

@@ -40,7 +40,8 @@ impl Diagnosis {
         true
     }
 
-    /// Checks each condition under which the host reaches `ip` as the gateway of `network`.
+    /// Checks that the host can reach `ip` on `network` without `weft expose`, by using the
+    /// network's gateway address. Returns the first unmet condition as the error.
     async fn check_access(
         &self,
         snapshot: &Snapshot,

@@ -35,7 +35,8 @@ impl Trace<'_> {
         port: Option<Port>,
     ) -> Vec<IpAddr> {
         let addresses = self.resolve(name, port).await;
-        // A host's own resolver often returns a loopback address for its name.
+        // Treat an answer with only loopback addresses as unusable, because a host's resolver often
+        // returns one for the host's own name.
         if addresses.iter().all(IpAddr::is_loopback)
             && let Some(ip) = address_of_host(self.snapshot, name)
             && self.diagnosis.report.why(name).is_ok_and(|why| why.records.is_empty())
@@ -114,7 +115,8 @@ impl Diagnosis {
     ) -> Result<Vec<Step>, Refusal> {
         let path = format!("/v1/trace?from={host}&to={}{}", encode(to), in_query(port));
         self.read(snapshot, host, &path).await.map_err(|refusal| {
-            // Older releases accept only a container as the source.
+            // Suggest an upgrade for this error, which comes from older releases that accept only a
+            // container as the source.
             if refusal.message.contains("no host or container named") {
                 let why = format!("cannot start a trace on host {from}; upgrade it to weft 0.6.0");
                 return Refusal::new(RefusalKind::Unavailable, why);

@@ -222,7 +222,8 @@ fn outages(
         if has_crashed(crashes, service, project) {
             continue;
         }
-        // A client whose project has no such service gets the backends of the other projects.
+        // Also count clients whose own project lacks this service, because they resolve it to other
+        // projects' backends.
         let has_clients = || {
             clients
                 .projects(network.id, service.short_name())
@@ -251,7 +252,7 @@ fn outages(
     findings
 }
 
-/// Reports each port from a label whose containers are all unready.
+/// Reports each port that is published through a container label and has no ready backend.
 fn port_outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> Vec<Found> {
     let name = subject(network, service);
     let mut findings = Vec::new();

@@ -102,7 +102,8 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
     found(id, &subject, format!("{subject}: {problem}"), remedy)
 }
 
-/// Reports ports from labels that a container on this host publishes for itself.
+/// Reports the ports in service labels that have no effect on this host, because a local container
+/// publishes the same port directly.
 fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
     let services = cluster.networks().flat_map(|network| cluster.services(network.id));
     let services: Vec<_> = services.filter(|service| service.is_from_labels()).collect();

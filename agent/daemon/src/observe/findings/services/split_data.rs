@@ -1,4 +1,5 @@
-//! The finding about replicas that share a service's traffic but not its data.
+//! Reports services whose replicas each have a separate volume, so that clients see different data
+//! depending on the replica.
 
 use std::collections::{BTreeMap, BTreeSet};
 

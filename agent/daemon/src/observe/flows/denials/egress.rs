@@ -1,8 +1,8 @@
 //! Turns repeatedly denied egress into notes.
 //!
-//! An application may retry an alert or a mail only every few minutes, and then give up. Notes
-//! catch this: because they raise no alarm, they can tolerate much longer pauses between attempts
-//! than findings do, and they stay visible after the attempts end.
+//! An application may retry an alert or a mail only every few minutes and then give up, which is
+//! too rare to raise a finding. Notes raise no alarm, so they can tolerate longer pauses between
+//! attempts and stay visible after the attempts end.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -26,7 +26,7 @@ use crate::observe::flows::{
     verdicts::{exact, policy_port, port_list, ruling, selector},
 };
 
-/// The pause that ends a series of attempts, and its note.
+/// The time after the last denied attempt at which a series of attempts and its note are dropped.
 const HOLD: Millis = 3_600_000;
 /// The maximum number of series for each source, chosen so that all their ports fit in one policy.
 const MAX_SERIES: usize = Policy::MAX_PORTS;
@@ -48,7 +48,7 @@ enum Destination {
 
 #[derive(Debug)]
 struct Series {
-    /// The ends of the latest attempt.
+    /// The source container of the latest attempt.
     from: EndpointId,
     to: IpAddr,
     first: Millis,
@@ -133,8 +133,8 @@ impl DeniedEgress {
     }
 }
 
-/// Deletes the oldest series that is not lasting, or the oldest of all if there is none. This keeps
-/// a port scan from displacing the lasting ones.
+/// Deletes the oldest short-lived series of attempts, or the oldest of all if none is short-lived.
+/// This keeps a port scan from displacing the clients that keep retrying.
 fn evict_one(by_target: &mut SeriesByTarget) {
     let evicted = by_target.iter().min_by_key(|(_, series)| (series.is_lasting(), series.last));
     if let Some(target) = evicted.map(|(target, _)| target.clone()) {
@@ -184,7 +184,8 @@ impl Series {
 fn names_destination(deny: &PolicyRule, ip: IpAddr, name: Option<&str>) -> bool {
     let has_address =
         deny.ranges().iter().any(|range| range.net().prefix_len() > 0 && range.contains(ip));
-    // Only `*` matches the empty name.
+    // Ignore a policy for `*`, which names no specific domain. It is the only pattern that matches
+    // the empty name.
     let has_name = name.is_some_and(|name| deny.dismisses(name) && !deny.dismisses(""));
     has_address || has_name
 }
@@ -193,7 +194,7 @@ fn names_destination(deny: &PolicyRule, ip: IpAddr, name: Option<&str>) -> bool 
 struct Denial<'a> {
     to: &'a Destination,
     policy: Label,
-    /// Empty for traffic other than TCP and UDP.
+    /// The denied ports. Empty for traffic other than TCP and UDP.
     ports: Vec<PolicyPort>,
 }
 

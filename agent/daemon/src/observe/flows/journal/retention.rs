@@ -18,11 +18,11 @@ use weft_vxlan::Flows;
 use super::{End, Journal, Key, MAX_ENTRIES, Route, Tally, duration};
 use crate::observe::flows::{holders::Millis, verdicts::selector_text};
 
-/// The maximum number of starts. A limit is needed because each container with a generated name
-/// counts as a service of its own.
+/// The maximum number of service starts that a journal records. A limit is needed because each
+/// container with a generated name counts as a separate service.
 const MAX_STARTS: usize = 1024;
-/// How long a tenure is kept after it ends. This is ample, because its flows are read within a
-/// second.
+/// How long the journal remembers an address's former holder. This is ample, because that
+/// container's flows are read within a second of its exit.
 const TENURE_RETENTION: Millis = 60_000;
 
 impl Journal {
@@ -45,8 +45,8 @@ impl Journal {
         self.holders.prune(now.saturating_sub(TENURE_RETENTION), needed);
     }
 
-    /// Deletes expired entries. Merges those that are older than an hour and differ only in the
-    /// replica or in the address of a domain, under the key of the latest.
+    /// Deletes expired entries, and compacts those older than an hour. Entries that differ only in
+    /// the service's replica or the domain's address are merged into the most recent one.
     fn prune_entries(&mut self, now: Millis, cluster: &Cluster) {
         let mut old: Vec<_> = self
             .entries
@@ -107,7 +107,8 @@ impl Journal {
         }
     }
 
-    /// Keeps the latest start of each service, for as long as its flows.
+    /// Keeps only the latest recorded start of each service, and deletes starts older than
+    /// `FLOW_HISTORY`.
     fn prune_starts(&mut self, now: Millis, cluster: &Cluster) {
         let mut newest_first = Vec::from_iter(mem::take(&mut self.starts));
         newest_first.sort_by_key(|(_, at)| Reverse(*at));

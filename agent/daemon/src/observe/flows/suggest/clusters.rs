@@ -1,7 +1,8 @@
 //! Recognises the services that are members of one replicated system.
 //!
-//! A wrong guess opens access. A container chooses its own ports and connections, so a link needs
-//! evidence that it cannot produce alone: a connection towards it, or the operator's configuration.
+//! Members may reach each other on all ports, so a wrong guess opens access. Membership therefore
+//! needs evidence that a container cannot fake alone: an inbound connection from a member, or the
+//! operator's configuration.
 //!
 //! The services form a graph whose edges are the observed calls. Three rules pick the calls that
 //! prove membership: between peers that call each other, between numbered services such as `db1`
@@ -29,13 +30,14 @@ use crate::observe::flows::servers::Servers;
 /// The minimum group size at which one-way connections count as evidence of a cluster.
 const QUORUM: usize = 3;
 
-/// Services, by their selectors.
+/// The services in a clustered application, each identified by the text of its selector.
 pub(super) type Members = BTreeSet<String>;
 
 pub(super) struct Group {
     pub(super) members: Members,
     pub(super) is_certain: bool,
-    /// Whether its policies may override a default deny: it was named, or has been learning.
+    /// Whether the cluster's policies may override a default deny. True if the operator named the
+    /// cluster, or a learning policy allowed traffic between its members.
     pub(super) lifts_default: bool,
     /// The services that may belong to a larger cluster than was recognised, because some of their
     /// mutual calls were not enough proof. If any port is denied between such a service and
@@ -44,7 +46,8 @@ pub(super) struct Group {
     pub(super) evidence: String,
 }
 
-/// Returns the clusters, and then the larger groups that may be clusters.
+/// Detects clustered applications in the observed flows. Returns the certain clusters first,
+/// followed by the possible ones that the operator must confirm.
 pub(super) fn find(site: &Site<'_>, flows: &[ObservedFlow], servers: &Servers) -> Vec<Group> {
     let candidates = calls::candidates(site, servers);
     let calls = calls::between(site, &candidates, flows);
@@ -64,21 +67,24 @@ pub(super) fn find(site: &Site<'_>, flows: &[ObservedFlow], servers: &Servers) -
 /// A call that proves that its ends are in one cluster.
 struct Proof<'a> {
     call: Call<'a>,
-    /// Continues the sentence "its containers …".
+    /// The explanation for the user, worded to complete the sentence "its containers …".
     reason: &'static str,
 }
 
-/// The calls within projects, classified for the rules.
+/// The observed connections within each project, classified for the rules that detect clusters.
 struct CallGraph<'a> {
     candidates: &'a BTreeMap<EndpointId, Candidate<'a>>,
     calls: Vec<Call<'a>>,
-    /// The calls to a listening port between containers of one kind.
+    /// The calls to a listening port between containers with the same project, image and listening
+    /// ports.
     links: Vec<Call<'a>>,
-    /// The calls that may be state transfers. They can close a cycle, but prove nothing themselves.
+    /// The calls that may be state transfers between members. They count when looking for cycles of
+    /// calls, but do not prove membership themselves.
     transfers: Vec<Call<'a>>,
     /// The links with a known image that are part of a cycle.
     mutual: Vec<Call<'a>>,
-    /// The groups that `mutual` connects. Each may coordinate or monitor another cluster.
+    /// The groups of services that the calls in `mutual` connect. Each may coordinate or monitor
+    /// another cluster, as Sentinel does for Redis.
     coordinators: Vec<Members>,
 }
 
@@ -101,7 +107,8 @@ impl<'a> CallGraph<'a> {
         Self { candidates, calls, links, transfers, mutual, coordinators }
     }
 
-    /// Returns the proofs for peers that call each other, directly or through further peers.
+    /// Returns the calls between similar services that form a cycle, which proves that they are in
+    /// one cluster.
     fn mutual_peers(&self) -> Vec<Proof<'a>> {
         let peers = with_known_image(&self.links).filter(Call::is_between_peers);
         in_cycles(peers.collect(), &self.transfers)
@@ -110,8 +117,8 @@ impl<'a> CallGraph<'a> {
             .collect()
     }
 
-    /// Returns the proofs for groups of at least `QUORUM` numbered services. One-way calls are
-    /// enough if the group [is coordinated](Self::is_coordinated).
+    /// Returns the calls that prove a cluster of at least `QUORUM` numbered services, such as `db1`
+    /// to `db3`. One-way calls are enough if the group [is coordinated](Self::is_coordinated).
     fn numbered_members(&self) -> Vec<Proof<'a>> {
         let numbered = with_known_image(&self.links).filter(Call::is_between_numbered);
 
@@ -127,7 +134,8 @@ impl<'a> CallGraph<'a> {
         proofs
     }
 
-    /// Returns whether all `members` use one other cluster, or every pair of them is connected.
+    /// Returns whether all `members` have an open connection to the same other cluster, such as
+    /// etcd, or every pair of members is connected.
     fn is_coordinated(&self, members: &Members) -> bool {
         let open_calls = self.calls.iter().filter(|call| call.is_open);
         let open: BTreeSet<_> =
@@ -178,14 +186,16 @@ impl<'a> CallGraph<'a> {
         monitor_count >= QUORUM && watched_pairs.len() == monitor_count * target_count
     }
 
-    /// Returns the services that would be grouped differently if every mutual call were a proof.
+    /// Returns the services whose cluster membership is uncertain: those that would be grouped
+    /// differently if every cycle of calls counted as proof.
     fn doubted(&self, proofs: &[Proof<'a>], certain: &[Members]) -> Members {
         let calls = proofs.iter().map(|proof| proof.call).chain(self.mutual.iter().copied());
         let groups = components(calls).into_iter();
         groups.filter(|members| !certain.contains(members)).flatten().collect_tree()
     }
 
-    /// Describes the cluster of `members`, which is a component of `proofs`.
+    /// Builds the `Group` for a proven cluster of `members`, with a sentence that explains the
+    /// evidence to the user.
     fn describe(&self, members: &Members, proofs: &[Proof<'_>], doubted: &Members) -> Group {
         let links = Vec::from_iter(self.links.iter().filter(|call| call.is_within(members)));
         let kind = &links[0].to.kind;
@@ -206,12 +216,14 @@ impl<'a> CallGraph<'a> {
     }
 }
 
-/// Skips the links whose image is unknown, because their ends may only seem to be of one kind.
+/// Returns the calls whose containers have a known image. Two unknown images compare as equal, so
+/// unrelated containers could otherwise look alike.
 fn with_known_image<'a>(links: &[Call<'a>]) -> impl Iterator<Item = Call<'a>> {
     links.iter().copied().filter(|call| call.to.kind.image.is_some())
 }
 
-/// Returns the groups of services with one image that call each other, apart from the `certain` ones.
+/// Returns the possible clusters: groups of services that share an image and are connected by
+/// calls, but are not among the `certain` clusters.
 fn possible(calls: &[Call<'_>], certain: &[Members]) -> Vec<Group> {
     let (mut links, across_projects): (Vec<_>, Vec<_>) =
         calls.iter().copied().filter(|call| is_possible_link(call, certain)).partition(|call| {

@@ -1,4 +1,5 @@
-//! Decides for each flow of one network whether the file allows or omits it, and builds the policies.
+//! Builds the suggested policies for one network, by deciding whether to allow or omit each
+//! observed flow.
 //!
 //! The flows are grouped into pairs of a source and a destination. A flow that a narrow policy
 //! already admits only counts as evidence for that policy. For the rest, each pair gets one new
@@ -131,7 +132,8 @@ impl<'a> Draft<'a> {
                 continue;
             };
 
-            // A flow to the source's own host is in two pairs, but must count only once.
+            // Avoid counting a flow twice. One to the source's own host is processed both for the
+            // host and for its address.
             let admitted = self.admitted.entry(name).or_default();
             let is_counted = site.is_to_own_host(flow) && admitted.contains(&flow);
             if !is_counted {
@@ -206,8 +208,9 @@ impl<'a> Draft<'a> {
         });
     }
 
-    /// Returns `flows` without those that a new `to-host` policy already admits. For the removed
-    /// flows, `policy`, which names the host's address, is proposed instead of added.
+    /// Removes from `flows` those that a new `to-host` policy already allows, and returns the rest.
+    /// If any were removed, offers `policy`, which allows the host by address, as an optional
+    /// proposal.
     fn propose_host_address(
         &mut self,
         pair: &Pair,
@@ -249,7 +252,8 @@ impl<'a> Draft<'a> {
             return (flows, Group::new());
         }
 
-        // Keep only the ports outside the ranges, or none if even those look like a scan.
+        // There are too many ports for one policy, so allow only those outside the proposed ranges.
+        // Allow none if so many remain that they look like a port scan.
         let is_single = |port: PolicyPort| !ranges.iter().any(|likely| likely.range.contains(port));
         let is_scan = used.iter().filter(|port| is_single(**port)).count() > MIN_PORTS;
         flows.into_iter().partition(|flow| !is_scan && port(flow).is_some_and(is_single))
@@ -384,7 +388,8 @@ fn needs_narrowing(name: &Label, policy: &PolicyRule, pair: &Pair) -> bool {
     !is_narrow(policy, pair) && !is_reviewed
 }
 
-/// Returns whether `policy`, which admits the flows of `pair`, names their ends and lists ports.
+/// Returns whether `policy` is specific to `pair`: it names that source and destination instead of
+/// a wider group, and does not open all ports.
 fn is_narrow(policy: &PolicyRule, pair: &Pair) -> bool {
     let Pair { from, to } = pair;
     let names_destination = match to {

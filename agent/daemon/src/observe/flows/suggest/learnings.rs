@@ -15,8 +15,8 @@ pub(super) fn are_several(cluster: &Cluster, networks: &[&Network]) -> bool {
         || networks.iter().any(|network| learning_policies(cluster, network).count() > 1)
 }
 
-/// Removes the learning policies of `network` from those that `section` ends, and adds a warning
-/// for each that explains how to end it.
+/// Keeps the learning policies of `network` active when the suggestion in `section` is applied.
+/// Adds a warning for each that explains how to remove it.
 pub(super) fn keep(cluster: &Cluster, network: &Network, section: &mut Suggestion) {
     for (name, policy) in learning_policies(cluster, network) {
         section.audits.retain(|ended| ended != name);

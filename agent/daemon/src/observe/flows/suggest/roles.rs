@@ -36,7 +36,8 @@ pub(in crate::observe) fn named(
     text: &str,
 ) -> Result<Members, Refusal> {
     let mut members = Members::new();
-    // A label belongs to the name before it, so `db,zone=a,cache` has two services.
+    // Split at commas, but keep each `KEY=VALUE` with the name before it. For example,
+    // `db,zone=a,cache` lists two services.
     for parts in Vec::from_iter(text.split(',')).chunk_by(|_, next| next.contains('=')) {
         let services = services_named(cluster, networks, &parts.join(","))
             .map_err(|why| Refusal::field("cluster", format!("invalid cluster {text:?}: {why}")))?;
@@ -120,7 +121,8 @@ pub(super) fn widen(
     }));
 }
 
-/// Lets the members of the `named` clusters share their egress on a network that was not requested.
+/// Allows every member of each `named` cluster to reach the external destinations that any member
+/// has used. This is for a network that the user did not request, where only egress is covered.
 pub(super) fn share_egress(
     site: &Site<'_>,
     section: &mut Suggestion,
@@ -167,7 +169,8 @@ fn with_named(site: &Site<'_>, mut groups: Vec<Group>, named: &[Members]) -> Vec
     groups
 }
 
-/// Returns the allow policies for the flows of single services.
+/// Returns the allow policies in `section` that match observed flows, have a named source and list
+/// specific ports.
 fn observed(section: &Suggestion) -> Vec<PolicyRule> {
     section
         .policies
@@ -188,7 +191,8 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Allows all ports between the members, so their flows are no longer omitted.
+    /// Allows all ports between the cluster's members, and removes the flows that this allows from
+    /// the list of omitted flows.
     fn connect_members(&mut self) {
         let note = "The members of a cluster use other ports when their roles change.";
         for (from, to) in self.pairs(&self.group.members) {
@@ -201,8 +205,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Returns the policies that give each client its ports on all members. The members of another
-    /// cluster count as one client.
+    /// Returns policies that let a client of one member use the same ports on every member. If the
+    /// client belongs to another cluster, all of that cluster's members get the access.
     fn client_policies(&self, observed: &[PolicyRule], groups: &[Group]) -> Vec<PolicyRule> {
         let mut ports_by_client: BTreeMap<Members, Vec<_>> = BTreeMap::new();
         for policy in observed {
@@ -275,7 +279,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Allows the destinations of each member for the others, as for a leader's backups or alerts.
+    /// Allows every member to reach the destinations that any member has used. After a failover,
+    /// the new leader needs them for tasks such as backups and alerts.
     fn share_destinations(&mut self, observed: &[PolicyRule], flows: &[ObservedFlow]) {
         let proposed_before = self.section.proposed.len();
         for policy in self.destination_policies(observed) {
@@ -342,8 +347,8 @@ impl Writer<'_> {
             return true;
         }
 
-        // If either end is a doubted service, look for denies on all ports instead of only the
-        // policy's.
+        // If either service's membership is uncertain, check for conflicting deny policies on all
+        // ports instead of only on this policy's.
         let mut tested = policy.clone();
         if policy.selectors().any(|end| self.group.doubted.contains(&end.to_string())) {
             tested.ports = PolicyPorts::All;

@@ -20,15 +20,16 @@ pub(super) struct Service {
 /// The services with several networks, of which at least one is requested.
 #[derive(Default)]
 pub(super) struct Siblings {
-    /// The same containers on their other networks.
+    /// For each service, the services that represent the same containers on their other networks.
     linked: BTreeMap<Service, BTreeSet<Service>>,
     /// The services whose egress cannot be restricted, each with the network that prevents it.
     open: BTreeMap<Service, Label>,
 }
 
 impl Siblings {
-    /// Links each service to the same containers on their other networks. Marks it as open instead
-    /// if one of those networks was not requested and cannot safely restrict it.
+    /// Finds the services whose containers are on several networks. A service goes into `linked` if
+    /// all those networks can get the same egress policies. It goes into `open` if one was not
+    /// requested and cannot safely restrict it.
     pub(super) fn of(cluster: &Cluster, requested: &[&Network]) -> Self {
         let containers = containers_with_several_networks(cluster, requested);
         let shared = containers.iter().flatten().map(|attachment| attachment.endpoint.id).collect();

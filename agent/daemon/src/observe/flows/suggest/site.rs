@@ -26,10 +26,10 @@ use crate::{
     },
 };
 
-/// One side of a suggested policy.
+/// The source or destination of a suggested policy.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Side {
-    /// The text of a selector.
+    /// The containers that match this selector text.
     Containers(String),
     Domain(Domain),
     /// The source's own host.
@@ -87,9 +87,10 @@ impl<'a> Site<'a> {
         self.scope == Scope::WholeNetwork
     }
 
-    /// Returns the policy sides for one `end` of a flow, given the selector of the address's
-    /// `holder`. For a floating address, this includes every container that may claim it, because
-    /// traffic is allowed only if it is allowed for all of them.
+    /// Returns the sources or destinations that policies need for one `end` of a flow. `holder` is
+    /// the selector of the container at that address. A floating address also yields every
+    /// container that may claim it, because its traffic passes only if it is allowed for all of
+    /// them.
     pub(super) fn sides(&self, end: &FlowEnd, holder: Option<String>) -> BTreeSet<Side> {
         let mut sides =
             BTreeSet::from([holder.map_or(Side::Unknown(end.address), Side::Containers)]);
@@ -118,7 +119,8 @@ impl<'a> Site<'a> {
         };
 
         if self.is_to_own_host(flow) {
-            // The flow does not show whether the client used `host.docker.internal` or the address.
+            // Return both the address and the host, because the flow does not show whether the
+            // client used that address or `host.docker.internal`.
             BTreeSet::from([destination, Side::Host])
         } else {
             BTreeSet::from([destination])
@@ -277,8 +279,8 @@ impl<'a> Site<'a> {
             .any(|deny| shares_a_port(allow, deny))
     }
 
-    /// Returns whether `allow` would admit egress that a policy other than the default deny denies.
-    /// Its domains stand for the addresses that they have in `flows`.
+    /// Returns whether `allow` would override an egress deny policy, apart from the default deny.
+    /// The domains in `allow` are compared by the addresses that they had in `flows`.
     pub(super) fn would_override_egress(&self, allow: &PolicyRule, flows: &[ObservedFlow]) -> bool {
         // First look for a deny policy that refuses the lookup of one of the domains.
         let mut dismissals = self
@@ -302,7 +304,8 @@ impl<'a> Site<'a> {
             }
         }
 
-        // On a network that was not requested, the file's own denies take the default deny's place.
+        // Also skip this suggestion's own deny policies on a network that was not requested,
+        // because there they act as the default deny.
         let is_own =
             |name: &Label| !self.is_whole() && Policy::owner(name) == Some(self.owner.as_str());
 
@@ -346,8 +349,8 @@ impl<'a> Site<'a> {
         })
     }
 
-    /// Returns whether `flow` has passed although a default deny matches it: during learning, as a
-    /// call of a container to itself, or on another network of its source.
+    /// Returns whether the flow passed in a way that justifies an exception to a default deny:
+    /// under a learning policy, from a container to itself, or on another network of its source.
     fn has_passed_by_right(&self, observed: &ObservedFlow) -> bool {
         let flow = &observed.flow;
         let is_to_itself =

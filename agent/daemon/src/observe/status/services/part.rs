@@ -43,7 +43,8 @@ impl<'a> Part<'a> {
                     whole.backends().map(|backend| part_name(whole.name, backend.endpoint)),
                 );
             }
-            // A project that has declared the service for itself also uses the name.
+            // Count the projects that use this name, adding one if any project has declared its own
+            // service with that name.
             let users = names.len() + usize::from(scoped.contains(whole.name));
             if users > 1 {
                 parts.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));

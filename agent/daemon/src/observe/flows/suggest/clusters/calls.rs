@@ -27,7 +27,7 @@ pub(super) struct Candidate<'a> {
     pub(super) kind: Kind<'a>,
 }
 
-/// The properties that all members share.
+/// The properties that containers must share to be recognised as members of one cluster.
 #[derive(Eq, PartialEq)]
 pub(super) struct Kind<'a> {
     pub(super) project: Option<String>,
@@ -69,7 +69,8 @@ pub(super) fn candidates<'a>(
     candidates
 }
 
-/// Returns the flows that can be evidence, which excludes denials, scans, scrapes and balanced calls.
+/// Returns the direct connections between `candidates` that can be evidence of a cluster. Excludes
+/// denied flows, port scans, metrics scrapes and load-balanced connections.
 pub(super) fn between<'a>(
     site: &Site<'_>,
     candidates: &'a BTreeMap<EndpointId, Candidate<'a>>,
@@ -89,7 +90,8 @@ pub(super) fn between<'a>(
             closed_ports_tried.entry(from.endpoint.id).or_default().insert(port);
         }
 
-        // A flow through a VIP shows the backend, so only the client's socket proves a direct call.
+        // Count a call to a load-balanced backend as direct only if the client has a socket open to
+        // it. A flow through a VIP records the backend's address too.
         let is_direct = call.is_open || !balanced.contains(&to.endpoint.id);
         let is_to_itself = from.endpoint.id == to.endpoint.id;
         if !is_direct || is_to_itself {
@@ -161,12 +163,15 @@ impl<'a> Call<'a> {
         self.is_open && self.from.server.command == self.to.server.command
     }
 
-    /// Returns whether the ends are twins with names such as `db1` and `db2`.
+    /// Returns whether this is an open connection between containers that run the same command and
+    /// have numbered names, such as `db1` and `db2`.
     pub(super) fn is_between_numbered(&self) -> bool {
         self.is_between_twins() && self.has_one_stem()
     }
 
-    /// Returns whether the ends are replicas, or hold a connection and share their command or stem.
+    /// Returns whether both containers look like peers in a cluster. They must be replicas of one
+    /// service, or have an open connection and either the same command or names that differ only in
+    /// a number.
     pub(super) fn is_between_peers(&self) -> bool {
         self.from.service == self.to.service
             || self.is_between_twins()

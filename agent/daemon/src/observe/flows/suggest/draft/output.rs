@@ -37,8 +37,8 @@ impl Draft<'_> {
         policies
     }
 
-    /// Returns the existing policies that the file repeats, so that `--prune` keeps them. It leaves
-    /// out those of another file, which may later remove them.
+    /// Returns the existing policies to include in the suggested file, so that `--prune` keeps
+    /// them. Excludes policies that another file owns, because that file may later remove them.
     fn repeated(&self) -> Vec<SuggestedPolicy> {
         let mut repeated = Vec::new();
         for (&name, &policy) in &self.site.existing {
@@ -85,7 +85,8 @@ impl Draft<'_> {
         policies
     }
 
-    /// Returns the names in the new policies that a container's replacement may not have.
+    /// Returns the auto-generated container names that the new policies select. Such a policy may
+    /// stop matching when its container is replaced.
     pub(in crate::observe::flows::suggest) fn generated_names(&self) -> Vec<Label> {
         let selectors = self.allowed.values().flat_map(|allowed| allowed.policy.selectors());
         let names = selectors

@@ -10,7 +10,8 @@ use crate::observe::flows::suggest::{
 };
 
 impl Draft<'_> {
-    /// Gives the services with several networks the same egress on this one as on the others.
+    /// Gives each service that is on several networks the same egress policies on this network as
+    /// on its others, so that it cannot bypass them.
     pub(super) fn align_egress(&mut self, siblings: &Siblings) {
         let site = self.site;
         for (service, on_other_networks) in siblings.on(site.network) {

@@ -165,7 +165,7 @@ impl Client {
         Err(ClientError::TimedOut { method, path, waited: started.elapsed() })
     }
 
-    /// Completes when the agent fails to respond to a request that needs no work.
+    /// Sends periodic liveness checks to the agent, and completes when one of them times out.
     async fn stops_responding(&self) {
         loop {
             time::sleep(LIVENESS_INTERVAL).await;

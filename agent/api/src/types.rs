@@ -501,8 +501,9 @@ pub struct Problem {
 impl Attached {
     /// Returns the DNS servers for container engines that keep one list per network.
     ///
-    /// The first server is the same on every network, so Podman removes it when a container leaves
-    /// any one of them. The gateway of a remaining network then still serves DNS.
+    /// Appends the gateway as a fallback. The first server is the same on every network, so Podman
+    /// removes it when a container leaves any one of them. The gateway of a remaining network then
+    /// still serves DNS.
     pub fn name_servers(&self) -> impl Iterator<Item = IpAddr> {
         let first = self.resolvers.iter().copied();
         first.chain(self.gateway_resolver.filter(|ip| !self.resolvers.contains(ip)))

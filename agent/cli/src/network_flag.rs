@@ -67,7 +67,7 @@ fn subcommand<'a>(root: &'a Command, words: &[OsString]) -> (&'a Command, usize)
                 command = inner;
                 at += 1;
             }
-            // Only global options precede a command, and each has a value.
+            // Skip a global option and its value, which is either after `=` or in the next word.
             (None, Some(long)) => at += if long.contains('=') { 1 } else { 2 },
             (None, None) => break,
         }

@@ -91,7 +91,8 @@ impl Inventory {
     }
 }
 
-/// Returns the names and labels that `members` add to those of their owner.
+/// Returns the extra names and labels that an endpoint gets from `members`, the containers that
+/// share its network namespace. Omits the labels that are already in `owner_labels`.
 pub fn shared_identity(members: &[Arc<Inspected>], owner_labels: &Labels) -> SharedIdentity {
     let mut shared = SharedIdentity::default();
     for member in members {

@@ -4,7 +4,7 @@ use std::path::Path;
 
 /// Directories that hold no application's data.
 const SYSTEM: [&str; 6] = ["/dev", "/lib/modules", "/proc", "/run", "/sys", "/var/run"];
-/// The names of directories whose content an application can lose.
+/// The names of directories whose content an application can safely lose.
 const DISPOSABLE: [&str; 5] = [".cache", "cache", "log", "logs", "tmp"];
 
 /// Returns whether a writable mount at `target` in a container may hold the application's data. A

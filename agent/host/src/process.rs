@@ -18,7 +18,7 @@ const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sb
 /// exit status of a child process is lost.
 #[expect(unsafe_code, reason = "`signal` is unsafe for every kind of handler")]
 pub fn reset_signals() {
-    // Both calls fail only for an invalid argument.
+    // Ignore the results, because both calls fail only for an invalid argument.
     let _ = SigSet::empty().thread_set_mask();
     // SAFETY: the default action runs no code in this process.
     let _ = unsafe { signal(Signal::SIGCHLD, SigHandler::SigDfl) };

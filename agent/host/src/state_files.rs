@@ -27,8 +27,9 @@ pub enum StaleState {
     Restored,
 }
 
-/// The addresses of the peers that were alive when the agent last ran. They change whenever a peer
-/// comes or goes. [`last_known_peers_file`] has them too, so only that file must survive a power cut.
+/// Returns the file with the addresses of the peers that were alive when the agent last ran. It is
+/// not synced to disk, because it changes often and [`last_known_peers_file`] also has the
+/// addresses.
 pub fn live_peers_file(state_dir: &Path) -> StateFile<BTreeSet<SocketAddr>> {
     StateFile::new(state_dir.join("peers.json")).unsynced()
 }

@@ -188,9 +188,9 @@ fn select(
     fallbacks.select(last.as_ref(), &candidates(selector, host)?.preferring(source), detect)
 }
 
-/// Returns whether no agent has run with this state. Only such a node starts to follow the default
-/// route's source, because peers and firewalls may rely on the address that an earlier release
-/// selected.
+/// Returns whether no agent has run with this state directory. Only a new node adopts the default
+/// route's source address, because peers and firewalls may rely on the address that an earlier
+/// release selected.
 fn is_new(state_dir: &Path) -> bool {
     !["underlay.json", "state.json", "book.json"].iter().any(|file| state_dir.join(file).exists())
 }

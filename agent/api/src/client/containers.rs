@@ -86,7 +86,8 @@ impl Client {
         self.post("/v1/drain/stopping", request).await
     }
 
-    /// Reads a host's part of a Compose project. `paths` has one path on each line.
+    /// Reads the state of the Compose project `name` on `node`. `paths` lists the host paths to
+    /// check for content, one on each line.
     pub async fn project_on(
         &self,
         node: &NodeStatus,

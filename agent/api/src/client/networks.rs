@@ -179,6 +179,7 @@ impl Client {
 pub struct SuggestionQuery<'a> {
     pub since_seconds: u64,
     pub other_networks: &'a [String],
-    /// The members of each cluster, separated by commas.
+    /// The groups of services that each form one replicated system. Each string lists the members
+    /// of one group, separated by commas.
     pub clusters: &'a [String],
 }

@@ -96,8 +96,8 @@ fn key_in(text: String) -> String {
     backup["key"].as_str().map_or(text, str::to_owned)
 }
 
-/// Warns that nodes which `issuer` removed may be members again, now that its role is revoked. That
-/// happens if this host had not received the removal, so this host cannot check it.
+/// Warns that revoking the role of `issuer` may have readmitted nodes that it removed. The warning
+/// is unconditional, because only removals that this host never received are undone.
 pub(crate) fn warn_of_undone_removals(issuer: impl fmt::Display) {
     output::warn(format_args!(
         "{issuer} was an issuer, so its recent removals of nodes may be undone; check `weft node \

@@ -130,7 +130,8 @@ impl Add {
         let arguments = self.arguments(status.cluster);
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
         let stdout = shell.run_once(&SCRIPT, &arguments, &input);
-        // Revoke the token in case the host did not use it. This fails if it did.
+        // Revoke the token in case the host did not use it. Ignore the error that a used token
+        // causes.
         let _ = agent.remove_token(&token.id).await;
         let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;
         let node = remote::own_node(&stdout).with_context(|| {

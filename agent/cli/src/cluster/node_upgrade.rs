@@ -95,8 +95,8 @@ pub(crate) struct Upgrade {
     ssh: Ssh,
 }
 
-/// The time that the cluster must be free of new errors. An agent needs up to 10 s to detect a
-/// broken path or DNS server.
+/// The time for which the cluster must be free of new errors after a host's upgrade. It exceeds the
+/// 10 s that an agent may need to detect a broken path or DNS server.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -344,6 +344,8 @@ impl Upgrade {
             )
         };
 
+        // Return early if the new version is healthy. Otherwise determine the cause of the failure,
+        // and whether the host runs its previous version again.
         let outcome = host.install(file, fallback.as_ref(), pending, self.timeout);
         let (cause, is_restored) = match outcome.with_context(interrupted)? {
             Outcome::Installed => {

@@ -54,7 +54,7 @@ pub(crate) async fn require_for_network(
     request: &CreateNetwork,
 ) -> anyhow::Result<()> {
     if request.labels.contains_key(DOCKER_BINDING_LABEL) {
-        // The release that added this route also added the label.
+        // Test for this route instead of the label, because the same release added both.
         require_route(agent, "/v1/networks/{network}/docker", "host_binding_ipv4").await?;
     }
     Ok(())

@@ -48,7 +48,7 @@ pub(crate) fn describe(details: &NetworkDetails, nodes: &[NodeStatus], verbose: 
 
 /// Describes a predefined network in Docker's format. Returns `None` for any other name.
 ///
-/// `bridge` becomes a real weft network on first use.
+/// The description of `bridge` is a placeholder until its first use creates it as a weft network.
 pub(crate) fn predefined(name: &str) -> Option<Value> {
     let wanted = Reference::new(name);
     let name = wanted.as_str();

@@ -34,6 +34,7 @@ struct Sighting {
 pub(crate) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subject, Row> {
     let mut table = Table { by_container, totals: BTreeMap::new() };
 
+    // The pairs of source and domain for which the table shows a connection.
     let mut connected = BTreeSet::new();
     for observed in &report.flows {
         table.add_flow(observed);

@@ -81,7 +81,8 @@ impl Ssh {
         let mut words = self.ssh.text.split_whitespace().map(str::to_owned);
         let mut login = Login::new(words.next().context("--ssh is empty")?, words.collect());
         if login.is_openssh() {
-            // ssh uses the first value of an option, so those in --ssh win.
+            // Append the timeouts so that `--ssh` can override them: ssh uses the first value of an
+            // option.
             login.arguments.extend(SSH_TIMEOUTS.map(str::to_owned));
             login.is_under_sudo = Account::sudo_caller().is_some();
             login.fallback = self.fallback();
@@ -218,8 +219,8 @@ pub(crate) const NOT_ROOT: i32 = 77;
 /// would corrupt the binary on standard input.
 const NEEDS_TERMINAL: i32 = 76;
 
-/// Runs the script in its first argument as root. `sudo` cannot prompt for a password, because
-/// standard input carries the binary.
+/// A shell wrapper that runs the script in its first argument as root. It uses `sudo -n`, because
+/// standard input carries the binary and is not available for a password prompt.
 const AS_ROOT: &str = r#"script=$1; shift; sudo=
 if [ "$(id -u)" != 0 ]; then
   sudo="sudo -n"

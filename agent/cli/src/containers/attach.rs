@@ -140,8 +140,8 @@ impl Attach {
         let sandbox = match self.target {
             Target::Sandbox(sandbox) => sandbox,
             Target::Container(name) => match container::find(agent, &name).await?.reference {
-                // The engine moved the container's existing interfaces, but weft must move this new
-                // interface itself.
+                // Attach by path, so that weft moves the new interface into the namespace. The
+                // container engine moves only the interfaces that it has requested.
                 Sandbox::Engine(path) => Sandbox::Path(path),
                 reference => reference,
             },

@@ -141,7 +141,8 @@ impl Supervised<'_> {
 /// exits. Returns only on failure.
 pub(crate) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL).context("cannot set the parent-death signal")?;
-    // The parent may have exited before the parent-death signal was set.
+    // Check that the parent is still alive, because it may have exited before the parent-death
+    // signal was set.
     anyhow::ensure!(parent_id() == parent, "the supervising `weft run` process has exited");
     let (program, arguments) = command.split_first().expect("clap requires a command");
     let error = Command::new(program).args(arguments).exec();

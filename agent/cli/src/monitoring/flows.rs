@@ -69,6 +69,8 @@ impl Flows {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let agent = agent.without_progress();
+        // Remember what has been printed, so that each poll shows only changes. JSON output uses
+        // `counts`, and a table uses `widths` and `printed`.
         let mut counts = Counts::default();
         let mut warned = BTreeMap::new();
         let mut widths = None;
@@ -102,8 +104,8 @@ impl Flows {
     }
 
     async fn read(&self, agent: &Client, format: Format) -> anyhow::Result<Observations> {
-        // The agent filters by the verdict that a flow had when it was seen. A table filters by the
-        // current verdict instead, so request all flows for it.
+        // Let the agent filter only for JSON output, because it uses the verdict that a flow had
+        // when it was seen. A table filters by the current verdict, so it needs all flows.
         let only_denied = self.denied && format == Format::Json;
         Ok(agent.flows(self.network.as_deref(), self.since, only_denied).await?)
     }

@@ -47,7 +47,7 @@ pub(crate) struct Status {
 
 /// The interval between status polls with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The interval if each poll queries all hosts.
+/// The interval between `--wait` polls that query all hosts.
 const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Reading {

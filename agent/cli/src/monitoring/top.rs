@@ -99,6 +99,7 @@ async fn live(
         match pressed {
             Some(key) if is_quit(&key) => return Ok(()),
             Some(key) => screen.press(key.code),
+            // No key was pressed, so take a new reading. The previous one becomes `before`.
             None => {
                 let reading = read(agent).await?;
                 if let Some(last) = after.replace(reading) {

@@ -246,7 +246,8 @@ impl Applier<'_> {
         };
         if let Some(RefusedChange { index, error }) = outcome.refused {
             let step = plan.steps.get(index).context("the agent refused an unknown change")?;
-            self.run.failed(step.clone(), true);
+            let may_retry = true;
+            self.run.failed(step.clone(), may_retry);
             return Ok(Some(anyhow!(error)));
         }
 
@@ -392,7 +393,8 @@ impl Export {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let current = manifest::fetch(agent, &[]).await?;
         let text = manifest::write(&current);
-        // The API accepts a few values that the command-line syntax cannot express.
+        // Warn if the output does not parse, because the API accepts a few values that the file's
+        // syntax cannot express.
         if let Err(problems) = manifest::read(&text) {
             let problems = list(Path::new("output"), problems);
             output::warn(format_args!("edit these lines before you apply the file:\n{problems}"));

@@ -45,7 +45,7 @@ pub(crate) fn table(heading: impl Display, keys: &Keys, text: &mut String) {
     let separator = if text.is_empty() { "" } else { "\n" };
     let _ = writeln!(text, "{separator}{heading}");
     for (key, value) in &keys.0 {
-        // JSON strings, numbers and booleans are valid TOML.
+        // Print the values as JSON, because JSON strings, numbers and booleans are also valid TOML.
         let value = match value.as_array() {
             Some(items) => {
                 format!("[{}]", items.iter().map(Value::to_string).collect::<Vec<_>>().join(", "))

@@ -76,7 +76,8 @@ pub(crate) async fn check_with_kept(
     Ok(())
 }
 
-/// Adds the policies that keep the used names resolving. They have no owner, so no file prunes them.
+/// Adds the `--resolve` policies that keep the names in use resolving. The policies have no owner,
+/// so that a plain `weft apply --prune` does not remove them.
 pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyhow::Result<()> {
     for NameRefusal { network, policies, .. } in refusals {
         for policy in policies {

@@ -23,7 +23,7 @@ pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
     let name = &status.network.name;
     let declarations = declarations(agent, &id).await?;
 
-    // The agent refuses to remove a network with endpoints, so there is nothing to confirm.
+    // Do not ask if the network has endpoints, because the agent will refuse the removal anyway.
     let has_endpoints = !status.endpoints.is_empty();
     let needs_consent = !force && !declarations.is_empty() && !has_endpoints;
     let should_ask = needs_consent && consent::is_interactive();

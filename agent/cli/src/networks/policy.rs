@@ -194,7 +194,8 @@ impl Rule {
         Ok(policy.with_domains(self.to_domain.clone()).with_lookups(self.resolve.clone()))
     }
 
-    /// Like [`to_policy`](Self::to_policy), but also accepts the names that only DNS knows.
+    /// Like [`to_policy`](Self::to_policy), but first translates DNS names such as `db.appnet` into
+    /// selectors. Fails if the agent does not support the policy.
     async fn resolve(
         &mut self,
         action: PolicyAction,
@@ -290,7 +291,8 @@ async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyS
     let rule = added.policy.rule();
     let mut defaults =
         policies.iter().map(|status| status.policy.rule()).filter(PolicyRule::is_default_deny);
-    // Egress and the connections between containers each have their own default deny.
+    // Compare only with a default deny of the same kind, because egress and connections between
+    // containers each have their own.
     let is_denied_by_default = defaults.any(|deny| deny.is_egress() == rule.is_egress());
     if rule.audit && is_denied_by_default {
         output::warn(format_args!(

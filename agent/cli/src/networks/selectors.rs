@@ -28,7 +28,7 @@ pub(crate) async fn resolve(
         return Ok(());
     }
 
-    // `weft flows` prints some selectors in a short form.
+    // Expand the short form in which `weft flows` prints some selectors.
     let mut selectors = status.endpoints.iter().filter_map(selector);
     if let Some(full) = selectors.find(|full| readable(full) == *text) {
         output::report(format_args!("{text} stands for the selector {full}"));
@@ -58,8 +58,9 @@ pub(crate) async fn resolve(
     Ok(())
 }
 
-/// Returns whether `text` selects a container already, or names one replica. Resolving the latter
-/// would give its service's selector, which also matches the other replicas.
+/// Returns whether `text` must stay as it is, because it already selects a container or names one
+/// replica. Resolving a replica's name would give its service's selector, which also matches the
+/// other replicas.
 fn needs_no_resolving(text: &str, endpoints: &[EndpointStatus]) -> bool {
     let parsed = text.parse::<Selector>();
     let first_label = text.split('.').next().unwrap_or_default();
@@ -148,6 +149,7 @@ fn warning(given: &Selector, network: &Label, endpoints: &[EndpointStatus]) -> O
     let projects: BTreeSet<_> =
         selected.iter().map(|endpoint| project_labels(&endpoint.labels)).collect_tree();
 
+    // `intended` has the containers that the user probably meant, whose selectors are suggested.
     let (problem, intended) = match projects.len() {
         0 => {
             let named = endpoints.filter(|endpoint| has_dns_name(endpoint, &text));

@@ -25,7 +25,7 @@ pub(crate) fn of(status: &ServiceDetails) -> ServiceEntry {
     ServiceEntry::new(request, Options::of(&status.status))
 }
 
-/// Appends the keys of a declaration, which have the names of the command's flags.
+/// Appends each key and value of a declaration to `command`, as the flag with the same name.
 pub(crate) fn with_keys(command: ShellCommand, Keys(keys): Keys) -> ShellCommand {
     let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
     keys.into_iter().fold(command, |command, (key, value)| match value {

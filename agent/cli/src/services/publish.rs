@@ -195,7 +195,7 @@ impl Publish {
     }
 }
 
-/// Names the client ranges that a port loses when `new` replaces one of `old_ports`.
+/// Warns about the `--allow-from` ranges that are dropped when `new` replaces one of `old_ports`.
 fn warn_of_removed_clients(old_ports: &[PublicationStatus], new: &Publication) {
     let kept = new.allow_from.ranges();
     let removed = old_ports

@@ -432,7 +432,8 @@ fn removes(removal: &Publication, port: &Publication) -> bool {
         && (is_any_host_port || port.port == removal.port)
 }
 
-/// Names the ports that the VIP has stopped forwarding. An empty list forwards all ports.
+/// Warns about the ports that the VIP no longer forwards after an update. An empty port list means
+/// that all ports are forwarded.
 fn warn_of_removed_ports(before: &ServiceStatus, after: &ServiceStatus) {
     if after.ports.is_empty() {
         return;
@@ -573,7 +574,8 @@ fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
 
     let options = Options::of(&status.status);
     for option in OPTIONS {
-        // Show the check above the reset, which applies to the backends that fail it.
+        // Print the health check just above `reset-after`, because that option applies to backends
+        // that fail the check.
         if option.name == "reset-after" {
             line("Check", &output::list(status.check.as_ref().map(health_options::describe)))?;
         }

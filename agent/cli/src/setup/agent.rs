@@ -38,7 +38,8 @@ impl Agent {
     /// file.
     pub(crate) fn run(self, socket: PathBuf, daemon: &dyn Daemon) -> anyhow::Result<()> {
         let mut config = match AgentConfig::load(self.config.as_deref()) {
-            // A bad file must not prevent the stop. The next start reports the error.
+            // Use the defaults, because an invalid file must not prevent the stop. The next start
+            // reports the error.
             Err(_) if self.prepare_stop => AgentConfig::default(),
             loaded => loaded?,
         };

@@ -132,7 +132,7 @@ pub(crate) fn save_underlay(
             "{ip} is not on this host, so it must be the host's public address behind 1:1 NAT; if \
              it belongs to a VPN, start the VPN before the agent"
         )),
-        // The agent reports the failure when it starts.
+        // Ignore other errors, because the agent reports them when it starts.
         Err(_) => {}
     }
     Ok(())

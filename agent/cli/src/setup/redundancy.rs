@@ -8,7 +8,7 @@ use weft_storage::{FileError, read, write_atomic};
 
 use crate::Client;
 
-/// Holds the fingerprint of the CA that `weft backup` last saved.
+/// The name of the file that holds the fingerprint of the CA that `weft backup` last saved.
 const BACKUP_MARKER: &str = "backed-up";
 
 /// Records that the current cluster CA has a backup.

@@ -75,7 +75,7 @@ async fn append_node(
 fn write_private(path: &Path, content: &[u8]) -> io::Result<()> {
     let mut file =
         File::options().write(true).create(true).truncate(false).mode(0o600).open(path)?;
-    // A device such as /dev/stdout keeps its mode.
+    // Change the mode and truncate only a regular file, not a device such as /dev/stdout.
     if file.metadata()?.is_file() {
         file.set_permissions(Permissions::from_mode(0o600))?;
         file.set_len(0)?;

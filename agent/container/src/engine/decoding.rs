@@ -18,7 +18,8 @@ pub struct Needs {
 }
 
 impl Needs {
-    /// Returns the needs of a reader that accepts the absence of any field.
+    /// Creates requirements under which every field may be absent, but those in `valid` must be
+    /// valid if present.
     pub const fn valid(valid: &'static [&'static str]) -> Self {
         Self { present: &[], valid }
     }
@@ -56,7 +57,7 @@ fn key(segment: &Segment) -> Option<&str> {
     }
 }
 
-/// Returns whether the field at `path` contains one that `pattern` names, or is part of one.
+/// Returns whether `path` is a field that `pattern` names, or a parent or child of such a field.
 fn overlaps(pattern: &str, path: &[&str]) -> bool {
     pattern.split('.').zip(path).all(|(keys, key)| {
         keys == "*" || keys.trim_matches(['{', '}']).split(',').any(|named| named == *key)

@@ -43,7 +43,7 @@ pub struct EndpointSettings {
     /// The endpoint's DNS names. Added in API version 1.44.
     #[serde(rename = "DNSNames")]
     pub dns_names: Option<Vec<String>>,
-    /// Added in API version 1.48.
+    /// The endpoint's priority for providing the default gateway. Added in API version 1.48.
     pub gw_priority: i64,
     pub gateway: String,
     #[serde(rename = "IPv6Gateway")]

@@ -14,7 +14,8 @@ pub struct AdvertiseOption {
     pub port: Option<u16>,
 }
 
-/// The content of the file. Version 0.1 reads only the address, so it is stored for every selector.
+/// The stored form of the `--advertise` option. It includes the resolved address even for an
+/// interface or subnet, because version 0.1 reads only the address.
 #[derive(Deserialize, Serialize)]
 struct Stored {
     #[serde(flatten)]

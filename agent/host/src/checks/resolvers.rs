@@ -41,8 +41,8 @@ fn check_server(steps: &mut Steps, resolvers: &Resolvers, server: SocketAddr, so
     let probed = if resolvers.needs_tcp(server) {
         TcpStream::connect_timeout(&server, TIMEOUT).map(|_| "accepts TCP connections")
     } else {
-        // Any response is enough. A server can answer `localhost` without recursion (RFC 6761
-        // §6.3).
+        // Query `localhost`, which a server can answer without recursion (RFC 6761 §6.3). Any
+        // response shows that the server works.
         ask_server(server, "localhost", TIMEOUT).map(|_| "responds")
     };
     match probed {

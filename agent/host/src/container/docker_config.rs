@@ -152,8 +152,8 @@ fn read_unchanged(path: &Path, since: SystemTime) -> io::Result<Vec<u8>> {
 /// Returns the start time of a process, rounded up to a clock tick.
 pub fn start_time(process: &Path) -> Option<SystemTime> {
     let stat = fs::read(process.join("stat")).ok()?;
-    // Field 22 of proc_pid_stat(5), in units of 10 ms. Count from the end of field 2, a name that
-    // may contain spaces.
+    // Read the start time, which is field 22 of proc_pid_stat(5), in units of 10 ms. Count from the
+    // end of field 2, a name that may contain spaces.
     let stat = String::from_utf8_lossy(&stat);
     let (_, after_name) = stat.rsplit_once(')')?;
     let ticks: u64 = after_name.split_whitespace().nth(19)?.parse().ok()?;

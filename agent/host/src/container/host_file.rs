@@ -26,8 +26,8 @@ pub fn node_variable(node: NodeId) -> String {
     format!("WEFT_NODE_{node}")
 }
 
-/// Returns the variable that is set on each member that has never had another node ID. If a
-/// placement does not name such a host's ID, it certainly does not mean that host.
+/// Returns the variable that is set on each member that has never had another node ID. Such a host
+/// can safely use a placement that does not list it, because it cannot be listed under an old ID.
 pub fn first_id_variable(cluster: ClusterId) -> String {
     format!("WEFT_FIRST_ID_IN_{cluster}")
 }

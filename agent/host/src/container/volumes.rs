@@ -47,7 +47,8 @@ pub fn has_content(path: &Path) -> Option<bool> {
     match fs::read_dir(path) {
         Ok(mut entries) => Some(entries.next().is_some()),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Some(false),
-        // It is either a file, or a link to the placeholder, which does not exist.
+        // Distinguish a file, which has content, from a symbolic link to `PLACEHOLDER`, whose
+        // target does not exist.
         Err(error) if error.kind() == io::ErrorKind::NotADirectory => Some(path.exists()),
         Err(_) => None,
     }

@@ -29,7 +29,7 @@ impl Journal {
             return None;
         }
         let socket = UnixDatagram::unbound().ok()?;
-        // journald ignores an empty datagram. It only tests that the socket is reachable.
+        // Test that the socket is reachable by sending an empty datagram, which journald ignores.
         socket.send_to(&[], SOCKET).ok()?;
         Some(Self(socket))
     }
@@ -38,7 +38,8 @@ impl Journal {
 impl<S: Subscriber> Layer<S> for Journal {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let entry = Entry::new(event);
-        // The socket is not connected, so logging continues after journald restarts.
+        // Send to the path each time instead of connecting, so that logging continues after
+        // journald restarts.
         if self.0.send_to(&entry.datagram, SOCKET).is_err() {
             #[expect(clippy::print_stderr, reason = "standard error also reaches the journal")]
             {

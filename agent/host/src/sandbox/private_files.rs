@@ -36,8 +36,8 @@ use super::error::SandboxError;
 /// The name under which the weft binary runs as the watcher.
 pub const WATCHER: &str = "weft-run-files";
 
-/// The interval in milliseconds between checks without a mount event. Renaming a mount point and
-/// the exit of the container cause no event.
+/// The interval in milliseconds at which the watcher polls. Polling is needed because neither a
+/// renamed mount point nor the container's exit causes a mount event.
 const CHECK_INTERVAL_MS: u16 = 1000;
 /// The interval in milliseconds between attempts to mount over a file that the host has deleted.
 const RETRY_INTERVAL_MS: u16 = 100;
@@ -47,7 +47,8 @@ const RETRY_INTERVAL_MS: u16 = 100;
 #[doc(hidden)]
 pub struct PrivateFile {
     target: PathBuf,
-    /// The mounted file, which has no other name.
+    /// An open handle to the mounted file. Its original path is deleted, so the handle is needed to
+    /// read the content for a new mount.
     file: File,
 }
 

@@ -86,8 +86,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Takes the host's addresses without the superseded ones. Keeps those too if they are the only
-    /// ones that `selector` matches.
+    /// Builds the candidates from the host's addresses, leaving out those in `unstable.superseded`.
+    /// Keeps all addresses if `selector` would otherwise match none of them.
     pub fn new(
         selector: Option<Selector>,
         all: Vec<HostAddress>,
@@ -178,8 +178,8 @@ impl Fallbacks {
         true
     }
 
-    /// Forgets the lost addresses that another host now has, because those float. Returns whether there
-    /// were any.
+    /// Drops the fallbacks whose lost address is now on another host. Such an address is a floating
+    /// one, so the agent must not return to it. Returns whether any were dropped.
     pub fn forget(&mut self, is_elsewhere: impl Fn(IpAddr) -> bool) -> bool {
         let count = self.fallbacks.len();
         self.fallbacks.retain(|fallback| !is_elsewhere(fallback.from));

@@ -155,8 +155,9 @@ pub(super) fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress
     addresses.iter().find(|address| address.ip == ip)
 }
 
-/// Returns whether a NAT may translate `public` to `local`. An address in a connected subnet belongs
-/// to a neighbour, and a shared address belongs to a mesh VPN that is not up yet.
+/// Returns whether `public` could be the NAT address of `local`. It cannot be if it is in a
+/// connected subnet, where it belongs to a neighbour, or in the shared address space, where it
+/// suggests a mesh VPN that is not up yet.
 fn may_translate(public: IpAddr, local: IpAddr, addresses: &[HostAddress]) -> bool {
     let is_plausible = match (public, local) {
         (IpAddr::V4(public), IpAddr::V4(local)) => {

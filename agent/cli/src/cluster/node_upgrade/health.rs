@@ -20,7 +20,8 @@ pub(super) struct Baseline {
 pub(super) struct Ignored {
     /// Finding IDs.
     pub(super) ids: BTreeSet<String>,
-    /// Skipped nodes that are down. A restarted agent may report them under another finding ID.
+    /// The skipped nodes that were already down. All findings about them are ignored, because a
+    /// restarted agent may report the same outage under another finding ID.
     pub(super) nodes: BTreeSet<Label>,
     /// The services that a rollback is expected to stop.
     pub(super) services: BTreeSet<String>,

@@ -164,8 +164,8 @@ impl Host {
         })
     }
 
-    /// Returns whether the agent that the last installation started has exited. systemd restarts it
-    /// so quickly that the cluster's findings may not show a crash.
+    /// Returns whether the newly installed agent has exited since it started. This needs its own
+    /// check, because systemd restarts the agent too quickly for the findings to show a crash.
     pub(super) fn has_restarted(&self) -> anyhow::Result<bool> {
         let output = self.shell.run(&SCRIPT, &["restarted"], &[])?;
         Ok(Report::new(&output).get("restarted").context(INCOMPLETE)? == "yes")

@@ -100,7 +100,7 @@ impl Kind {
     }
 }
 
-/// The hosts that a file is for.
+/// The installation method and CPU architecture that a release file is built for.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Platform {
     pub(super) kind: Kind,
@@ -170,7 +170,7 @@ impl HostState {
     fn previous(&self, version: &str) -> Option<&str> {
         let running = self.running.as_deref();
         match &self.pending {
-            // This run undoes the pending installation.
+            // This run undoes the pending installation, so fall back to the version that runs now.
             Some(pending) if pending.previous == version => running.or(Some(&pending.previous)),
             Some(pending) => Some(&pending.previous),
             None => running,
@@ -193,7 +193,8 @@ impl HostState {
 /// `false` sorts first.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Rank {
-    /// This host is last, because its agent checks the others, and an older binary lacks this command.
+    /// Sorts the local host last, because its agent checks the other hosts, and because a rollback
+    /// may install a binary that lacks this command.
     is_local: bool,
     /// An unchecked installation comes first, because it may be broken.
     is_checked: bool,

@@ -179,7 +179,8 @@ impl fmt::Display for Impact {
     }
 }
 
-/// Returns a record with the fields that selectors and services read.
+/// Converts `status` to an endpoint record for matching selectors and services. Fields that the
+/// matching does not read are left empty.
 fn identity(status: EndpointStatus) -> Endpoint {
     Endpoint {
         id: status.id,

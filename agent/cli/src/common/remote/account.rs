@@ -32,7 +32,7 @@ impl Account {
         let mut command = Command::new(program);
         if let Self::Caller(user) = self {
             let kept = ["PATH", "TERM", "LANG", "KRB5CCNAME", "SSH_AUTH_SOCK"].into_iter();
-            // Setting the user also drops root's supplementary groups.
+            // Switch to the caller's user ID, which also drops root's supplementary groups.
             command
                 .uid(user.uid)
                 .gid(user.gid)

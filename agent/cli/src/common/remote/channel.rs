@@ -23,7 +23,8 @@ while read -r command; do
   }
 done"#;
 const CODE_DIGITS: usize = 3;
-/// The remote end starts a process for each chunk, so chunks are large.
+/// The amount of input to buffer before sending a chunk. It is large because the remote end starts
+/// a process for each chunk.
 const CHUNK_BYTES: usize = 4 << 20;
 
 pub(crate) struct Channel {
@@ -53,7 +54,8 @@ impl Channel {
         let child = shell.start(&format!("{setup}\nboundary={boundary}\n{SERVER}"))?;
         let mut channel = Self { child, boundary, unread: Vec::new(), unsent: Vec::new() };
 
-        // The first reply has only the banner of the login shell.
+        // Wait for the first reply, which confirms the login. Discard its output, which is only the
+        // login shell's banner.
         if channel.read_all().is_ok() {
             return Ok(channel);
         }
@@ -98,7 +100,8 @@ impl Channel {
                 return Ok(Reply::Output(std::mem::replace(&mut self.unread, rest)));
             }
 
-            // If a whole trailer has arrived, it is now at the start of the buffer.
+            // No output precedes the boundary, so parse the exit code after it if all its digits
+            // have arrived.
             if let Some(digits) = self.unread.get(self.boundary.len()..trailer_bytes) {
                 let code = String::from_utf8_lossy(digits).parse().map_err(|_| Disconnected)?;
                 self.unread.clear();

@@ -25,10 +25,10 @@ pub(super) struct Login {
     pub(super) program: String,
     pub(super) arguments: Vec<String>,
     pub(super) is_under_sudo: bool,
-    /// The account for a second attempt at the first login.
+    /// The account to retry with if the first login fails.
     pub(super) fallback: Option<Account>,
     account: Account,
-    /// Receives the program's standard error when that closes.
+    /// Delivers the text of the program's standard error once that stream has closed.
     log: Option<Receiver<String>>,
 }
 

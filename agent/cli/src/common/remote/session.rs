@@ -10,8 +10,9 @@ use std::{
 
 use weft_model::shell::quote;
 
-/// Each request is a line with the size of the input and the escaped command, followed by that input.
-/// The response is the command's output and a line with its exit code, after all input has been read.
+/// The shell loop that runs commands on the remote host. Each request is a line with the size of
+/// the input and the escaped command, followed by that input. The response is the command's output
+/// and, once all input has been read, a line with its exit code.
 const SERVER: &str = r#"while read -r size command; do
   head -c "$size" | {
     sh -c "$(printf %b "$command")"
@@ -44,7 +45,8 @@ impl Session {
     }
 
     /// Runs `command`, and returns its exit code and output. If the connection closes first,
-    /// returns the SSH client's exit code instead, or `None` if that would suggest success.
+    /// returns the SSH client's exit code instead. A code of 0 then becomes `None`, because the
+    /// command's result is unknown.
     pub(super) fn run(
         &mut self,
         command: &str,

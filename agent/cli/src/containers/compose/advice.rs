@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-/// A difference in a project's behaviour, with the change to make.
+/// A way in which a project behaves differently on weft or on several hosts, with its remedy.
 #[derive(Debug, Serialize)]
 pub(crate) struct Advice {
     pub(crate) severity: Level,

@@ -11,7 +11,8 @@ pub(super) const NAME_OPTION: &str = "com.docker.network.bridge.name";
 #[derive(Eq, PartialEq)]
 pub(super) enum OptionSupport {
     Kept,
-    /// The option repeats a default, or does not affect who reaches the containers.
+    /// The option is removed, because it repeats a default or does not affect access to the
+    /// containers.
     Dropped,
     Unsupported,
 }

@@ -113,7 +113,8 @@ impl Deploy {
         state.complete(&mut project);
         state.read_hosts(agent, &project).await?;
 
-        // Each host's connection stays open, and takes two file descriptors.
+        // Raise the limit on open files, because each host's connection stays open and uses two
+        // descriptors.
         weft_vxlan::limits::raise();
         let workspace = Workspace::new(&program, &files, &project.name)?;
         let nodes = agent.nodes().await?;

@@ -250,7 +250,8 @@ impl HostState {
 
         for source in project.writable_paths() {
             let path = Path::new(source);
-            // Count an unreadable path as filled. Only its owner can read a database's directory.
+            // Count an unreadable path as filled, because a database's directory is often readable
+            // only by its owner.
             if has_content(path).unwrap_or(true) {
                 self.stored.insert(source.into());
             }

@@ -201,7 +201,8 @@ fn unsupported(name: &str, service: &Service, exempt: &Exempt<'_>) -> Option<Adv
         settings.push(format!("the interface name {interface}"));
     }
 
-    // If the service is also on a network of Docker's, that one can publish SCTP ports.
+    // Report SCTP ports only if the service is on no Docker network, which could publish them
+    // instead.
     if !service.networks.keys().any(|key| exempt.contains(key)) {
         for port in service.ports.iter().filter(|port| port.protocol == "sctp") {
             settings.push(format!("the published port {}/sctp", port.target));

@@ -162,7 +162,7 @@ fn permission(network: &Network, ports: &[String]) -> String {
     format!("run `{update}`{when}")
 }
 
-/// Consecutive ports, which make one entry of `weft.publish`.
+/// A run of consecutive ports, which becomes one entry of the `weft.publish` label.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct PortRun {
     /// `/udp`, or nothing for TCP.

@@ -59,7 +59,7 @@ impl Sources {
     }
 }
 
-/// The files of a Compose command without `--file`.
+/// The files that Compose loads when it is run without `--file`.
 #[derive(Default)]
 pub(crate) struct Defaults {
     pub(crate) files: Vec<PathBuf>,
@@ -101,7 +101,7 @@ pub(crate) struct Program {
     pub(crate) words: &'static [&'static str],
     pub(crate) version: String,
     pub(crate) sources: Sources,
-    /// The content of the file `-`.
+    /// The text to send to Compose's standard input, which it reads as the file `-`.
     input: String,
     /// Whether Compose's warnings, such as those of unset variables, have been printed.
     has_warned: AtomicBool,

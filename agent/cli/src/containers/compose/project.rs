@@ -65,7 +65,7 @@ pub(crate) struct Service {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Dependency {
-    /// Compose omits it before version 2.20, where every dependency is required.
+    /// Whether the dependency is required. `None` before Compose 2.20, where every dependency is.
     pub(crate) required: Option<bool>,
     pub(crate) condition: String,
     pub(crate) restart: bool,

@@ -49,6 +49,8 @@ struct Access<'a> {
 fn accesses<'a>(project: &'a Project, is_local: IsLocal<'_>) -> Vec<Access<'a>> {
     let mut accesses = Vec::new();
     for (name, service) in project.services() {
+        // A `volumes_from` entry has the form `SERVICE[:MODE]`. Append the service itself, to
+        // handle its own mounts in the same way.
         for reference in service.volumes_from.iter().map(String::as_str).chain([name]) {
             let (owner_name, mode) = reference.split_once(':').unwrap_or((reference, "rw"));
             let Some(owner) = project.services.get(owner_name) else { continue };

@@ -64,7 +64,8 @@ pub(super) fn ignore_option(
 
 #[derive(Default)]
 struct Advice {
-    /// One for each service that keeps serving or is left without a backend.
+    /// A warning for each service that the drained endpoints keep serving, or leave without a
+    /// backend.
     warnings: BTreeSet<String>,
     /// The endpoints whose clients can move to another backend.
     replaced: BTreeSet<EndpointId>,

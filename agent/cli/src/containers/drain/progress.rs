@@ -52,6 +52,7 @@ impl Wait<'_> {
         mut report: impl FnMut(Progress<'_>) -> io::Result<()>,
     ) -> anyhow::Result<Vec<DrainDetails>> {
         let started = Instant::now();
+        // The time at which each endpoint was last seen busy, or else was first seen.
         let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
         loop {
             let drains = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;

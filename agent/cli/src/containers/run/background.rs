@@ -25,7 +25,8 @@ use weft_model::EndpointId;
 
 use crate::{Client, common::output::Output, containers::supervisor};
 
-/// The timeout for reporting an exit to the agent. The endpoints stay until the report is done.
+/// The timeout for reporting an exit to the agent. It limits how long the report can delay the
+/// removal of the endpoints.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts the monitor, and prints the command's process ID once its endpoints are attached.
@@ -50,6 +51,8 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     );
 
     nix::unistd::setsid().context("cannot detach from the terminal session")?;
+    // The child sends its endpoint IDs as JSON over this channel. Any other message means that it
+    // failed to start.
     let (channel, child_end) = UnixStream::pair()?;
     let mut child = spawn(&arguments, OwnedFd::from(child_end).into())?;
     let message = io::read_to_string(&channel)?;
@@ -68,7 +71,8 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     }
 
     let code = supervisor::code(child.wait()?);
-    // An exit through one of these signals is not a crash. Its code is 128 plus the signal.
+    // Do not report an exit through these signals, because it is not a crash. The exit code is 128
+    // plus the signal number.
     let was_requested =
         [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|signal| 128 + *signal as i32 == code);
     if was_requested {

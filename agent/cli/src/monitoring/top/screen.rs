@@ -53,6 +53,8 @@ impl Screen {
     ) {
         let top = finding_lines(cluster);
         let shown = hosts.len().min(MAX_HOSTS);
+        // From top to bottom: the findings and a blank line, the hosts with their headings and a
+        // blank line, the traffic table, and the key help.
         let areas = [
             Constraint::Length(top.len() as u16 + 1),
             Constraint::Length(shown as u16 + 2),

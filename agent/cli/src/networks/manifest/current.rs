@@ -38,7 +38,8 @@ pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Curr
 /// Returns whether a file can declare or remove `policy`. A temporary policy counts only if the
 /// file lists it in `ends`.
 fn concerns_file(policy: &PolicyStatus, ends: &[Audit]) -> bool {
-    // The policy that stands for `icc=false` is part of the network's definition.
+    // Exclude the policy that implements `icc=false`, because it is part of the network's
+    // definition.
     if policy.name.as_str() == weft_control::projection::ISOLATION {
         return false;
     }

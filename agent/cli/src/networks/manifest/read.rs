@@ -159,8 +159,8 @@ impl Reader {
         Some((place, request))
     }
 
-    /// Returns the distinct policies of a network. Stops at the limit, because a generated file may
-    /// have many thousands.
+    /// Parses a network's policies, and drops duplicates. Reports a problem and stops at
+    /// `MAX_POLICIES`, because a generated file may have many thousands.
     fn policies(&mut self, network: &Label, tables: &[Value<'_>]) -> Vec<(Place, Policy)> {
         let mut seen = BTreeSet::new();
         let mut policies = Vec::new();

@@ -68,6 +68,8 @@ fn of_policies(entry: &NetworkEntry, outcome: &DryRunOutcome) -> Vec<Problem> {
 
     let mut problems = Vec::new();
     for (place, policy) in &entry.policies {
+        // Find this policy in the dry run's result, which has the number of containers that it
+        // matches.
         let declared_keys = of_policy(policy);
         let Some(index) = resulting_keys.iter().position(|keys| *keys == declared_keys) else {
             continue;

@@ -17,8 +17,8 @@ pub(crate) async fn set_metrics(
     Ok(agent.set_metrics(network, enabled).await?)
 }
 
-/// Fails if the agent would create the network of `request` but refuse the option, so that the
-/// command leaves no network behind.
+/// Checks in a dry run that the agent accepts `--metrics` for the network in `request`. This lets
+/// the command fail before it has created the network.
 pub(super) async fn check_new_network(
     agent: &Client,
     request: &CreateNetwork,

@@ -177,7 +177,7 @@ impl Update {
             agent.dismiss_conflicts(&self.network).await?;
         }
 
-        // This comes last, because it cannot be undone.
+        // Turn encryption on last, because it cannot be undone.
         if let Some(encryption) = encryption {
             encryption.run(agent).await?;
             details = agent.detailed_network(&self.network).await?;
@@ -288,7 +288,8 @@ pub(crate) async fn set_docker_mode(
     Ok(())
 }
 
-/// Names the entries that `update` has removed by replacing a list.
+/// Warns about the label ports and Docker API prefixes that `update` has removed by replacing a
+/// list.
 fn warn_of_removed(before: &NetworkSettings, after: &NetworkStatus, update: &UpdateNetwork) {
     let name = &after.network.name;
     if let Some(ports) = &update.label_ports {

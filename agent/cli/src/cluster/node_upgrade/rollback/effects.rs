@@ -20,9 +20,11 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::DrainFallback, V0_5, services::on_drained_hosts),
     // This needs no check here, because `selectors::changed` runs for every rollback.
     (Capability::ExactSelectors, V0_5, |_| Vec::new()),
-    // Only a further rollback to 0.3.0 needs it, and `services::label_ports` then checks for it.
+    // This needs no check here. It matters only in a rollback to 0.3.0, which
+    // `services::label_ports` covers.
     (Capability::OverriddenPorts, V0_5, |_| Vec::new()),
-    // The placement file stays on the host, so Compose keeps following it.
+    // This needs no check, because the placement file stays on the host and Compose keeps following
+    // it.
     (Capability::ComposePlacement, V0_6, |_| Vec::new()),
     (Capability::LastingDrain, V0_6, services::withdrawn),
     // This depends on the paths between hosts, which `hosts::narrow_paths` checks.
@@ -31,7 +33,8 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::NetworkMetrics, V0_7, network_metrics),
 ];
 
-/// The changes that have no capability, because hosts need not agree on them.
+/// The checks for features that have no capability because hosts need not agree on them. Each is
+/// paired with the release that added the feature.
 const OTHERS: &[(Release, Check)] = &[
     (V0_4, policies::over_limit),
     (V0_4, services::label_ports),

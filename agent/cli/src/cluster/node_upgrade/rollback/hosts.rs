@@ -12,7 +12,7 @@ use super::Impact;
 /// The bytes that the encrypted tunnel adds to a container's packet, by the underlay's family.
 const OVERHEAD_IPV4: u16 = 82;
 const OVERHEAD_IPV6: u16 = 102;
-/// The further bytes on a relayed path.
+/// The additional overhead in bytes on a path through a relay.
 const RELAY_OVERHEAD: u16 = 56;
 
 /// Reports that `node` would move to the address `earlier`, which a release before 0.6.0 selects.

@@ -45,7 +45,8 @@ struct Change {
     is_void: bool,
 }
 
-/// Rules that both releases read alike.
+/// The rules that replace a policy, using only selectors that both releases interpret in the same
+/// way.
 struct Replacement {
     rules: Vec<PolicyRule>,
     /// Whether they match the same containers as the original. Otherwise they deny more, or allow less.
@@ -204,6 +205,7 @@ impl Comparison<'_> {
     /// containers of `selector` as closely as possible.
     fn portable(&self, selector: &Selector, action: PolicyAction) -> Vec<Selector> {
         let wanted = self.matched_now(selector);
+        // `plain` is the selector without the label that the earlier release cannot read.
         let mut plain = selector.clone();
         if self.is_unreadable(selector) {
             let (key, _) = NO_PROJECT;
@@ -298,7 +300,8 @@ impl Connections {
     fn of(rule: &PolicyRule, matched: impl Fn(&Selector) -> Endpoints) -> Self {
         let targets = match rule.to() {
             Some(to) => matched(to),
-            // One position stands for the destination of an egress policy.
+            // An egress policy has no target containers, so use position 0 as a placeholder for its
+            // external destination.
             None => Endpoints::from([0]),
         };
         Self { sources: matched(&rule.from), targets }

@@ -121,7 +121,8 @@ fn runs_0_4_0(node: &NodeStatus) -> bool {
     has(Capability::Projects) && !has(Capability::OverriddenPorts)
 }
 
-/// Reports the `overridden` ports as open. The remedy limits labels to the `remaining` ones.
+/// Reports that the rollback would open the `overridden` ports. The remedy lets container labels
+/// publish only the `remaining` ports.
 fn opened_ports(
     network: &NetworkUse,
     overridden: &OverriddenPorts,
@@ -306,8 +307,8 @@ pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> 
 }
 
 /// Finds the services on an encrypted network with backends on a host whose agent is stopped.
-/// Releases before 0.7.0 would treat those backends as ready. They are the only backends that can
-/// be unreachable while their host is alive.
+/// Releases before 0.7.0 would treat those backends as ready. They are recognised as being
+/// unreachable while their host is alive, which has no other cause.
 pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
     let mut impacts = Vec::new();
     for service in &rollback.network.services {
@@ -348,6 +349,7 @@ pub(super) fn named_like_network(&Rollback { network, .. }: &Rollback<'_>) -> Ve
     };
     let names_of_others: BTreeSet<_> = others.into_iter().flat_map(names).collect_tree();
 
+    // Collect the project's names that containers outside it also have, each with its service.
     let mut shared = BTreeSet::new();
     for endpoint in in_project {
         let service = endpoint.service.as_ref().unwrap_or(&endpoint.name);

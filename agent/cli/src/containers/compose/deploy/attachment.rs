@@ -14,8 +14,9 @@ use super::{
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
-/// Renames each parked copy on the host to its place. A volume must exist first, so Compose creates
-/// the containers that use it. Returns the services of those containers.
+/// Moves each parked copy (current data that is not mounted yet) to the path where the host's
+/// containers expect it. Creates the target volumes first by creating their containers with
+/// Compose, and returns the services of those containers.
 pub(super) fn attach_all(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -73,7 +74,7 @@ pub(super) fn record_new_volumes(
         if !placement.record.places(service, host.id) {
             continue;
         }
-        // With `volumes_from`, the mounted volumes may belong to another service.
+        // Skip a service with `volumes_from`, whose mounted volumes may belong to another service.
         if !placement.layout.project.services[service].volumes_from.is_empty() {
             continue;
         }
@@ -127,7 +128,8 @@ fn attach_volume(
         .iter()
         .filter(|container| container.mounts.iter().any(|mount| mount.name == volume));
 
-    // Only an image can have filled a volume whose containers have never run, so set those files aside.
+    // If no container has run with the volume, any files in it came from the image, so move them
+    // aside before attaching the data.
     if users.any(Container::has_run) {
         attach(host, item, &["attach", &place])
     } else {

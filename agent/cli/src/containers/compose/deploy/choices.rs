@@ -40,8 +40,8 @@ pub(super) fn remove_answers(fleet: &Fleet<'_>) {
     }
 }
 
-/// Plans one item. If the planner needs a choice between copies, plans again with the operator's
-/// answer. Without an answer, that returns the same error.
+/// Plans the move of one volume or path. If the planner needs a choice between copies, plans again
+/// with the operator's answer. Returns the planner's error if the operator has not answered.
 fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, PlanError> {
     let options = match surveyed.situation.plan() {
         Err(PlanError::SeveralCopies(options) | PlanError::OnlyOldCopies(options)) => options,

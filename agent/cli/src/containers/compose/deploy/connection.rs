@@ -27,8 +27,9 @@ const LOGIN_FAILURES: &[(i32, &str)] = &[
     (83, "Docker cannot import the image that reads volumes; see the output above"),
 ];
 
+/// A login to one host, which holds that host's deployment lock.
 pub(super) struct Connection {
-    /// `None` after a failed reconnection.
+    /// The channel to the remote shell. `None` after a failed transfer or reconnection.
     channel: RefCell<Option<Channel>>,
     shell: Shell,
     setup: String,
@@ -40,7 +41,8 @@ pub(super) struct Connection {
 pub(super) struct Probe {
     pub(super) content: Content,
     pub(super) is_file: bool,
-    /// Whether it is a link, a mount point or network storage, which weft does not retire.
+    /// Whether the path is a symbolic link, a mount point or network storage. weft does not move
+    /// such a path aside when its data becomes outdated.
     pub(super) is_fixed: bool,
     pub(super) free_bytes: u64,
     /// The directory for storing copies. It is on the path's file system, so a copy can be renamed
@@ -60,7 +62,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Logs in again if the connection is lost. That releases the lock, so use it only to clean up.
+    /// Logs in again if the connection is lost. Use this only to clean up, because the deployment
+    /// lock was released with the lost connection.
     pub(super) fn recover(&self) -> anyhow::Result<()> {
         self.user(&["true"]).map(drop).or_else(|_| self.reconnect())
     }

@@ -63,7 +63,7 @@ impl Container {
         self.label("com.docker.compose.project.working_dir")
     }
 
-    /// Returns whether `docker compose up` has created it for `project`.
+    /// Returns whether `docker compose up` created this container for `project`.
     pub(super) fn belongs_to(&self, project: &str) -> bool {
         self.project() == project && is_compose_replica(&self.labels)
     }

@@ -29,7 +29,7 @@ use crate::containers::compose::spread::{
 };
 
 pub(super) struct Deployment<'a> {
-    /// The time in UTC, and a random part.
+    /// The deployment's unique ID: its start time in UTC, followed by a random suffix.
     pub(super) id: String,
     pub(super) placement: &'a Placement<'a>,
     pub(super) items: Vec<Surveyed>,
@@ -39,7 +39,8 @@ pub(super) struct Deployment<'a> {
     pub(super) data_paths: BTreeSet<PathBuf>,
     pub(super) tree: Tree,
     pub(super) updates: BTreeMap<NodeId, Update>,
-    /// The services that ran before this deployment, or before the one that it finishes.
+    /// The services that were running before this deployment, or before the interrupted deployment
+    /// that it resumes.
     pub(super) running: BTreeSet<String>,
 }
 
@@ -53,7 +54,7 @@ pub(super) struct Transfer {
     pub(super) bytes: u64,
 }
 
-/// The room that a file system must have left, for Docker and the records.
+/// The disk space that must stay free after a transfer, for Docker and the deployment records.
 const RESERVE_BYTES: u64 = 16 << 20;
 
 impl<'a> Deployment<'a> {
@@ -65,6 +66,8 @@ impl<'a> Deployment<'a> {
         fleet.connect(&known_hosts)?;
         guards::check_unreachable(placement, fleet)?;
 
+        // If some data is not located yet, connect to the other hosts that may have it, and survey
+        // again.
         let mut items = survey(placement, fleet)?;
         let has_more_hosts = fleet.connect(&possible_holders(placement, &items))?;
         if has_more_hosts {
@@ -114,7 +117,8 @@ impl<'a> Deployment<'a> {
         self.transfers.iter().filter(move |transfer| transfer.to == host)
     }
 
-    /// Returns a new path for a copy of an item, on the file system of its place.
+    /// Returns a unique path for storing a copy of the item at `index` on `host`. It is on the same
+    /// file system as the item's mounted path, so that the copy can be moved by renaming.
     pub(super) fn store_path(&self, index: usize, host: NodeId, purpose: &str) -> String {
         let surveyed = &self.items[index];
         let name =
@@ -161,7 +165,7 @@ impl<'a> Deployment<'a> {
     }
 }
 
-/// The room that a deployment needs on one host.
+/// The disk space that a deployment needs on one host.
 struct Space<'a> {
     host: &'a str,
     /// The bytes needed on each file system, keyed by the path of its store.

@@ -49,7 +49,8 @@ pub(super) struct Update {
     pub(super) kept: Vec<String>,
     /// The files that are not copied, because they may be a service's data. Sorted.
     pub(super) withheld: Vec<String>,
-    /// The files that are replaced although an edit cannot be ruled out.
+    /// The files that are backed up before being replaced, because they may have been edited on the
+    /// host.
     pub(super) backed_up: Vec<String>,
     pub(super) bytes: u64,
 }
@@ -212,10 +213,13 @@ impl Tree {
             anyhow::Ok(String::from_utf8_lossy(&output).into_owned())
         };
 
+        // The listing has five NUL-separated fields for each file: path, kind, octal mode,
+        // modification time and link target.
         let listing = query("list_files", self.0.keys().map(String::as_str).collect())?;
         let fields: Vec<&str> = listing.split('\0').collect();
         let (rows, _) = fields.as_chunks::<5>();
 
+        // Hash the regular files. Each NUL-separated result is a checksum, two spaces and a path.
         let files = rows.iter().filter(|[_, kind, ..]| *kind == "f").map(|[path, ..]| *path);
         let checksum_output = query("hash_files", files.collect())?;
         let checksum_rows = checksum_output.split('\0').filter_map(|line| line.split_once("  "));
@@ -319,7 +323,8 @@ impl Entry {
     }
 }
 
-/// Lists a directory. It and its entries are relative to `root`.
+/// Lists the entries of `directory`. Both `directory` and the returned paths are relative to
+/// `root`.
 fn children(root: &Path, directory: &Path) -> anyhow::Result<Vec<PathBuf>> {
     let entries = fs::read_dir(root.join(directory))
         .with_context(|| format!("cannot read ./{}", directory.display()))?;

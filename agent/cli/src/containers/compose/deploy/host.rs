@@ -38,7 +38,8 @@ pub(super) struct Host<'a> {
     pub(super) deployment: DeploymentRecord,
     pub(super) copies: BTreeMap<Item, Copies>,
     pub(super) files: FilesRecord,
-    /// The content of the data record on the host.
+    /// The value of `copies` that is saved on the host, used to skip writes when nothing has
+    /// changed.
     stored_copies: BTreeMap<Item, Copies>,
 }
 
@@ -161,7 +162,7 @@ impl<'a> Host<'a> {
         self.connection.user(&words)
     }
 
-    /// Runs Compose with the new override, before that is installed.
+    /// Runs Compose with a temporary copy of the new override file, which is not installed yet.
     pub(super) fn compose_next(&self, arguments: &[&str]) -> anyhow::Result<String> {
         self.compose(&[&self.workspace.file_options(NEXT_OVERRIDE), arguments].concat())
     }

@@ -17,7 +17,7 @@ use crate::containers::compose::{
     spread::{placed::placement::Placement, record::Nodes},
 };
 
-/// The project's use of an item.
+/// The services and hosts that use one volume or path.
 #[derive(Clone, Default)]
 pub(super) struct Use {
     /// The services that mount it.
@@ -223,7 +223,8 @@ fn anonymous(placement: &Placement<'_>, fleet: &Fleet<'_>) -> BTreeSet<Item> {
     let project = placement.layout.project;
     let mut items = BTreeSet::new();
     for host in fleet.hosts.values() {
-        // Use a record only during a move, or if no container shows the service's present volumes.
+        // Include a recorded volume only while it is moving, or if the service has no container
+        // that has run. Otherwise the containers' mounts are more current than the record.
         for (item, copies) in &host.copies {
             let Item::Anonymous { service, .. } = item else { continue };
             let is_moving = copies.parked.is_some() || copies.incoming.is_some();

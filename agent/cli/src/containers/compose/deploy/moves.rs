@@ -20,8 +20,8 @@ use super::{
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
-/// Copies each item's current data to its new hosts, and clears their places for it. If a step
-/// fails before any handover may have been recorded, the stopped services are restarted on their
+/// Copies each volume's or path's current data to its new hosts, and clears the destination paths.
+/// If a step fails before any move may have been committed, restarts the stopped services on their
 /// old hosts.
 pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     let mut mover = Mover { deployment, fingerprints: BTreeMap::new(), has_committed: false };
@@ -37,7 +37,8 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
     if result.is_err() && !mover.has_committed {
         restart_sources(deployment, fleet);
         for host in fleet.hosts.values() {
-            // Ignore errors: a remaining fence is safe, and the next deployment lifts it.
+            // Let the services start on their old hosts again. Ignore errors, because leaving them
+            // blocked is safe, and the next deployment unblocks them.
             let _ = deployment.overrides.install(Stage::Present, host);
         }
     }
@@ -82,7 +83,7 @@ fn tasks(deployment: &Deployment<'_>) -> BTreeSet<Task> {
     tasks
 }
 
-/// The place of an item on one host.
+/// Identifies one item's volume or path on one host.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct PlaceId {
     item: usize,
@@ -91,9 +92,10 @@ struct PlaceId {
 
 struct Mover<'a> {
     deployment: &'a Deployment<'a>,
-    /// The fingerprint of each item's place on a host, from before it was copied or rejected.
+    /// The fingerprint of each item's data on a host, taken before it was copied or rejected. A
+    /// later mismatch reveals writes that the move would lose.
     fingerprints: BTreeMap<PlaceId, String>,
-    /// Whether a host may have recorded a handover, after which no source may start again.
+    /// Whether a move may have been committed. Services must then not restart on their old hosts.
     has_committed: bool,
 }
 
@@ -219,7 +221,8 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Returns the fingerprint of a place. Fails if it differs from an earlier one.
+    /// Returns the fingerprint of the item's data on `host`. Fails if it has changed since the
+    /// first call for that item and host.
     fn check_unchanged(&mut self, host: &Host<'_>, item: usize) -> anyhow::Result<String> {
         let path = &self.deployment.items[item].places[&host.id].path;
         let fingerprint = host.connection.root(&["fingerprint", path])?;

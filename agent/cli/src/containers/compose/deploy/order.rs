@@ -13,7 +13,7 @@ use crate::containers::compose::project::Project;
 pub(super) const HEALTHY: &str = "service_healthy";
 pub(super) const COMPLETED: &str = "service_completed_successfully";
 
-/// Some services on one host.
+/// A set of services to start together on one host.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) struct Part {
     pub(super) host: NodeId,
@@ -60,7 +60,8 @@ fn can_start(project: &Project, service: &str, part: &Part, pending: &[Part]) ->
         if !part.services.contains(name) {
             return !is_pending_elsewhere;
         }
-        // A member of a quorum becomes healthy only once the other members run.
+        // If the dependency must be healthy, wait until its replicas on other hosts have started,
+        // because it may need them for a quorum.
         let needs_others = dependency.condition == HEALTHY && is_pending_elsewhere;
         !needs_others && can_start(project, name, part, pending)
     })

@@ -89,6 +89,8 @@ impl<'a> Overrides<'a> {
                 continue;
             }
 
+            // Count the unreachable hosts as usable too, because nothing changes there. `staying`
+            // is the intersection with the new hosts.
             let usable = &plan.usable | &situation.unreachable;
             let staying = &usable & &usage.after;
             for service in &usage.group {

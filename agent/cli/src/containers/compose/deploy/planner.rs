@@ -31,13 +31,13 @@ pub(super) struct Situation {
     pub(super) unreachable: Nodes,
     /// Whether the operator has named one of the item's services with `--place`.
     pub(super) is_named: bool,
-    /// Whether its hosts have all left the cluster.
+    /// Whether all hosts on which the item was placed have left the cluster.
     pub(super) is_lost: bool,
     /// Whether a further replica starts with a copy instead of empty.
     pub(super) seeds_replicas: bool,
     /// Whether it is a log or a cache, which a removed replica can leave behind.
     pub(super) is_dispensable: bool,
-    /// The operator's answer to an earlier refusal.
+    /// The copy that the operator has chosen after an earlier attempt found no safe plan.
     pub(super) choice: Option<Choice>,
 }
 
@@ -47,13 +47,14 @@ pub(super) struct Observation {
     pub(super) content: Content,
     pub(super) usage: Usage,
     pub(super) copies: Copies,
-    /// Whether the host has given up the data in its place, and nothing has written to it since.
+    /// Whether the data at the mounted path was marked as old, and has not been written since.
     pub(super) is_outdated: bool,
-    /// Whether the place is the project's own, and no other container mounts it.
+    /// Whether weft may move the data aside: it belongs to the project, and no other container
+    /// mounts it.
     pub(super) can_retire: bool,
     /// Whether the place can be replaced with a placeholder, which Docker cannot mount.
     pub(super) can_block: bool,
-    /// The other hosts whose place is the same storage.
+    /// The other hosts on which the item's path refers to the same storage, such as one NFS export.
     pub(super) shares_with: Nodes,
 }
 
@@ -72,7 +73,8 @@ impl Observation {
         has_begun && !self.can_retire && self.usage != Usage::HasRun
     }
 
-    /// Returns whether a record or a container shows that the place has been in service.
+    /// Returns whether a deployment record or a container that has run shows that services have
+    /// used this copy.
     fn is_confirmed(&self) -> bool {
         self.copies.current || self.usage == Usage::HasRun
     }
@@ -139,7 +141,8 @@ pub(super) enum Choice {
 pub(super) enum PlanError {
     SeveralCopies(Vec<Choice>),
     OnlyOldCopies(Vec<Choice>),
-    /// The data is on this host, from which the operator has not asked to move it.
+    /// The data would have to leave the given host, but the operator has not requested a move with
+    /// `--place`.
     Unnamed(NodeId),
     /// The destination has other data that weft must not retire.
     Occupied(NodeId),
@@ -148,11 +151,11 @@ pub(super) enum PlanError {
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// In the order in which they run.
+    /// The steps, in the order in which they run.
     pub(super) steps: Vec<Step>,
     /// The hosts on which the services can run before the first step.
     pub(super) usable: Nodes,
-    /// The hosts whose place has data that is not used, and stays as it is.
+    /// The hosts that keep an unused copy of the data at the item's path.
     pub(super) left: Nodes,
 }
 
@@ -184,9 +187,9 @@ pub(super) enum Action {
     Retire,
     /// Removes a placeholder.
     Unblock,
-    /// Records that the services start with whatever the place has.
+    /// Records the item's volume or path as current without copying data into it.
     Open,
-    /// Renames the parked copy to the place.
+    /// Moves the waiting copy of the data to the path that containers mount.
     Attach,
 }
 
@@ -549,7 +552,8 @@ impl Situation {
         let should_retire = match observation.content {
             Content::Placeholder => false,
             Content::Filled => gives_up || observation.is_outdated,
-            // Retiring an empty place installs the placeholder, which `down -v` may have removed.
+            // Retire a missing or empty path too, because that installs the placeholder, which
+            // `down -v` may have removed.
             Content::Missing | Content::Empty => {
                 observation.can_block && (gives_up || observation.copies.outdated.is_some())
             }

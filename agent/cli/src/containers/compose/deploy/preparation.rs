@@ -49,6 +49,7 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
         record.hosts.extend(&hosts);
         record.pending = Some(pending.clone());
 
+        // Move the old and the new placement to the end of the history, and trim its start.
         for services in [&deployment.overrides.hint, &deployment.placement.record.services] {
             record.history.retain(|earlier| earlier != services);
             record.history.push(services.clone());
@@ -124,7 +125,8 @@ fn provide_for_services(
     let transfers = deployment.transfers_to(host.id);
     let arriving = Vec::from_iter(transfers.map(|transfer| &deployment.items[transfer.item]));
 
-    // A service with a profile needs a container for its volumes, even if it does not start.
+    // Include the services whose data arrives, even if their profile is disabled, because their
+    // containers must be created to get the volumes.
     let mut needed = starting.clone();
     needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
     needed.retain(|service| deployment.placement.record.places(service, host.id));

@@ -58,7 +58,7 @@ impl fmt::Display for Item {
     }
 }
 
-/// `data.json`.
+/// The content of `data.json`, which lists the host's copies of each volume or path.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct DataRecord {
@@ -75,8 +75,8 @@ pub(super) struct ItemRecord {
 #[derive(Clone, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(default)]
 pub(super) struct Copies {
-    /// Whether the place has the current data. While a copy is `parked`, it means that attaching
-    /// the copy has begun.
+    /// Whether the mounted volume or path has the current data. While `parked` is set, this instead
+    /// records that moving the parked copy there has begun.
     pub(super) current: bool,
     /// The path of current data that is not in its place yet.
     pub(super) parked: Option<String>,
@@ -93,7 +93,8 @@ pub(super) struct Copies {
     pub(super) volume: Option<String>,
     /// Whether the item is a single file.
     pub(super) file: bool,
-    /// Whether the current data is a path that had content, so that an empty place means a loss.
+    /// Whether the path had content when it was recorded as current. If it is later found empty,
+    /// its data has been lost.
     pub(super) filled: bool,
 }
 
@@ -170,7 +171,8 @@ impl Copies {
         self.incoming = Some(incoming);
     }
 
-    /// Marks a copy as old. `fingerprint` is that of the place.
+    /// Marks the copy in `slot` as old. Stores the `fingerprint` of the mounted path, so that later
+    /// writes to it can be detected.
     pub(super) fn give_up(&mut self, slot: Slot, fingerprint: String) {
         self.shelve(slot);
         self.current = false;
@@ -200,7 +202,7 @@ impl Copies {
     }
 }
 
-/// `deployment.json`.
+/// The content of `deployment.json`, which tracks the project's past and unfinished deployments.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct DeploymentRecord {
@@ -227,7 +229,7 @@ pub(super) struct Pending {
     pub(super) running: BTreeSet<String>,
 }
 
-/// `files.json`.
+/// The content of `files.json`, which tracks the project files that deployments have installed.
 #[derive(Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct FilesRecord {

@@ -157,8 +157,8 @@ fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     lines
 }
 
-/// Returns whether containers already use a current place for which no content is recorded. An empty
-/// start then changes nothing.
+/// Returns whether containers already use the volume or path, and it is recorded as current without
+/// content. The operator then needs no warning that it will start empty.
 fn is_already_empty(observation: &Observation) -> bool {
     let copies = &observation.copies;
     copies.current && !copies.filled && observation.usage != Usage::NoContainer

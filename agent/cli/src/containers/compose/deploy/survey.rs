@@ -146,8 +146,8 @@ fn locate(host: &Host<'_>, item: &Item) -> Place {
     }
 }
 
-/// Returns the volume that is the place of an anonymous item: the one that its container mounts, or
-/// else the one that the host has given up.
+/// Returns the name of the Docker volume for an anonymous item: the volume that its container
+/// mounts, or else the recorded volume whose data is marked as old.
 fn anonymous_volume_name(host: &Host<'_>, item: &Item) -> String {
     if let Some((_, name)) = anonymous_volume(host, item) {
         return name.to_owned();
@@ -159,7 +159,8 @@ fn anonymous_volume_name(host: &Host<'_>, item: &Item) -> String {
         return name.clone();
     }
 
-    // No volume can have this name, but probing its path still finds the right file system.
+    // There is no volume, so use a name that none can have. Probing its path still finds the file
+    // system on which Docker stores volumes.
     ".none".into()
 }
 
@@ -179,7 +180,8 @@ pub(super) fn anonymous_volume<'a>(
     Some((container, &mount.name))
 }
 
-/// Treats a current anonymous volume as parked if its container was removed, and no other has run since.
+/// Marks a current anonymous volume as waiting to be attached again (`parked`) if its container was
+/// removed, and no replacement container has run since.
 pub(super) fn park_if_detached(host: &mut Host<'_>, item: &Item) {
     let Some(copies) = host.copies.get(item) else { return };
     let Some(recorded) = &copies.volume else { return };
@@ -294,6 +296,7 @@ impl Surveyed {
             return Ok(());
         }
 
+        // Take one host at a time, and find the remaining hosts that share its storage.
         while let Some(first) = untested.pop_first()
             && !untested.is_empty()
         {

@@ -179,7 +179,8 @@ fn variables_in_use<'a>(
     let found =
         [variables_in_use(program, expected, first), variables_in_use(program, expected, second)]
             .concat();
-    // Variables can be each other's defaults, so that neither half makes a difference by itself.
+    // If neither half matters by itself, report all the names, because variables can be each
+    // other's defaults.
     if found.is_empty() { names.to_vec() } else { found }
 }
 

@@ -124,7 +124,8 @@ pub(crate) struct NewFile {
 }
 
 impl NewFile {
-    /// Replaces the files that differ. It drafts them all first, so that a full disk changes none.
+    /// Replaces the files whose content has changed. Writes all of them to temporary files first,
+    /// so that a full disk leaves every original intact.
     pub(crate) fn write_all(files: &[Self]) -> anyhow::Result<()> {
         let drafts = files.iter().map(Self::draft).collect::<anyhow::Result<Vec<_>>>()?;
         for (file, draft) in files.iter().zip(drafts) {

@@ -65,6 +65,8 @@ impl Files {
     /// Opens the file that `--write` creates or updates. `path` is the option's value. An existing
     /// override stays in use, and naming a second one is an error.
     pub(super) fn choose(&mut self, path: Option<PathBuf>, method: Method) -> anyhow::Result<()> {
+        // Classify the path from `--write`. Unless it is the existing override, it names either the
+        // file with profiles or a new override.
         let mut new_override = None;
         if let Some(path) = path
             && !self.is_override_at(&path)
@@ -109,7 +111,8 @@ impl Files {
         record_in(self.placed.as_ref()?)
     }
 
-    /// Returns the hosts in the file with profiles.
+    /// Returns each service's hosts as recorded in the generated profiles file. The result is empty
+    /// if there is no such file.
     pub(crate) fn proposed(&self) -> Hosts {
         let body = self.profiles.as_ref().and_then(|file| file.body.as_ref());
         body.and_then(|body| parse_comment(body, HOSTS)).unwrap_or_default()

@@ -18,7 +18,8 @@ use crate::containers::compose::{
     project::FixedAddress,
 };
 
-/// A range with fewer host bits has no room for the blocks of several hosts.
+/// The minimum number of host bits in a dynamic address range. A smaller range is too small to give
+/// several hosts an address block each.
 const MIN_HOST_BITS: u8 = 5;
 /// The number of times that a subnet may be halved to avoid its fixed addresses.
 const MAX_HALVINGS: u8 = 3;
@@ -28,7 +29,8 @@ pub(super) fn text(layout: &Layout<'_>) -> String {
     section("networks", entries)
 }
 
-/// Returns whether neither a written file nor the cluster has the network.
+/// Returns whether the network is new to weft: it is not in a generated file, and does not exist as
+/// a weft network yet.
 pub(super) fn is_new(layout: &Layout<'_>, key: &str) -> bool {
     !exists(layout, key) && previous_settings(layout, key).is_none()
 }
@@ -206,6 +208,7 @@ fn dynamic_range(layout: &Layout<'_>, key: &str, subnet: IpNet) -> Option<IpNet>
     let status = layout.state.in_cluster(&layout.project.networks[key]);
     let mut cluster_pools = status.iter().flat_map(|status| &status.network.pools);
     let is_in_use = cluster_pools.any(|pool| pool.subnet.net() == subnet);
+    // Keep the range of a subnet that is in use, because a change would recreate the network.
     if is_in_use && let Some(settings) = previous_settings(layout, key) {
         return previous_range(&settings, subnet);
     }

@@ -54,7 +54,8 @@ pub(crate) fn write(
         proposal::choose(&profiles, &earlier)?
     };
 
-    // Later runs follow the recorded hosts, so record a proposal only if it had all the facts.
+    // Record the proposed hosts only if they are based on complete information, because later runs
+    // reuse them.
     let knows_hosts_and_docker = state.hosts.len() > 1 && state.drivers.is_some();
     let may_be_new_checkout = !foreign.is_empty() && !is_separate;
     let is_informed = knows_hosts_and_docker && !may_be_new_checkout;

@@ -17,7 +17,8 @@ pub(crate) type Nodes = BTreeSet<NodeId>;
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(crate) struct Record {
     pub(crate) project: String,
-    /// The name of the project's first Compose file. Several projects can share a directory.
+    /// The name of the project's first Compose file, which distinguishes projects that share a
+    /// directory.
     pub(crate) file: String,
     pub(crate) cluster: ClusterId,
     pub(crate) services: BTreeMap<String, Nodes>,

@@ -6,7 +6,8 @@
 
 use serde_json::Value;
 
-/// Bounds the recursion. weft's own files are half as deep.
+/// The maximum nesting depth, which bounds the parser's recursion. It is twice the depth of weft's
+/// own files.
 const MAX_DEPTH: usize = 16;
 
 pub(super) enum Node {

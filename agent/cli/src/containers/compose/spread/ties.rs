@@ -36,7 +36,8 @@ impl<'a> Layout<'a> {
         groups
     }
 
-    /// Returns the reasons that hold a group together, one for each member but the first.
+    /// Explains why a group's services must share a host, with one reason for each member after the
+    /// first.
     pub(crate) fn reasons(&self, group: &BTreeSet<&str>) -> String {
         let mut explained = Vec::from_iter(group.first().copied());
         let mut reasons = Vec::new();

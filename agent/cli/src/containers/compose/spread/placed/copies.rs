@@ -23,7 +23,7 @@ const TOOLS: &str = "alpine";
 /// An empty file that shows whether two hosts mount the same directory.
 const MARKER: &str = "/data/.weft-marker";
 
-/// The data of a group of services on its way to one host.
+/// A planned copy of a service group's data from one host to another.
 pub(super) struct Transfer<'a> {
     pub(super) group: Group<'a>,
     pub(super) from: &'a Host,
@@ -83,7 +83,7 @@ pub(super) fn steps(
 }
 
 /// Returns the command that removes the group's containers from `host`, and moves its data there to
-/// the [`aside_volume`]. The host then no longer counts as a holder.
+/// the [`aside_volume`]. Afterwards, that copy can no longer be mistaken for the current data.
 pub(super) fn give_up(group: Group<'_>, host: &Host) -> String {
     let mut commands = Vec::new();
 

@@ -47,7 +47,8 @@ pub(super) fn check_copies(
         check_stopped(placement, host, compose)?;
     }
 
-    // In this case the only step is `weft compose deploy`, which has its own checks.
+    // Skip the remaining checks if `weft compose deploy` must move the data, because it has its
+    // own.
     if Group::all(placement).any(Group::needs_deploy) {
         return Ok(());
     }

@@ -46,7 +46,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// Returns whether the placement depends on a choice between copies that weft cannot make.
+    /// Returns whether several hosts may have the group's current data, so that the operator must
+    /// choose a copy before the placement can be applied.
     pub(super) fn is_ambiguous(self) -> bool {
         let holders = self.holders();
         let are_replicas = holders.iter().all(|host| self.was_on(host));
@@ -61,12 +62,13 @@ impl<'a> Group<'a> {
             return !self.targets().is_empty();
         }
         if self.has_run_anywhere() {
-            // The holders have the group's containers, so the placed ones keep their own data.
+            // No choice is needed: the containers have run on the hosts that keep the group, so
+            // those hosts continue with their own data.
             return false;
         }
 
-        // Only content remains. A move to another host with content could either return to an
-        // outdated copy, or cancel a move whose steps never ran.
+        // No container shows which copy is current. A move to another host with data is then
+        // ambiguous: it could return to an outdated copy, or cancel a move whose steps never ran.
         let had_hosts = self.placement.hosts.iter().any(|host| self.was_on(host));
         let stays_on_holder = placed_holders.iter().any(|host| self.was_on(host));
         had_hosts && !stays_on_holder
@@ -79,7 +81,8 @@ impl<'a> Group<'a> {
         is_deployed && self.has_data() && (!self.routes().is_empty() || self.is_ambiguous())
     }
 
-    /// Pairs each host that needs the data with a holder that the group leaves.
+    /// Pairs each host that needs the group's data with a source: a host that has the data and will
+    /// no longer run the group.
     pub(super) fn routes(self) -> Vec<Route<'a>> {
         let mut sources = self.holders();
         if sources.len() > 1 {
@@ -111,7 +114,8 @@ impl<'a> Group<'a> {
             }
         }
 
-        // After sorting, the parts of a directory directly follow it.
+        // Sort by path, so that nested paths directly follow the directory into which they are
+        // merged.
         items.sort_by_key(|item| Path::new(item.stored.source));
         let mut outermost: Vec<Item<'h>> = Vec::new();
         for item in items {

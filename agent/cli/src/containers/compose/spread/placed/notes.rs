@@ -76,7 +76,8 @@ pub(super) fn recreated(placement: &Placement<'_>, changed: &[&str]) -> Option<A
     Some(Advice::note("stateful-service", &Vec::from_iter(services), problem, remedy))
 }
 
-/// Reports the services whose data is duplicated only because they follow a named service.
+/// Reports the services that get separate data on several hosts only because they must run with a
+/// service named in `--place`.
 pub(crate) fn unnamed_duplicates(placement: &Placement<'_>) -> Vec<Advice> {
     let mut advice = Vec::new();
     for group in &placement.groups {

@@ -25,7 +25,7 @@ use crate::containers::compose::{
     },
 };
 
-/// The placements in the written files.
+/// The placements that an earlier run recorded in the generated files.
 #[derive(Default)]
 pub(crate) struct Earlier {
     /// The name of the project's first file.
@@ -74,7 +74,7 @@ enum Location {
     At(Nodes),
     /// The service has no data to lose. It follows its group, or else runs on these hosts.
     Default(Nodes),
-    /// The service's data may be on any host, for this reason.
+    /// The service's data may be on any host. The string explains why.
     Unknown(String),
 }
 
@@ -269,8 +269,9 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
-    /// Drops the constraints of the undecided members, so that they follow the others. If all are
-    /// undecided, keeps their constraints and records them as still undecided.
+    /// Drops the members that run on several hosts only because they were never placed, so that
+    /// they follow the rest of the group. If that applies to every member, keeps them all and
+    /// records them as undecided.
     fn prefer_decided(&mut self, mut located: Constraints<'a>) -> Constraints<'a> {
         if located.keys().all(|name| self.is_undecided(name)) {
             self.record.undecided.extend(located.keys().map(ToString::to_string));
@@ -397,8 +398,8 @@ impl<'a> Placement<'a> {
         self.earlier.record.is_none() && (was_proposed_elsewhere || has_containers_elsewhere)
     }
 
-    /// Completes the record's lists of hosts. `hosts` keeps those that run or ran services of the
-    /// project, and `idle` gets the other admitted ones.
+    /// Fills in the record's host lists. `hosts` keeps the hosts that run or ran the project's
+    /// services, and `idle` gets the other hosts that may use the generated files.
     fn list_hosts(&mut self) {
         let mut used: Nodes = self.record.services.values().flatten().copied().collect_tree();
         for host in self.hosts_where(|host| self.is_admitted(host.id)) {

@@ -149,6 +149,8 @@ pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellComma
     let left_bridge = layout.is_on_bridge(host);
     let mut steps = Vec::new();
 
+    // Recreate the containers that lack a weft network. A host that leaves a bridge skips this,
+    // because all of its containers are recreated below.
     let detached = Vec::from_iter(services.iter().filter(|name| layout.lacks_network(name, host)));
     if !left_bridge && !detached.is_empty() {
         let recreate = command!("up -d --no-deps --force-recreate {}", detached);
@@ -166,6 +168,7 @@ pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellComma
     let apply = format!("{} {up}", compose.clone().option("profile", Vec::from_iter(profiles)));
     steps.push(Step::new(&host.name, "apply the placement", apply).starting(&enabled));
 
+    // `up` skips the services whose profiles are disabled, so recreate their containers separately.
     disabled.retain(|name| host.containers_of(name).next().is_some());
     if left_bridge && !disabled.is_empty() {
         let recreate = command!("up --no-start --no-deps --force-recreate {}", disabled);

@@ -40,7 +40,8 @@ pub(super) fn settings(layout: &Layout<'_>) -> String {
     overrides::text(layout, &|name| reference_lines(layout, &layout.project.services[name]))
 }
 
-/// Returns the included file, which selects each service's template according to the host.
+/// Returns the included file, which selects each service's template according to the host. Its
+/// second YAML document removes the templates, so that Compose does not run them as services.
 pub(crate) fn selection(layout: &Layout<'_>, record: &Record) -> String {
     let mut text = String::from("services:\n");
     let mut templates =
@@ -131,8 +132,12 @@ fn first_set(variables: impl DoubleEndedIterator<Item = String>, default: &str) 
 /// Returns the template for a service on the hosts that do not run it.
 fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
     let mut settings = json!({"scale": 0, "deploy": {"replicas": 0}, "pull_policy": "never"});
+    // Whether a one-off container would misbehave on these hosts, for lack of the service's data,
+    // namespaces or image.
     let mut needs_its_host = service.volumes.iter().any(has_lasting_data);
 
+    // Remove references to another service's namespaces, because its container does not exist on
+    // these hosts.
     for (key, mode, replacement) in [
         ("network_mode", &service.network_mode, "none"),
         ("pid", &service.pid, ""),

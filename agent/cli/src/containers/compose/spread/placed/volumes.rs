@@ -113,6 +113,7 @@ fn stored_by<'a>(
     if let Some(source) = mounted {
         item.source = source;
     } else {
+        // No container has this mount, so check whether the host has the path or the volume anyway.
         let may_exist = if mount.is_bind() {
             containers.is_empty() && is_path_filled(layout, host, item.source) != Some(false)
         } else {

@@ -64,7 +64,8 @@ impl<'a> Profiles<'a> {
         format!("{HOSTS}{}\n{settings}", json!(hosts))
     }
 
-    /// Returns whether Compose has applied the file's tags. Some releases ignore them in places.
+    /// Returns whether the `merged` project reflects the generated file's `!override` and `!reset`
+    /// tags. Some Compose releases silently ignore them.
     pub(super) fn is_applied_in(&self, merged: &Project) -> bool {
         self.enabled.iter().all(|name| {
             let Some(service) = merged.services.get(*name) else { return false };

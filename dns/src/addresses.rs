@@ -41,6 +41,8 @@ pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let normalise = |name: &ParsedName<_>| {
         name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
     };
+    // Mail hosts are the targets of MX records, and the hosts that SPF policies in TXT records
+    // name.
     let exchangers =
         answer.limit_to_in::<Mx<_>>().flatten().map(|record| normalise(record.data().exchange()));
     let txt_records = answer.limit_to_in::<Txt<_>>().flatten();

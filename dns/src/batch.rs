@@ -95,6 +95,8 @@ impl Batch {
     ///
     /// Answers are dropped if the send buffer is full, like any other lost UDP packet.
     pub(crate) fn send(&mut self, socket: &impl AsFd) -> usize {
+        // Build one header for each answer. `slot` is the index of its query, which has the
+        // client's address.
         for (at, (slot, message)) in self.answers.iter().enumerate() {
             self.iovecs[at] = libc::iovec {
                 iov_base: message.as_ptr().cast_mut().cast(),
@@ -124,9 +126,13 @@ impl Batch {
 
             // A `sendmmsg` error applies to the first message only. Skip that message and send the
             // rest.
-            let sent = usize::try_from(sent).unwrap_or(0);
-            lost += usize::from(sent == 0);
-            next += sent.max(1);
+            match usize::try_from(sent) {
+                Ok(0) | Err(_) => {
+                    lost += 1;
+                    next += 1;
+                }
+                Ok(count) => next += count,
+            }
         }
 
         self.answers.clear();

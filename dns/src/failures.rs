@@ -72,8 +72,11 @@ impl Failures {
         error_after: Option<Duration>,
         now: Instant,
     ) {
+        // A slow error counts as a timeout. Timeouts, or failures for several domains, suggest that
+        // the servers themselves are down.
         let timed_out = error_after.is_none_or(|delay| delay >= SLOW);
         let mut streaks = self.streaks();
+        // Extend the current streak of failures, or start a new one if the last has expired.
         match streaks.get_mut(&cause) {
             Some(streak) if now - streak.last < WINDOW => {
                 streak.last = now;

@@ -36,6 +36,9 @@ pub(crate) struct Race {
 }
 
 impl Race {
+    /// Starts a race that queries each server up to `rounds` times. `unresponsive` has one flag for
+    /// each server, in order of rank. After `grace`, a negative answer no longer waits for the
+    /// unresponsive ones.
     pub(crate) fn new(
         now: Instant,
         deadline: Instant,
@@ -43,6 +46,7 @@ impl Race {
         unresponsive: Vec<bool>,
         rounds: usize,
     ) -> Self {
+        // Store the ranks in reverse order, so that the next one can be popped from the end.
         let upcoming = (0..rounds).flat_map(|_| 0..unresponsive.len()).rev().collect();
         Self {
             started: now,

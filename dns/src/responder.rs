@@ -176,11 +176,15 @@ impl Responder {
         let asker = Asker { network: self.network, address, transport, falls_through };
         let directory = self.shared.directory.borrow().clone();
 
+        // Queue each query that is not answered here. `forward` is `None` if it must be decided
+        // again later.
         let forward = match self.decide(packet, &asker, &directory) {
             Reply::Drop => {
                 self.counters.dropped.increment();
                 return Step::Nothing;
             }
+            // The name belongs to a container that is about to start, so discard the decision and
+            // wait.
             _ if self.shared.expected.delays(packet, &asker, &directory) => None,
             Reply::Answer { message, outcome, truncated, withheld } => {
                 self.count(outcome, truncated);
@@ -206,14 +210,19 @@ impl Responder {
     /// Completes a pending query. Returns SERVFAIL at the deadline, before the client times out.
     pub(crate) async fn finish(&self, mut pending: Pending) -> Vec<u8> {
         let deadline = Instant::now() + self.shared.config.upstream.deadline;
+        // An undecided query may name a container that is about to start, so wait for that first.
         if pending.forward.is_none() {
             let directory = self.shared.directory.borrow().clone();
             self.shared.expected.wait(&pending.query, &pending.asker, &directory).await;
         }
 
+        // Wait until the limits on concurrent queries admit this one.
         match time::timeout_at(deadline, pending.slot.enter()).await {
-            Ok(false) => {}
-            Ok(true) => self.counters.delayed.increment(),
+            Ok(has_waited) => {
+                if has_waited {
+                    self.counters.delayed.increment();
+                }
+            }
             Err(_) => {
                 self.counters.over_limit.increment();
                 self.shared.counters.upstream.over_limit.increment();
@@ -242,6 +251,7 @@ impl Responder {
         };
 
         let mut reply = self.forward(&forward, &pending.asker).await;
+        // Turn NXDOMAIN into an empty answer if cluster names exist below this name.
         if forward.is_parent {
             soften_denial(&mut reply);
         }
@@ -308,6 +318,8 @@ impl Responder {
         let directory = self.shared.directory.borrow().clone();
         let client = directory.client(asker.network, asker.address);
         let upstream = &self.shared.upstream;
+        // Refuse the host's own query if an upstream server runs on this host, because that server
+        // could send it back here.
         if client.is_some_and(|client| client.is_host) && upstream.may_loop(forward) {
             self.counters.refused.increment();
             return refused(&forward.query);
@@ -315,11 +327,14 @@ impl Responder {
 
         let key = self.client_key(&directory, asker.address);
         let name = name_of(&forward.query);
+        // Deny a withheld name that the client retries with a search domain appended.
         if self.shared.search_guard.blocks(key, &name, Instant::now()) {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
 
+        // The gate applies egress policies. A single label may name a container on one of the
+        // engine's own networks, so wait until those are known.
         if forward.scope == Scope::Single && self.shared.gate.get().is_some() {
             self.await_engine_networks().await;
         }
@@ -376,6 +391,8 @@ impl Responder {
             }
             Resolved::TimedOut => return self.fail(&forward.query),
         };
+        // If a domain policy applies, admit the reply's addresses before the client can connect to
+        // them.
         if !query.admit(&reply, route, servers).await {
             return self.fail(&forward.query);
         }

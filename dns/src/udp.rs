@@ -136,6 +136,7 @@ impl Sockets {
                 // removal.
                 let answered =
                     self.served().get(&event.data()).map(|served| answer(served, &mut batch));
+                // A socket that was removed after the event counts as having no queries.
                 match answered.unwrap_or(Ok(0)) {
                     Ok(queries) => scheduling.count(queries, Instant::now()),
                     Err(error) => {

@@ -205,6 +205,8 @@ impl Upstream {
         };
 
         let deadline = started + timeout;
+        // `race` decides when to start each attempt and when to stop. It identifies a server by its
+        // rank, which is its index in `targets`.
         let mut race = Race::new(started, deadline, GRACE, unresponsive, self.limits.rounds);
         let mut attempts = futures::stream::FuturesUnordered::new();
 
@@ -238,7 +240,7 @@ impl Upstream {
     }
 
     /// Sends one query to one server. The attempt has no timeout and is cancelled when the race
-    /// ends.
+    /// ends. Returns `rank` with the reply, or with `None` if the exchange failed.
     async fn attempt(
         &self,
         rank: usize,

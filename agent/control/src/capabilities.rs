@@ -102,6 +102,7 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         .flat_map(|selector| selector.conditions())
         .any(|(key, value)| (key.as_str(), value.as_str()) == NO_PROJECT);
 
+    // Pair each capability with whether the rule needs it.
     let general = [
         (Capability::Policies, true),
         (Capability::EgressPolicies, rule.is_egress()),
@@ -110,12 +111,12 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         (Capability::Learning, rule.is_learning()),
         (Capability::ExactSelectors, selects_no_project),
     ];
-    let special = rule
+    let for_egress = rule
         .egress()
         .iter()
         .flat_map(|egress| of_egress(rule, egress))
         .map(|needed| (needed, true));
-    needed_by_peers(network, general.into_iter().chain(special), None)
+    needed_by_peers(network, general.into_iter().chain(for_egress), None)
 }
 
 /// Returns the capabilities for one of the external destinations of `rule`.

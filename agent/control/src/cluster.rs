@@ -154,6 +154,8 @@ impl Cluster {
         let networks = networks(&view, known, &removed);
         let (names, conflicts) = resolve_conflicts(&networks);
 
+        // Derive the state of each network. Reuse the previous state if its definition, conflict,
+        // reachability and records are all unchanged.
         let changes = Changes::between(&self.view, &view);
         let mut parts = BTreeMap::new();
         for network in networks.values() {
@@ -396,6 +398,7 @@ impl Cluster {
                     endpoint: endpoint.id,
                     mac: endpoint.mac,
                 });
+                // The greatest claim wins. An address that no endpoint claims keeps `None`.
                 *holder = (*holder).max(claim);
             }
         }
@@ -421,20 +424,21 @@ fn part(
 ) -> NetworkState {
     let ipam_records = ipam_records(view, network.id);
     let endpoints = granted_endpoints(view, network, &ipam_records);
-    let places: Vec<_> = endpoints
+    let endpoint_keys: Vec<_> = endpoints
         .iter()
         .map(|granted| EndpointKey { node: granted.node, endpoint: granted.endpoint.id })
         .collect();
     let has_floating =
         endpoints.iter().any(|granted| granted.endpoint.may_take(network).next().is_some());
 
-    let merged = match before {
+    let reusable_services = match before {
         Some(before) if changes.keep(network.id, |member| &member.services) => {
             Some(&before.services)
         }
         _ => None,
     };
-    let mut services = derive_services(view, network, &ipam_records, &places, &impaired, merged);
+    let mut services =
+        derive_services(view, network, &ipam_records, &endpoint_keys, &impaired, reusable_services);
     if let Some(before) = before {
         services.keep_last(&before.services, view, network.id);
     }
@@ -493,7 +497,8 @@ fn networks(
     for network in known.values().chain(published).filter(|network| !removed.contains(&network.id))
     {
         let merged = networks.entry(network.id).or_insert_with(|| Arc::new(network.clone()));
-        let is_disputed = host_access::is_marked(merged) != host_access::is_marked(network);
+        let disagree_on_host_access =
+            host_access::is_marked(merged) != host_access::is_marked(network);
 
         // Two hosts created the same network concurrently. The lower creator id wins.
         if network.creator < merged.creator {
@@ -505,7 +510,7 @@ fn networks(
             Arc::make_mut(merged).encrypted = true;
         }
         // If the copies disagree on host access, deny it, so that no copy can open an existing network.
-        if is_disputed {
+        if disagree_on_host_access {
             host_access::unmark(&mut Arc::make_mut(merged).labels);
         }
     }
@@ -526,6 +531,7 @@ fn resolve_conflicts(
     let mut tags: BTreeMap<[u8; 4], NetworkId> = BTreeMap::new();
     let mut conflicts = BTreeMap::new();
 
+    // Visit the networks in order of rank. The sort is stable, so ties stay in order of id.
     let (local, mut shared): (Vec<_>, Vec<_>) =
         networks.values().partition(|network| network.driver.is_local());
     shared.sort_by_key(|network| !network.encrypted);

@@ -428,6 +428,7 @@ impl Controller {
                 self.remove_policy(&network, &name).map(done)
             }
             Request::NoteEnded { network, name } => self.note_ended(&network, &name).map(done),
+            // A batch stops at its first refusal, and reports how many changes succeeded.
             Request::AddPolicies { network, policies, owner } => {
                 let add = |policy| self.add_policy(&network, policy, Some(&owner)).ok();
                 Ok(Answer::Made(policies.into_iter().map_while(add).count()))

@@ -182,6 +182,8 @@ impl Reachability {
         let agent = view.agent(node);
         let path = self.paths.encrypted.get(&node).copied();
 
+        // The usual transitions apply, unless the agent is stopped, its tunnel does not work, and
+        // the cluster supports failover for that case.
         let is_unserved = agent == AgentLiveness::Stopped && path != Some(PathState::Works);
         if !is_unserved || !has_encrypted_failover(view) {
             return previous.next(agent, path, now);
@@ -194,8 +196,13 @@ impl Reachability {
             // to a backend that no traffic reaches.
             Reach::Lost { since } if now < since + GRACE => previous,
             Reach::Lost { .. } | Reach::Unreachable | Reach::AgentStopped => Reach::AgentStopped,
-            _ if has_timed_out => Reach::AgentStopped,
-            Reach::Works | Reach::PathFailed | Reach::Unseen => previous.next(agent, path, now),
+            Reach::Works | Reach::PathFailed | Reach::Unseen => {
+                if has_timed_out {
+                    Reach::AgentStopped
+                } else {
+                    previous.next(agent, path, now)
+                }
+            }
         }
     }
 

@@ -153,6 +153,8 @@ fn reply(
         Lookup::External(scope) if forwards => {
             Reply::Forward(query.forward(asker.transport, scope, view.exists(name.as_str())))
         }
+        // The query cannot be forwarded. Avoid NXDOMAIN if it would also deny cluster names below
+        // this name.
         Lookup::External(_) if view.exists(name.as_str()) => {
             response.empty(OptRcode::NOERROR, Outcome::NoData)
         }
@@ -274,6 +276,7 @@ impl<'a> Query<'a> {
 
         let mut edns = None;
         let mut additional = message.additional().ok()?;
+        // `offset` is the start of the current record, and after the loop the end of the last one.
         let mut offset = additional.pos();
         while let Some(record) = additional.next() {
             let record = record.ok()?;

@@ -79,6 +79,8 @@ impl NetworkNames {
         let entries: Vec<Arc<Entry>> =
             entries.into_iter().filter(|entry| !entry.names.is_empty()).collect();
 
+        // Concatenate the keys of all names in `text`. Each span locates one key and names its
+        // entry. `pointers` maps addresses to entries, for reverse lookups.
         let mut text = String::new();
         let mut spans = Vec::new();
         let mut pointers = Vec::new();
@@ -91,6 +93,7 @@ impl NetworkNames {
             pointers.extend(entry.addresses.iter().map(|&ip| (ip, index)));
         }
 
+        // Sort both tables for searching. An address in several entries keeps the first.
         spans.sort_unstable_by(|a, b| (a.key(&text), a.entry).cmp(&(b.key(&text), b.entry)));
         spans.dedup_by(|a, b| a.entry == b.entry && a.key(&text) == b.key(&text));
         pointers.sort_unstable();

@@ -194,6 +194,7 @@ impl<'a> View<'a> {
             return Lookup::Addresses { ips: vec![listener], zone: name.label_count() };
         }
 
+        // If the name is the alias of one of the client's links, look up the link's target instead.
         let linked = self.linked(name);
         let name = linked.as_ref().unwrap_or(name);
         let lookup = match Reverse::parse(name) {
@@ -206,6 +207,8 @@ impl<'a> View<'a> {
         };
 
         match lookup {
+            // A public name never waits. Any other waits until the client's own aliases have
+            // arrived.
             Lookup::External(Scope::Public) => lookup,
             _ if self.is_starting => Lookup::Pending,
             // While the directory is incomplete, a missing name may still arrive from a peer.
@@ -274,12 +277,14 @@ impl<'a> View<'a> {
     /// Decides the answer for a name outside the cluster domain that no entry has. It is denied if it
     /// belongs to the cluster, and otherwise forwarded. `network` is the network that the name ends in.
     fn without_entry(&self, key: &str, network: Option<&NetworkNames>, zone: usize) -> Lookup {
+        // `_port._protocol.<name>` gets an empty answer instead of NXDOMAIN if `<name>` exists.
         if self.exists_without_port(key) {
             return Lookup::Empty { zone };
         }
 
         let is_former = self.is_former_name(key);
         let may_be_cluster_name = network.is_some() || is_former;
+        // A name with subdomains also gets an empty answer, because NXDOMAIN would deny them too.
         if may_be_cluster_name && self.exists(key) {
             return Lookup::Empty { zone };
         }
@@ -291,6 +296,7 @@ impl<'a> View<'a> {
         }
 
         match network {
+            // A network that is named like a top-level domain shares its suffix with public names.
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
             None if is_single(key) => Lookup::External(Scope::Single),
@@ -309,8 +315,11 @@ impl<'a> View<'a> {
             return Lookup::External(Scope::Public);
         };
 
+        // `zone` is the number of labels in the name of the subnet's reverse zone.
         let zone = Reverse::zone_labels(subnet);
         let Some(ip) = reverse.address() else {
+            // The name is not a whole address. A well-formed prefix, such as `0.10.in-addr.arpa`,
+            // exists because it has addresses below it.
             return if reverse.is_exact() {
                 Lookup::Empty { zone: zone.min(reverse.label_count()) }
             } else {
@@ -341,6 +350,7 @@ impl<'a> View<'a> {
     ) -> Option<Lookup> {
         let selection = match source? {
             Source::Entries(selection) => selection,
+            // Forward the query, so that the container engine's resolver answers it.
             Source::Engine => return Some(Lookup::External(Scope::Public)),
             Source::Undecided => return Some(Lookup::Pending),
             Source::Hidden if self.directory.incomplete => return Some(Lookup::Pending),

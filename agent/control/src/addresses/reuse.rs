@@ -87,6 +87,7 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
 
     // The digest is stored, so it covers the selectors in their stored form.
     let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
+    // Take each policy's source selector, and its destination selector unless it is for egress.
     let selectors = policies.flat_map(|policy| {
         [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
     });
@@ -120,12 +121,16 @@ pub(crate) fn reclaimable<'a>(
     for requester in requesters {
         let pending = Pending::of(&requester.description.labels);
         let new = predecessor(cluster, &requester.endpoint(network), pending.is_some());
+        // While the engine has not reported the whole description (`pending`), only a restarted
+        // container counts as unchanged.
         let is_unchanged = |old: &Predecessor| match pending {
             None => old.description == new.description,
             Some(Pending::Aliases) => requester.is_restart && old.description == new.description,
             Some(Pending::All) => requester.is_restart,
         };
 
+        // An address qualifies if policies treat both containers alike, or if the container is
+        // unchanged.
         let previous = space.previous(family, &new.name, new.replica.as_deref()).into_iter();
         addresses.extend(previous.filter(|address| {
             address.predecessor.selectors == new.selectors || is_unchanged(address.predecessor)

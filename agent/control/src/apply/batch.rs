@@ -24,6 +24,8 @@ impl Batch {
     /// could otherwise take effect before the allows that precede it. A batch is also limited to
     /// `MAX_RECORD_BYTES`, which fits in the space that is reserved for unpublished records.
     pub fn first_of(changes: &[Change]) -> Option<Self> {
+        // Take the leading changes that fit in the size limit. The batch ends earlier at a change
+        // whose `batch_key` differs from that of the first.
         let fitting = changes.iter().scan(0, |bytes, change| {
             *bytes += json_bytes(change);
             (*bytes <= MAX_RECORD_BYTES).then_some(change)
@@ -31,10 +33,10 @@ impl Batch {
 
         match changes.first()? {
             Change::AddPolicy { network, owner, policy } => {
-                let kind = (network, owner, policy.action);
+                let batch_key = (network, owner, policy.action);
                 let policies = Vec::from_iter(fitting.map_while(|change| {
                     let Change::AddPolicy { network, owner, policy } = change else { return None };
-                    ((network, owner, policy.action) == kind).then(|| policy.clone())
+                    ((network, owner, policy.action) == batch_key).then(|| policy.clone())
                 }));
                 let len = policies.len();
                 let network = network.to_string();
@@ -42,10 +44,10 @@ impl Batch {
                 Some(Self { len, request: Request::AddPolicies { network, policies, owner } })
             }
             Change::RemovePolicy { network, name } => {
-                let kind = (network, action_in(name));
+                let batch_key = (network, action_in(name));
                 let names = Vec::from_iter(fitting.map_while(|change| {
                     let Change::RemovePolicy { network, name } = change else { return None };
-                    ((network, action_in(name)) == kind).then(|| name.clone())
+                    ((network, action_in(name)) == batch_key).then(|| name.clone())
                 }));
                 let len = names.len();
                 let network = network.to_string();

@@ -63,6 +63,7 @@ pub fn of_settings(settings: &NetworkSettings) -> Keys {
     Keys::default().list("label-ports", label_ports).list("docker-api", docker_api.iter().flatten())
 }
 
+/// Returns the keys that declare `service`, without those that have their default value.
 pub fn of_service(service: &ServiceEntry) -> Keys {
     let vip = match &service.vip {
         Vip::Auto => None,
@@ -83,7 +84,10 @@ pub fn of_service(service: &ServiceEntry) -> Keys {
             keys.0.push((option.name, option.syntax.format(value)));
         }
     }
-    service.check.iter().fold(keys, with_check).labels(&service.labels)
+    if let Some(check) = &service.check {
+        keys = with_check(keys, check);
+    }
+    keys.labels(&service.labels)
 }
 
 /// Appends the keys of a health check, except those that have the probe's default value.
@@ -141,6 +145,9 @@ fn suffix(protocol: Protocol) -> &'static str {
 }
 
 /// Formats a published port in the short syntax of `--publish` if possible, and else in the long one.
+///
+/// The short syntax, such as `53:5353/udp`, can express no option except the protocol. The long one
+/// looks like `published=80,target=8080,mode=host`.
 fn publication(published: &Publication) -> String {
     let Publication { protocol, mode, host_ip, source, proxy_protocol, allow_from, .. } =
         *published;

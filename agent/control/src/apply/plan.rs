@@ -314,6 +314,8 @@ impl<'a> Planner<'a> {
             return self.steps.push((Phase::Services, step));
         };
 
+        // Carry over the owner, and the VIPs if they satisfy the file, so that neither appears as a
+        // difference. `--adopt` gives a service without an owner to this file.
         let is_adopted = self.options.adopt && owner_of(&from).is_none();
         let owner = if is_adopted { Some(self.manifest.owner()) } else { owner_of(&from) };
         if let Some(owner) = owner {
@@ -377,10 +379,12 @@ impl<'a> Planner<'a> {
         let owner = self.manifest.owner();
         let adopt = self.options.adopt;
         let keys = of_policy(&policy);
-        let copies = existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
-        // The owner is part of the name, so adopting a policy replaces it with a copy.
+        let equal_policies =
+            existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
+        // `--adopt` takes over the equal policies that have no owner. The owner is part of the
+        // name, so each is removed after this file's copy has been added.
         let (adopted, others): (Vec<_>, Vec<_>) =
-            copies.partition(|name| adopt && Policy::owner(name).is_none());
+            equal_policies.partition(|name| adopt && Policy::owner(name).is_none());
 
         // An equal policy that belongs to another file disappears when that file is pruned. Rely on
         // it only if this file names no owner and does not adopt the policy.
@@ -420,6 +424,8 @@ impl<'a> Planner<'a> {
     /// Reports the host ports that two services would publish.
     fn check_ports(&mut self) {
         let existing = self.current.0.iter().flat_map(|existing| &existing.services);
+        // Start with the services that the file leaves alone. Then check each declared service
+        // against all services before it.
         let mut earlier = Publishers::default();
         for service in existing.filter(|service| self.is_left_alone(service)) {
             earlier.add(service);
@@ -539,7 +545,8 @@ impl<'a> Planner<'a> {
                 .ends
                 .iter()
                 .any(|audit| (&audit.network, &audit.name) == (network, name));
-            if is_ended || is_owned && self.options.prune {
+            let is_pruned = is_owned && self.options.prune;
+            if is_ended || is_pruned {
                 let is_allow = policy.action == PolicyAction::Allow;
                 let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
                 self.steps.push((phase, Step::remove_policy(network, name, policy)));
@@ -621,6 +628,7 @@ fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network
             // Count only the explicit key, because a macvlan request without its parent is internal too.
             (Some(_), _) if key == "internal" => given.internal,
             (Some(_), _) => true,
+            // Default values have no key, so check whether the file states the default explicitly.
             (None, _) => place.keys.contains_key(key),
         };
         if contradicts {

@@ -70,25 +70,40 @@ impl Run {
     /// Fails if the file cannot be applied, or if repeating the steps makes no progress.
     pub fn next(&mut self, current: &Current) -> Result<Next, Failure> {
         let plan = plan(&self.manifest, current, self.options).map_err(Failure::Problems)?;
+        self.record_progress(&plan);
+        let is_stuck = self.retries > MAX_RETRIES;
+
+        // A failed step ends the run only if it is still needed and cannot be retried.
+        let last_failure = self.failed.take();
+        if let Some((step, is_retryable)) = last_failure {
+            let is_still_needed = plan.steps.iter().any(|other| other.is_like(&step));
+            let may_retry = is_retryable && !is_stuck;
+            if is_still_needed && !may_retry {
+                return Err(Failure::Refused(Box::new(step)));
+            }
+        }
+
+        // No failure explains the lack of progress, so another client must be undoing the steps.
+        if is_stuck && let Some(step) = plan.steps.first() {
+            return Err(Failure::Contested(Box::new(step.clone())));
+        }
+
+        // Start with the dry run, then send steps until none is left.
+        if !self.is_checked {
+            Ok(Next::Check(plan))
+        } else if plan.steps.is_empty() {
+            Ok(Next::Done(Plan { steps: self.done.clone(), ..plan }))
+        } else {
+            Ok(Next::Send(plan.steps))
+        }
+    }
+
+    /// Counts `plan` as progress if it is the shortest so far, and otherwise as a retry.
+    fn record_progress(&mut self, plan: &Plan) {
         if plan.steps.len() < self.shortest {
             self.shortest = plan.steps.len();
         } else {
             self.retries += 1;
-        }
-
-        let is_stuck = self.retries > MAX_RETRIES;
-        if let Some((step, is_retryable)) = self.failed.take()
-            && (is_stuck || !is_retryable)
-            && plan.steps.iter().any(|other| other.is_like(&step))
-        {
-            return Err(Failure::Refused(Box::new(step)));
-        }
-
-        match plan.steps.first() {
-            Some(step) if is_stuck => Err(Failure::Contested(Box::new(step.clone()))),
-            _ if !self.is_checked => Ok(Next::Check(plan)),
-            Some(_) => Ok(Next::Send(plan.steps)),
-            None => Ok(Next::Done(Plan { steps: self.done.clone(), ..plan })),
         }
     }
 

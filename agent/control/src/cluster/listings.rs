@@ -84,6 +84,8 @@ impl Cluster {
         let mut backends = BTreeMap::new();
         for service in self.services(network) {
             for backend in service.backends() {
+                // A draining backend still counts as running if it is otherwise ready and is not a
+                // standby.
                 let may_serve = backend.is_in_reserve() && backend.prefer() != Prefer::Standby;
                 let state = match backend.state {
                     BackendState::Ready => RunState::Running,
@@ -95,6 +97,8 @@ impl Cluster {
                     }
                 };
 
+                // An endpoint can back several services. It gets the worst (greatest) of its
+                // states, and is spare only if none of the services uses it.
                 let unused = Standing { state, tier: Tier::Regular, is_spare: true };
                 let standing =
                     backends.entry((backend.node, backend.endpoint.id)).or_insert(unused);

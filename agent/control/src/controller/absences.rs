@@ -103,6 +103,7 @@ impl Absences {
         now: Now,
     ) {
         let now = now.uptime.as_secs();
+        // A peer that is not tracked yet counts as absent since this agent started.
         for id in known.filter(|id| !self.present.contains(id)) {
             self.absent.entry(id).or_insert(Absence { since: 0, last_seen: now, back_since: None });
         }

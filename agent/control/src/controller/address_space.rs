@@ -90,8 +90,9 @@ impl AddressSpaces {
         let mut fenced = Vec::new();
         for network in cluster.networks() {
             let part = cluster.part(network.id).expect("every network has derived state");
-            let is_up_to_date = |(known, at): &(Arc<NetworkState>, u64)| {
-                Arc::ptr_eq(known, part) && at.abs_diff(now) < IDLE_STEP_SECONDS
+            // Skip the network if it was stepped recently with the same derived state.
+            let is_up_to_date = |(stepped_part, stepped_at): &(Arc<NetworkState>, u64)| {
+                Arc::ptr_eq(stepped_part, part) && stepped_at.abs_diff(now) < IDLE_STEP_SECONDS
             };
             if self.last_steps.get(&network.id).is_some_and(is_up_to_date) {
                 continue;
@@ -360,6 +361,7 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
         return text.replace(&owner.short(), placed.endpoint.name.as_str());
     }
 
+    // No endpoint has that id, so it may identify the lease of a service's VIP.
     let holds = |view: &ServiceView<'_>| {
         let lease = view.definition().and_then(|service| service.lease);
         lease.is_some_and(|lease| lease.id == *owner)

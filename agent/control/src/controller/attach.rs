@@ -103,6 +103,7 @@ impl Controller {
         self.check_network(&network)?;
         self.check_conflicts(&network, request, sandbox)?;
 
+        // Release the request's reservations, so that the endpoint can lease their addresses.
         for reservation in reserved {
             self.release(None, *reservation);
         }
@@ -267,8 +268,8 @@ impl Controller {
         let other = &local.endpoint;
         let name = self.network_name(other.network);
         // A detaching endpoint is no longer published, so its name can be reused.
-        let is_named = local.state != EndpointState::Detaching && other.name == request.name;
-        if other.network == network.id && is_named {
+        let has_same_name = local.state != EndpointState::Detaching && other.name == request.name;
+        if other.network == network.id && has_same_name {
             return Err(name_taken(&other.name, &name));
         }
 
@@ -276,6 +277,7 @@ impl Controller {
         let other_network = self.state().networks.by_id.get(&other.network);
         macvlan::check_mac(network, request, other, other_network)?;
 
+        // The remaining checks apply only to endpoints of the same container.
         if other.sandbox != *sandbox {
             return Ok(());
         }
@@ -372,6 +374,7 @@ impl Controller {
         waited: Duration,
         request: &Attach,
     ) -> Result<Vec<AddressGrant>, WaitReason> {
+        // An endpoint that replaces an orphan keeps its addresses, unless the request names others.
         let orphan = self.state().endpoints.orphans.get(&id);
         let orphan_ips = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
         // Allocate only the addresses that Docker names, because it configures no others.

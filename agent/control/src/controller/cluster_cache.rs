@@ -198,6 +198,7 @@ fn replace(
         true
     });
 
+    // The records that remain in `fresh` are new.
     changed.extend(fresh.keys());
     records.extend(fresh);
     changed
@@ -217,6 +218,7 @@ fn without_unused_tombstones(
     revived
         .retain(|id| with_endpoints.contains(id) || has_recent_declaration(&view, state, id, now));
 
+    // Replace each member that has a tombstone for a revived network with a copy that lacks it.
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {
         *record == NetworkRecord::Unused && revived.contains(id)
     };
@@ -262,6 +264,7 @@ impl Controller {
         let cluster = self.cache.derive(me, self.store.state(), self.now);
 
         let state = self.store.state();
+        // Record the removal of stored networks, and note which were removed only for being unused.
         if state.networks.by_id.keys().any(|id| cluster.is_removed(*id)) {
             let networks = &mut self.store.state_mut().networks;
             networks.record_removals(me, self.now.unix, |id| cluster.is_removed(id));

@@ -83,6 +83,7 @@ impl Controller {
     /// sandbox keeps the routes that its first attach installed.
     pub(super) fn elect_default_routes(&mut self) {
         let revision = self.store.revision();
+        // Skip the election if the state has not changed since the last one.
         if self.routes.elected == Some(revision) {
             return;
         }
@@ -170,10 +171,12 @@ impl Controller {
         let mut gateways = self.gateways_of(local);
         let mut displaced = Vec::new();
         if local.is_routed_by_engine() {
+            // With a container engine, one endpoint has the routes of all address families.
             if !local.default_route {
                 return None;
             }
         } else {
+            // Each family has its own winner, whose route replaces any through a sibling's gateway.
             gateways.retain(|gateway| self.wins_route(id, Family::of(*gateway), siblings));
             let others = siblings.iter().filter(|other| other.endpoint.id != id);
             displaced.extend(others.flat_map(|other| self.gateways_of(other)));

@@ -105,7 +105,8 @@ impl DryRun {
         }
 
         // The request is waiting. No peer can delegate a VIP to the copy, so try again without one.
-        if self.core.is_warming_up() || self.cluster().running().count() > 1 {
+        let may_have_peers = self.core.is_warming_up() || self.cluster().running().count() > 1;
+        if may_have_peers {
             self.step(Event::Cancelled(RequestId(self.requests)), inspect);
             if let Change::CreateService(service) = &mut change {
                 service.vip = Vip::None;

@@ -261,6 +261,7 @@ impl Controller {
             let fits = |state: &LocalState| {
                 state.endpoints.get(id).is_some_and(|local| due.fits(local.state))
             };
+            // Drop the operation if the endpoint is gone or its state no longer calls for it.
             if !fits(self.state()) {
                 continue;
             }
@@ -444,6 +445,7 @@ impl Controller {
         };
 
         let has_gateway = network.is_some_and(|network| network.driver.has_gateway());
+        // If weft must choose the interface name, it avoids those of the sandbox's other endpoints.
         let is_named_by_weft = matches!(local.sandbox, Sandbox::Pid(_) | Sandbox::Path(_));
         let reserved_ifnames = if is_named_by_weft && local.ifname.is_none() {
             siblings.iter().filter_map(|sibling| sibling.ifname.clone()).collect_tree()
@@ -452,6 +454,7 @@ impl Controller {
         };
         AttachWork {
             spec,
+            // `spec` already has the gateways. Pass the route only if it must replace others.
             default_route: route.filter(|route| !route.displaced.is_empty()),
             reserved_ifnames,
             resolvers: if has_gateway { gateways } else { Vec::new() },

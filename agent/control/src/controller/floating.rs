@@ -13,6 +13,9 @@ use crate::{
 
 impl Controller {
     /// Makes the claims of local endpoints match the addresses on their interfaces.
+    ///
+    /// A claim is a number, and the greatest one owns the address. Claims from `ASSIGNED` upwards
+    /// mean that the endpoint has the address on its interface, and lower ones that it does not.
     pub(super) fn correct_floating_claims(&mut self, readings: &[FloatingReading]) {
         for reading in readings.iter().filter(|reading| reading.contradicts_claim()) {
             let FloatingReading { endpoint: id, ip, claim, is_assigned } = *reading;
@@ -46,9 +49,9 @@ impl Controller {
         let mut new_claims = Vec::new();
         for (id, status) in &self.host.data_plane.networks {
             let Some(network) = self.cache.cluster.network(*id) else { continue };
-            let old = before.networks.get(id).map(|status| &status.seen.floating);
+            let announced_before = before.networks.get(id).map(|status| &status.seen.floating);
             for (ip, mac) in &status.seen.floating {
-                if old.is_some_and(|old| old.get(ip) == Some(mac)) {
+                if announced_before.is_some_and(|macs| macs.get(ip) == Some(mac)) {
                     continue;
                 }
                 let Some(endpoint) = self.announcer(network, *ip, *mac) else { continue };
@@ -56,12 +59,14 @@ impl Controller {
                 let holder = self.cache.cluster.floating(network).remove(ip).flatten();
                 // An announcement in the first status after start-up may predate another endpoint's
                 // claim, so it never displaces a holder.
-                let may_be_outdated = old.is_none() && holder.is_some();
+                let may_be_outdated = announced_before.is_none() && holder.is_some();
                 let is_holder = holder.is_some_and(|holder| holder.endpoint == endpoint);
                 if may_be_outdated || is_holder {
                     continue;
                 }
 
+                // The greatest claim owns the address, so choose a number above all existing
+                // claims.
                 let latest = self.floating_claims(*id, *ip).fold(ASSIGNED, u64::max);
                 new_claims.push((endpoint, *ip, next_revision(Some(latest), self.now.unix)));
             }

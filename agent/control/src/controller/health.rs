@@ -58,6 +58,8 @@ impl Controller {
         stored: &Entries,
         reported: Option<&Entries>,
     ) -> Entries {
+        // Each step overrides the one before. First, copy each stored result to the service that
+        // inherits its check, if there is one.
         let mut merged = Entries::new();
         for (service, result) in stored {
             if let Some(heir) = self.heir_of_check(endpoint, service) {
@@ -65,9 +67,10 @@ impl Controller {
             }
         }
 
-        // Drop the stored result of the engine's check, because a passing check reports no result
-        // that would replace it. Keep it during the warm-up, while the agent inspects its
-        // containers, or an unhealthy container could take over from a drained host.
+        // Then add the stored results under their own keys. Omit that of the engine's check,
+        // because a passing check reports no result that would replace it. Keep it during the
+        // warm-up, while the agent inspects its containers, or an unhealthy container could take
+        // over from a drained host.
         for (key, result) in stored {
             if !is_engine_key(key) || self.is_warming_up() {
                 merged.insert(key.clone(), result.clone());

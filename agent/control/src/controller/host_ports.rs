@@ -49,6 +49,9 @@ impl Controller {
 ///
 /// A port is in use if `owner` reports a service or endpoint for it, or if `scan` found a process
 /// bound to it.
+///
+/// If `scan` does not cover a chosen port yet, returns `PortsUnknown` with the ports to scan before
+/// the next attempt.
 fn choose(
     requests: &[PortRequest],
     scan: &PortScan,
@@ -59,14 +62,16 @@ fn choose(
     let mut to_scan = BTreeSet::new();
     for request in requests {
         let PortRequest { host_ip, container_port, protocol, .. } = *request;
-        let (host_port, places) = first_free(request, scan, |place| {
+        let user_of = |place: &HostPort| {
             let mut earlier = chosen_places.get(&(protocol, place.port)).into_iter().flatten();
             if earlier.any(|other| overlap(other, place)) {
                 Some("another port mapping of this container".to_owned())
             } else {
                 owner(place)
             }
-        })?;
+        };
+        // `places` holds the chosen port once for each address family that it listens in.
+        let (host_port, places) = first_free(request, scan, user_of)?;
 
         // Scan the following candidates too, in case a process has bound this one.
         if places.iter().any(|place| scan.of(place) == PortUse::Unknown) {

@@ -136,6 +136,7 @@ impl Controller {
         tracing::info!(network = %network.name, %id, ?deleted, "network removed");
         let now = self.now.unix;
         let networks = &mut self.store.state_mut().networks;
+        // Peers never see a host-local network, so only other networks need a tombstone.
         if network.driver.is_local() {
             networks.ended.insert(id);
         } else {
@@ -210,6 +211,7 @@ impl Controller {
             for endpoint in &endpoints {
                 self.begin_detach(*endpoint);
             }
+            // Detaching is asynchronous, so the state stays until a pass finds no endpoints.
             if endpoints.is_empty() {
                 let state = self.store.state_mut();
                 state.spaces.remove(&id);

@@ -210,6 +210,7 @@ impl Controller {
         projection.set_applied(self.host.data_plane.services.host.applied.clone());
         let services = projection.update(cluster, state, *provisional, is_unchanged).clone();
 
+        // `reusable` returns a network's last desired state, if its inputs have not changed.
         let last = self.outputs.desired.clone().unwrap_or_default();
         let reusable = |id| {
             let network = last.networks.get(&id)?;
@@ -315,6 +316,7 @@ impl Controller {
         }
 
         let changed = self.cache.update_own(&stale, fresh);
+        // `old_peers` holds the refusal message if any peer is too old for durable records.
         let support = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
         let old_peers = support.err().map(|refusal| refusal.message);
         let changes = self.publisher.update(changed, &self.cache.own().public, old_peers);
@@ -335,6 +337,8 @@ impl Controller {
             stale.insert(RecordGroup::Tables(network));
         }
 
+        // An endpoint's bucket is stale if the endpoint has entered or left the set of hidden
+        // (unpublished) endpoints, or the set of exited ones.
         let endpoints = &self.store.durable().endpoints;
         let withheld =
             self.cache.cluster.withheld(endpoints.by_id.values().map(|local| &local.endpoint));
@@ -348,6 +352,8 @@ impl Controller {
         self.outputs.hidden = hidden;
         self.outputs.exited.clone_from(&self.exits.announced);
 
+        // Empty buckets are published only while there is spare quota. Rebuild all records when
+        // that changes.
         let keeps_empty = self.has_spare_quota();
         let kept_empty_before = mem::replace(&mut self.outputs.keeps_empty, keeps_empty);
         if kept_empty_before == keeps_empty { stale } else { Stale::All }

@@ -142,6 +142,8 @@ impl Controller {
         for change in mem::take(&mut self.requests.port_changes) {
             let local = self.state().endpoints.get(change.endpoint);
             let ports = local.map_or_else(Vec::new, |local| local.ports.clone());
+            // Check the kernel only once the change is on disk, because the desired state does not
+            // include it earlier.
             let progress = match self.outputs.services() {
                 Some(desired) if self.store.has(change.epoch) => {
                     progress(change.network, &ports, desired, &self.host.data_plane.services)

@@ -80,8 +80,9 @@ impl Controller {
 
         // Take the best address that is free, or that a detach is about to free.
         let may_wait = waited < PREDECESSOR_TIMEOUT;
-        let best = previous.iter().find(|address| {
-            address.holder.is_none_or(|holder| may_wait && self.is_detaching(holder))
+        let best = previous.iter().find(|address| match address.holder {
+            None => true,
+            Some(holder) => may_wait && self.is_detaching(holder),
         });
         match best.map(|address| (address.ip, address.holder)) {
             None => self.allocate(network, id, Ask::Any(family)),

@@ -92,14 +92,11 @@ impl Controller {
         let durable = &self.store.durable().listings;
         let unpublished =
             state.listings.iter().filter(|(id, parts)| durable.get(id) != Some(parts));
-        let growth = growth + unpublished.map(|(_, parts)| json_bytes(parts)).sum::<usize>();
-        self.check_growth(
-            network,
-            Key::Listings(network.id, Bucket::of(id)),
-            "listing",
-            growth,
-            true,
-        )
+        let total_growth = growth + unpublished.map(|(_, parts)| json_bytes(parts)).sum::<usize>();
+
+        let key = Key::Listings(network.id, Bucket::of(id));
+        let may_add_record = true;
+        self.check_growth(network, key, "listing", total_growth, may_add_record)
     }
 
     /// Checks that `service` can replace `before`. Also fails if a newer release has restricted

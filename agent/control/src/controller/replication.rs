@@ -234,6 +234,7 @@ impl<'a> Selection<'a> {
         received: impl Fn(NetworkId, &Keepers<'_>) -> Vec<(&'a Revised<T>, bool)>,
     ) -> Updates<T> {
         let is_relevant = |id: &NetworkId| stored.contains_key(id) || networks.contains_key(id);
+        // Empty the tables of networks that no longer exist.
         let gone = stored.keys().filter(|id| self.cluster.network(**id).is_none());
         let mut updates: Updates<T> = gone.map(|id| (*id, ByName::new())).collect();
 
@@ -246,6 +247,7 @@ impl<'a> Selection<'a> {
             let is_same = match &records {
                 // An empty table is stored as no entry.
                 records if records.is_empty() => stored.is_none(),
+                // `records_to_store` borrows the stored table only if it changed nothing.
                 Cow::Borrowed(_) => true,
                 Cow::Owned(records) => stored == Some(records),
             };
@@ -280,10 +282,13 @@ impl<'a> Selection<'a> {
             let has_unpublished_write = merged.supersedes(record);
             let has_copy = |keeper: &Member| has_full_copy(kind, keeper, network, record);
             let is_needed_here = is_wanted || has_unpublished_write;
-            if !is_needed_here && (local.is_none() || keepers.have_taken_over(has_copy)) {
+            // An existing local copy may be dropped only once the keepers publish the record.
+            let is_safe_to_drop = || local.is_none() || keepers.have_taken_over(has_copy);
+            if !is_needed_here && is_safe_to_drop() {
                 unwanted.push(&record.name);
             }
 
+            // `merge` returns a reference to the local copy if that copy is already the result.
             let is_stored = local.is_some_and(|local| ptr::eq(local, &*merged));
             if !is_stored {
                 records.to_mut().insert(record.name.clone(), merged.into_owned());
@@ -322,6 +327,8 @@ impl<'a> Selection<'a> {
         });
 
         let mut expired = BTreeSet::new();
+        // Of the rest, drop those that are too old or exceed the limit, unless a peer still
+        // publishes the definition.
         for (newer_count, record) in tombstones.into_iter().rev().enumerate() {
             // A tombstone that overrode a change stays until the operator has dismissed the finding.
             let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now
@@ -382,6 +389,8 @@ impl<'a> Selection<'a> {
                 continue;
             }
 
+            // A keeper's `Unused` tombstone can be undone, so it replaces only one of the same
+            // kind.
             let is_handed_over = self.candidates.keepers(id, &[]).have_taken_over(|keeper| {
                 match keeper.networks.get(&id) {
                     Some(NetworkRecord::Removed) => true,

@@ -49,6 +49,8 @@ impl Controller {
         let current = self.current(&key);
         self.check_order(order, &key, &network, current.as_ref())?;
 
+        // Choose the definition that the order modifies. Publishing a port of an undeclared service
+        // starts from the definition in its labels.
         let base = match order {
             ServiceOrder::Publish { publication, .. } if current.is_none() => {
                 self.definition_from_labels(&key, publication)?
@@ -56,6 +58,7 @@ impl Controller {
             _ => current.clone(),
         };
         let Some(Change { mut service, vip }) = changed(base.as_ref(), order, &network)? else {
+            // The order leaves no definition.
             self.remove_service(&key);
             return Ok(key);
         };
@@ -67,6 +70,7 @@ impl Controller {
         self.check_ports_of(&service, before, scan)?;
 
         self.allocate_vips(id, &vip, &network, &mut service)?;
+        // If this request leased new VIPs, record their service so that they can be released later.
         if service.lease.is_some_and(|lease| lease.id == id) {
             let reservation = VipReservation { network: network.id, service: service.name.clone() };
             self.store.state_mut().services.vips.insert(id, reservation);
@@ -235,9 +239,11 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let owner_of = self.port_owners(Some((service.network, &service.name)));
-        let published = host_ips_by_port(before.iter());
+        let already_published = host_ips_by_port(before.iter());
         for entry in &service.published {
-            for port in places(entry).filter(|port| published.get(port) != Some(&entry.host_ip)) {
+            for port in
+                places(entry).filter(|port| already_published.get(port) != Some(&entry.host_ip))
+            {
                 if let Some(owner) = owner_of(&port) {
                     return Err(Refusal::conflict("published", taken(&port, &owner)).into());
                 }
@@ -247,18 +253,19 @@ impl Controller {
         // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
         // exclude this host.
         let is_ingress = |entry: &&Publication| entry.mode == PublishMode::Ingress;
-        let bound = host_ips_by_port(before.iter().filter(is_ingress));
-        let mut unseen = BTreeSet::new();
+        let already_bound = host_ips_by_port(before.iter().filter(is_ingress));
+        let mut unscanned = BTreeSet::new();
         for entry in service.published.iter().filter(is_ingress) {
-            for port in places(entry).filter(|port| bound.get(port) != Some(&entry.host_ip)) {
+            for port in places(entry).filter(|port| already_bound.get(port) != Some(&entry.host_ip))
+            {
                 match scan.of(&port) {
                     PortUse::Free => {}
                     PortUse::Taken(why) => return Err(Refusal::conflict("published", why).into()),
-                    PortUse::Unknown => drop(unseen.insert(port)),
+                    PortUse::Unknown => drop(unscanned.insert(port)),
                 }
             }
         }
-        if unseen.is_empty() { Ok(()) } else { Err(WaitReason::PortsUnknown(unseen)) }
+        if unscanned.is_empty() { Ok(()) } else { Err(WaitReason::PortsUnknown(unscanned)) }
     }
 
     /// Returns a function that describes the declared service or local endpoint that publishes a

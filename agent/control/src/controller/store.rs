@@ -211,6 +211,9 @@ impl Store {
 
     /// Starts a write if there are changes and no write is in flight. After a failure, waits for
     /// the retry delay unless `urgent` indicates that a request is waiting.
+    ///
+    /// Changes are grouped into numbered epochs, so that a response can wait for its own. Starting
+    /// a write closes the current epoch. If there is nothing to write, the epoch is done at once.
     pub(crate) fn write(&mut self, now: Duration, urgent: bool) -> Write {
         if self.writing.is_some() {
             return Write::Later;
@@ -220,6 +223,7 @@ impl Store {
         // A failed write may still have reached the disk, so write again after a failure even if
         // nothing changed.
         if is_same && self.failure.is_none() && !self.is_ahead_of_disk {
+            // Share the allocation, so that the next comparison needs only the pointers.
             self.working = Arc::clone(&self.durable.0);
             self.done = self.epoch;
             self.epoch += 1;

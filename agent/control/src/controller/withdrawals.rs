@@ -102,6 +102,8 @@ impl Controller {
                     withdrawals.remove(container, role);
                 }
 
+                // Services with the same short name share one withdrawal (`role`). Keep a successor
+                // only if the container has one in each of those services.
                 let successor = service.new_successor(&backend, is_proven);
                 let handover = handovers
                     .entry((container.id, role))

@@ -35,6 +35,8 @@ impl ProjectLists {
                 self.0.insert(member.id, known);
             }
         }
+
+        // The lists that remain in `before` are no longer published.
         has_changed || !before.is_empty()
     }
 

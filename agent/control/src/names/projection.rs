@@ -169,11 +169,15 @@ impl NamesProjection {
     ) -> bool {
         let warming_up = kernel.warming_up;
         let active = state.endpoints.networks();
+        // An adopted network was left in the kernel by the previous agent run. Its names do not
+        // wait for the data plane, until the data plane first reports the network.
         self.adopted.retain(|id| active.contains(id) && kernel.applied(*id).overlay.is_none());
 
         let mut has_changed = false;
         let mut cached = mem::take(&mut self.built);
         for network in cluster.networks() {
+            // The inputs are the kernel's state (`applied`) and the state derived from gossip
+            // (`part`).
             let depends_on_kernel =
                 active.contains(&network.id) && !self.adopted.contains(&network.id);
             let applied = depends_on_kernel.then(|| kernel.applied(network.id));
@@ -184,6 +188,7 @@ impl NamesProjection {
                     CachedNames { applied, ..before }
                 }
                 mut before => {
+                    // Rebuild the contents, reusing the entries of unchanged endpoints.
                     let mut endpoints = before
                         .as_mut()
                         .map(|before| mem::take(&mut before.endpoints))
@@ -192,6 +197,7 @@ impl NamesProjection {
                         DnsBuilder { me, cluster, state, applied: applied.as_ref(), warming_up };
                     let contents = builder.contents(network.id, &mut endpoints);
 
+                    // Keep the old index if the contents turn out to be the same.
                     let reused = before.and_then(|before| before.into_index_of(network, &contents));
                     has_changed |= reused.is_none();
                     let names = reused.unwrap_or_else(|| Arc::new(index(network, &contents)));
@@ -216,6 +222,7 @@ impl NamesProjection {
 
         let fresh = clients(cluster, state, stale);
         let Stale::Only(sandboxes) = stale else {
+            // All sandboxes are stale, so replace both tables.
             self.by_address = fresh.values().flat_map(addresses).collect();
             self.clients = fresh;
             return true;
@@ -333,6 +340,8 @@ impl DnsBuilder<'_> {
                 }
             }
 
+            // A declared service without a project spans all projects that have one of its
+            // backends.
             if service.definition().is_some() && service.scope().is_none() {
                 let projects = service.backends().map(|backend| backend.endpoint.project());
                 spanning.insert(service.name.clone(), projects.collect_tree());
@@ -361,6 +370,8 @@ impl DnsBuilder<'_> {
         let mut entries = Vec::new();
         let mut current = Vec::new();
         for (placed, record) in self.cluster.endpoint_records(network) {
+            // Cache the complete entry. The steps below modify a copy, because they depend on more
+            // than the endpoint's record.
             let key = (record.id, placed.node);
             let node = self.cluster.node(placed.node).map(|node| &node.name);
             let mut entry = match known.get(&key) {

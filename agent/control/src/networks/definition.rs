@@ -65,7 +65,9 @@ pub fn define(
         return define_as(request, fresh, me, cluster, now);
     }
 
-    // Try further ids if the first belongs to an existing or removed network.
+    // Derive the id in two steps: a hash of the request seeds the automatic choices, and a hash of
+    // that seed and the choices is the id. Try again if the id belongs to an existing or removed
+    // network.
     let text = serde_json::to_vec(request).expect("a request has only string map keys");
     let mut attempt: u64 = 0;
     loop {

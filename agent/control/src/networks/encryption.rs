@@ -48,10 +48,10 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
     let nodes = members.filter_map(|member| member.node.as_ref());
     let narrowest = nodes.map(|node| (fitting_mtu(&after, node), &node.name)).min();
     match network.options.mtu.zip(narrowest) {
-        Some((fixed, (fits, host))) if fixed > fits => {
+        Some((fixed, (max_mtu, host))) if fixed > max_mtu => {
             let why = format!(
-                "its MTU is fixed at {fixed}, but only {fits} bytes fit on {host} with encryption; \
-                 move the containers to a new network without the mtu option"
+                "its MTU is fixed at {fixed}, but only {max_mtu} bytes fit on {host} with \
+                 encryption; move the containers to a new network without the mtu option"
             );
             Err(Refusal::conflict("network", message(&why)))
         }

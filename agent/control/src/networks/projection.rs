@@ -49,14 +49,15 @@ pub(crate) fn desired_state_reusing(
     provisional: bool,
     kept: impl Fn(NetworkId) -> Option<Arc<OverlayNetwork>>,
 ) -> Desired {
-    let carried = carried(cluster, state);
-    let networks = carried.iter().filter_map(|id| {
-        let network = cluster.network(*id).map(AsRef::as_ref);
-        let network = network.or_else(|| state.networks.by_id.get(id))?;
+    // Include each network that this host participates in. Use the stored definition if the cluster
+    // no longer has one.
+    let mut networks = BTreeMap::new();
+    for id in carried(cluster, state) {
+        let in_cluster = cluster.network(id).map(AsRef::as_ref);
+        let Some(network) = in_cluster.or_else(|| state.networks.by_id.get(&id)) else { continue };
         let derive = || desired_network(context, cluster, state, network, provisional);
-        Some((*id, kept(*id).unwrap_or_else(derive)))
-    });
-    let mut networks: BTreeMap<_, _> = networks.collect_tree();
+        networks.insert(id, kept(id).unwrap_or_else(derive));
+    }
 
     let probed = probed_hosts(context, cluster, &networks);
     let probes = probe_network(context, cluster, &networks, kept(PROBE_NETWORK));
@@ -92,6 +93,7 @@ pub(crate) fn desired_network(
     Arc::new(OverlayNetwork { provisional, ..network })
 }
 
+/// Builds the desired kernel state of `network` from its local and remote endpoints.
 fn overlay_network(
     context: HostContext,
     cluster: &Cluster,

@@ -74,6 +74,7 @@ fn check_limits(decoded: &DecodedPolicy) -> Result<(), Refusal> {
         }
     }
 
+    // Only a deny policy can reach this limit, because its record lists each port of its ranges.
     if policy.ports.len() > MAX_DENIED_PORTS {
         let why = format!(
             "a deny policy can have only {MAX_DENIED_PORTS} ports; deny all ports, and allow the \
@@ -192,18 +193,17 @@ fn check_egress(policy: &Policy, network: &Network) -> Result<(), Refusal> {
         .iter()
         .find(|range| network.pools.iter().any(|pool| pool.subnet.net().contains(&range.net())));
 
-    let why = match inside {
-        _ if !policy.to.is_any() => {
-            "a policy cannot have both --to and --to-cidr; add one policy for each".to_owned()
-        }
-        Some(range) => format!(
+    let why = if !policy.to.is_any() {
+        "a policy cannot have both --to and --to-cidr; add one policy for each".to_owned()
+    } else if let Some(range) = inside {
+        format!(
             "{range} is inside network {name}, and --to-cidr matches only addresses outside it; \
              select containers with --to"
-        ),
-        None if network.internal && policy.action == PolicyAction::Allow => {
-            format!("network {name} is internal, so no policy can allow egress from it")
-        }
-        None => return Ok(()),
+        )
+    } else if network.internal && policy.action == PolicyAction::Allow {
+        format!("network {name} is internal, so no policy can allow egress from it")
+    } else {
+        return Ok(());
     };
     refuse("to_cidr", why)
 }

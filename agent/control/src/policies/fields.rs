@@ -107,6 +107,7 @@ impl PolicyFields {
             audit,
         } = Deserialize::deserialize(deserializer)?;
 
+        // Remove the placeholder destination that `serialize` adds for older clients.
         if to_cidr == [nowhere()] && (to_host || learn_until.is_some() || !resolve.is_empty()) {
             to_cidr.clear();
         }

@@ -97,6 +97,7 @@ pub fn decide(
     to: Target<'_>,
     port: Option<PolicyPort>,
 ) -> Option<Ruling> {
+    // A policy with `--to-host` covers only the addresses of the host that `from` runs on.
     let is_own_host = |ip| {
         let placed = cluster.endpoints(network.id).find(|placed| placed.endpoint.id == from.id);
         let host = placed.and_then(|placed| cluster.node(placed.node));
@@ -129,6 +130,7 @@ fn ruling(
         source => source.and(reaches(policy)),
     };
 
+    // Combine the policies that select both ends into a table of verdicts, and look up the port.
     let applying =
         all_policies(cluster, network).filter(|(_, policy)| applies(policy, matches(policy)));
     let applying: BTreeMap<_, _> = applying.collect_tree();
@@ -312,6 +314,9 @@ struct Holders<'a> {
 
 impl<'a> Holders<'a> {
     /// Collects the endpoints of `network` by each address that they have or may claim.
+    ///
+    /// Sources are local and remote endpoints, whereas destinations are only local. A holder of
+    /// `None` is an orphan, whose identity is unknown.
     fn of(cluster: &'a Cluster, state: &'a LocalState, network: &'a Network) -> Self {
         let mut holders = Self::default();
         // Use the local state, because an attaching endpoint is not published yet but must already

@@ -136,6 +136,7 @@ pub(crate) fn split(
     let digest = endpoint.digest(json.as_bytes());
     let version = u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"));
 
+    // Cut the JSON into pieces of at most `PART_BYTES`, without splitting a character.
     let mut texts = Vec::new();
     let mut rest = json.as_str();
     while !rest.is_empty() {

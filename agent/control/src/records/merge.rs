@@ -100,7 +100,10 @@ impl<T: Definition> Edit<T> {
             written.extend(set.map(|(field, _)| field.clone()));
         }
 
+        // A write to a port range also settles the conflicts in the ranges that it overlaps.
         ranges::settle(&mut written, &registers.values, &new);
+
+        // Replace all concurrent values of each written field. The dot identifies this write.
         let dot = Dot { revision, writer: Some(writer), auto_vip: self.auto_vip };
         for field in written {
             let value = new.get(&field).cloned();
@@ -195,6 +198,8 @@ fn latest<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
+    // The highest revision wins as it is if it has no history, or if its history includes the
+    // writes of all other copies.
     let top = highest(copies.clone())?;
     let Some(top_history) = history(top) else { return Some(Cow::Borrowed(top)) };
 
@@ -210,6 +215,7 @@ fn latest<'a, T: Definition>(
         return Some(Cow::Borrowed(top));
     }
 
+    // Some writes were concurrent. Join the registers of the copies, and resolve each field.
     let mut distinct: Vec<&Revised<T>> = Vec::new();
     for copy in copies.filter(|copy| history(copy).is_some()) {
         if !distinct.contains(&copy) {
@@ -305,6 +311,8 @@ impl Registers {
             seen: seen.clone(),
             writes: Vec::new(),
         });
+        // A write stores only the names of its `applied` fields, because their values are in the
+        // definition. It stores its `lost` fields with their values.
         for write in writes {
             let FieldWrite { revision, writer, auto_vip, .. } = *write;
             let dot = Dot { revision, writer, auto_vip };
@@ -319,6 +327,7 @@ impl Registers {
             }
         }
 
+        // Keep the extensions whose writes an older agent has dropped from the history.
         for (field, value) in fields.into_iter().filter(|(field, _)| field.is_extension()) {
             registers.values.entry(field).or_insert_with(|| [(Dot::UNKNOWN, Some(value))].into());
         }
@@ -410,6 +419,8 @@ impl Registers {
 
     /// Limits the size of the history by dropping the oldest writers and some unset fields.
     fn trim(&mut self) {
+        // Keep the latest `MAX_WRITERS` writers. The floor replaces the others: every write up to
+        // that revision counts as seen.
         let mut revisions: Vec<u64> = self.context.seen.values().copied().collect();
         revisions.sort_unstable();
         if let Some(&floor) = revisions.iter().rev().nth(MAX_WRITERS) {
@@ -417,6 +428,8 @@ impl Registers {
             self.context.seen.retain(|_, revision| *revision > floor);
         }
 
+        // List the unset fields, each with its latest write, and keep as many as fit in
+        // `MAX_UNSET_BYTES`.
         let unset = self.values.iter().filter(|(_, values)| values.values().all(Option::is_none));
         let mut unset: Vec<_> =
             unset.map(|(field, values)| (field.clone(), values.keys().last().copied())).collect();

@@ -162,6 +162,8 @@ impl PeerCache {
             self.nodes.insert(member.id, peer);
         }
 
+        // A host counts as alive even if its agent is stopped. Advance its last-seen time (`heard`)
+        // in coarse steps, so that the time alone rarely causes a disk write.
         for (id, peer) in &mut self.nodes {
             peer.was_alive = view.stopped.contains(id) || view.agent(*id).is_running();
             if peer.was_alive && peer.heard.abs_diff(now) >= LAST_SEEN_STEP_SECONDS {
@@ -220,6 +222,7 @@ impl From<StoredCache> for PeerCache {
 }
 
 impl StoredPeer {
+    /// Converts the cached records into a member, which is suspect until gossip reports on it.
     fn member(self, id: NodeId) -> Member {
         let listings =
             (!self.project_list.is_empty()).then_some((project_list::NETWORK, self.project_list));

@@ -73,12 +73,16 @@ impl Publisher {
         after: &Records,
         old_peers: Option<String>,
     ) -> Vec<(Key, Option<Record>)> {
+        // Whether a table may be split depends on old peers. Lay out the overflowing groups again
+        // when the first one appears or the last one disappears.
         if self.old_peers.is_some() != old_peers.is_some() {
             self.too_large.clear();
             self.outdated.extend(&self.overflowing);
         }
         self.old_peers = old_peers;
 
+        // Publish a record as it is, unless it is too large or its group already overflows. In
+        // those cases, redistribute the whole group's entries.
         for key in changed {
             let group = group_of(key);
             let record = after.get(&key);
@@ -108,6 +112,8 @@ impl Publisher {
             lay_out(&slots, wanted, &self.records)
         };
 
+        // Queue the records that differ from the published ones, and note whether the group still
+        // overflows.
         self.overflowing.remove(&group);
         for slot in slots {
             let record = laid_out.remove(&slot);
@@ -160,6 +166,8 @@ impl Publisher {
                 continue;
             };
 
+            // Gossip has refused an oversized record, so split it in the next update, even if there
+            // are old peers.
             if self.is_oversized(key) && self.too_large.insert(key) {
                 self.outdated.insert(group_of(key));
             }
@@ -171,6 +179,7 @@ impl Publisher {
         }
 
         if !self.failed.is_empty() {
+            // Wait longer if more records have failed, which limits the rate of retries.
             let batches = self.failed.len().div_ceil(RETRY_BATCH) as u32;
             self.retry_at.get_or_insert(now + RETRY_DELAY * batches);
         }

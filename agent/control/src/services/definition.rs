@@ -140,6 +140,7 @@ fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<C
     service.ports = update.ports.unwrap_or(service.ports);
     service.spread = update.spread.unwrap_or(service.spread);
     service.prefer = update.prefer.unwrap_or(service.prefer);
+    // An affinity of 0 seconds turns affinity off.
     service.affinity = update.affinity.unwrap_or(service.affinity).filter(|seconds| *seconds > 0);
     service.check = update.check.unwrap_or(service.check);
     service.published = update.published.unwrap_or(service.published);

@@ -61,6 +61,8 @@ impl Addresses<'_> {
         // Assign ranges last, so that they cannot take the hashed target of a single port.
         new.sort_by_key(|(_, target)| target.is_in_range);
 
+        // `at` is the port on the host, `to` is the address that it is forwarded to, and `target`
+        // describes its backends. A port is left out if no address is free.
         let mut ports = BTreeMap::new();
         let mut ranges = RangePools::new();
         for (at, mut target) in kept.into_iter().chain(new) {

@@ -143,6 +143,8 @@ impl ServicesProjection {
             warming_up,
         };
 
+        // Derive each network, and track whether any network's published ports change. An empty
+        // cache may have been invalidated, so it counts as a change.
         let mut has_same_ports = !cached.is_empty();
         for id in carried(cluster, state) {
             let network =
@@ -154,6 +156,8 @@ impl ServicesProjection {
             let derived = match cached.remove(&id) {
                 Some(known) if is_unchanged(id) => known,
                 Some(known) => {
+                    // The network has changed, but possibly in a way that does not affect its
+                    // services.
                     let declared = view.declared(network);
                     if declared == known.declared {
                         known
@@ -171,6 +175,7 @@ impl ServicesProjection {
             };
             self.networks.insert(id, derived);
         }
+        // The networks that remain in `cached` have left this host.
         has_same_ports &= cached.values().all(|gone| gone.ports.is_empty());
 
         // Rebuild the host's table of ports only if some network's ports have changed.
@@ -270,7 +275,8 @@ pub fn drained(
     before: Acknowledged<'_>,
 ) -> Drained {
     let mut drained = Drained::new();
-    for id in carried.iter().filter(|id| before.held || cluster.has_draining(**id)) {
+    let is_warming_up = before.held;
+    for id in carried.iter().filter(|id| is_warming_up || cluster.has_draining(**id)) {
         let wanted = desired.networks.get(id);
         let applied = status.networks.get(id).and_then(|status| status.applied.as_ref());
         // A network without frontends has no desired state to wait for.
@@ -286,7 +292,7 @@ pub fn drained(
             let is_reported =
                 cluster.condition(&placed).is_some_and(|condition| condition.draining);
             // During warm-up, the ack may be newer than the cached records of an unseen peer.
-            let is_presumed = before.held && !placed.alive && was_acked;
+            let is_presumed = is_warming_up && !placed.alive && was_acked;
             let is_draining = is_reported || is_presumed;
             let may_ack = is_applied || was_acked;
             if !is_draining || !may_ack {
@@ -348,6 +354,8 @@ impl View<'_> {
             self.add_endpoint_ports(network, &mut targets);
         }
 
+        // Choose the address that each host port is forwarded to. Pass the previous choices, so
+        // that ports keep their addresses.
         let before = self.before.and_then(|before| before.networks.get(&network.id));
         let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
         let addresses = Addresses {
@@ -376,9 +384,9 @@ impl View<'_> {
     /// Returns the reset timeout for each backend address on an unreachable node. Empty during
     /// warm-up, when peers only appear unreachable because this agent has just started.
     fn reset_timeouts(&self, network: &Network) -> BTreeMap<IpAddr, Duration> {
-        let mut silent = BTreeMap::new();
+        let mut timeouts = BTreeMap::new();
         if self.warming_up {
-            return silent;
+            return timeouts;
         }
 
         for service in self.cluster.services(network.id) {
@@ -393,11 +401,11 @@ impl View<'_> {
             let unreachable =
                 service.backends().filter(|backend| *backend.state == BackendState::Unreachable);
             for ip in unreachable.flat_map(|backend| backend.endpoint.ips()) {
-                let least = silent.entry(ip).or_insert(timeout);
+                let least = timeouts.entry(ip).or_insert(timeout);
                 *least = timeout.min(*least);
             }
         }
-        silent
+        timeouts
     }
 
     /// Adds a frontend for each VIP and port of `service`. A service without ports forwards all TCP
@@ -461,6 +469,7 @@ impl View<'_> {
         let definition = service.definition();
         let (source, _) = source_in_force(service, publication);
         let Publication { protocol, port, host_ip, .. } = *publication;
+        // `first` is the publication's first port, once for each address family.
         for first in host_ports(host_ip, protocol, port.get()) {
             // The ports of a range share one pool, whose backends keep the frontend's port.
             let pool_port =
@@ -579,6 +588,8 @@ impl View<'_> {
             ready.retain(|(backend, _)| backend.node == me);
         }
 
+        // A share is the percentage of its weight that a backend gets. It is below 100 in slow
+        // start.
         let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
         let mut backends = BTreeMap::new();
         for (cluster::Backend { node, endpoint, .. }, share) in ready {

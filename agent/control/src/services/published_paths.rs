@@ -65,6 +65,7 @@ pub fn published_ranges<'a>(
 
     for service in cluster.services(network.id) {
         for publication in service.published() {
+            // Find the hosts on which the port is open.
             let nodes: BTreeSet<NodeId> = if is_local_only(publication) {
                 service.backends_of(publication).map(|backend| backend.node).collect_tree()
             } else if network.driver.is_local() {
@@ -142,6 +143,8 @@ impl<'a> Hosts<'a> {
     ) -> BTreeSet<IpAddr> {
         let Self { cluster, network, exposed } = self;
         let is_exposed = |ip: &IpAddr| exposed.get(ip).is_some_and(|node| nodes.contains(node));
+        // A port without a specific address listens on all addresses of the nodes, including those
+        // from `weft expose`.
         let bound: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
             Some(ip) => [ip].into(),
             None => {

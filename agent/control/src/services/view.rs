@@ -505,6 +505,8 @@ pub(crate) fn derive_services(
         Some(merged) => merged.records().map(|(name, latest)| (name, latest.clone())).collect(),
         None => latest(view, network.id).collect(),
     };
+    // Tombstones and the network's settings are service records too. They define no service, so
+    // they go to `unlisted`.
     for (name, latest) in records {
         match latest.get(view, network.id, name).and_then(defined) {
             None => drop(services.unlisted.insert(name.clone(), latest)),

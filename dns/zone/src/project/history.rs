@@ -85,6 +85,8 @@ impl ProjectHistory {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
 
+            // `present` holds the local containers' names. List the other names that they have seen
+            // or depend on as `seen`. Omit a project that has no valid witness.
             let Some(mut seen) = project.seen(now) else { continue };
             seen.extend(local.iter().flat_map(|container| &container.dependencies).cloned());
             seen.retain(|name| !present.contains(name));

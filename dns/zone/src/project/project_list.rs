@@ -43,6 +43,7 @@ impl OwnedNames {
     ) -> Self {
         let mut owned = Self { names: own.present.clone(), ..Self::default() };
         for endpoint in local {
+            // Note the services whose aliases the engine has not reported yet.
             let is_starting = Pending::of(&endpoint.labels) == Some(Pending::Aliases);
             if let Some(service) = &endpoint.service
                 && is_starting
@@ -51,6 +52,8 @@ impl OwnedNames {
                 owned.starting.insert((service.clone(), endpoint.project()));
             }
 
+            // A project owns its containers' names and the names that they depend on. If the labels
+            // have not arrived, the project is unknown, so note the container's addresses instead.
             if let Some(project) = endpoint.project() {
                 let names = short_names(endpoint).into_iter().chain(dependencies(&endpoint.labels));
                 owned.names.entry(project).or_default().extend(names);

@@ -85,6 +85,7 @@ impl<'a> View<'a> {
             distance,
             is_spanning: false,
         };
+        // The entries answer directly, unless they may belong to another project or to the engine.
         let has_projects =
             self.project.is_some() || self.is_unidentified || network.names.has_projects();
         let may_collide = has_projects && distance != Distance::SameProject;
@@ -102,9 +103,10 @@ impl<'a> View<'a> {
         network: &Attached<'a>,
         mut selection: Selection<'a>,
     ) -> Source<'a> {
+        // Strip the network's name if the query has it, so that `db.app` and `db` both give `db`.
         let below_network =
             below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
-        let names_network = below_network.is_some();
+        let is_qualified = below_network.is_some();
         let bare = below_network.unwrap_or(key);
 
         if selection.distance == Distance::OtherNamespace
@@ -117,7 +119,7 @@ impl<'a> View<'a> {
             && let Some(name) = short_name(bare)
         {
             selection.is_spanning = network.names.spanned(&name).is_some();
-            let is_own = self.means_own_service(&name, names_network);
+            let is_own = self.means_own_service(&name, is_qualified);
             if let Some(source) = self.check_collision(key, name, is_own, network, selection) {
                 return source;
             }
@@ -163,11 +165,14 @@ impl<'a> View<'a> {
                 let is_foreign = |project: &String| Some(project.as_str()) != self.project;
                 is_own && projects.iter().flatten().any(is_foreign)
             }
+            // The client means its own service, so hide the other projects' entries.
             None if is_own => {
                 self.collision.set(Some((Collision::Withheld, name)));
                 return Some(Source::Hidden);
             }
             None if self.may_be_own(key, &name) => return Some(Source::Undecided),
+            // On a cluster network, the name is ambiguous if its entries come from several
+            // projects.
             None => network.id.is_some() && selection.is_mixed(key),
         };
 
@@ -221,6 +226,8 @@ impl<'a> View<'a> {
         if selection.entries(key).next().is_some() {
             return Some(Source::Entries(selection));
         }
+        // The project has no such entry now. If it still owns the name, hide other projects'
+        // entries.
         self.directory.owned.has(project, &name).then_some(Source::Hidden)
     }
 

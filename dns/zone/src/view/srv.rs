@@ -28,12 +28,15 @@ impl<'a> View<'a> {
     /// Returns one target for each matching port of each visible backend, or `None` if `name` is
     /// not a service that the client can see.
     fn targets(&self, name: &Key) -> Option<Vec<Target>> {
+        // Strip the cluster domain and the `_port._protocol` prefix, which are both optional.
         let key = name.below(&self.directory.domain_key).unwrap_or(name.as_str());
-        let (owner, wanted) = match split_srv_prefix(key) {
-            Some((owner, port, protocol)) => (owner, Some(SrvPort::parse(port, protocol)?)),
+        let (service_key, wanted_port) = match split_srv_prefix(key) {
+            Some((service_key, port, protocol)) => {
+                (service_key, Some(SrvPort::parse(port, protocol)?))
+            }
             None => (key, None),
         };
-        let (network, backends) = self.backends(owner)?;
+        let (network, backends) = self.backends(service_key)?;
 
         let mut targets = Vec::new();
         for backend in backends {
@@ -41,8 +44,8 @@ impl<'a> View<'a> {
             let Ok(name) = full.parse::<DnsName>() else { continue };
 
             let entry = network.entries(backend.target.as_str()).next();
-            let named = entry.map_or(&[][..], |entry| &entry.named_ports);
-            let ports = ports_of(backend, named, wanted.as_ref());
+            let named_ports = entry.map_or(&[][..], |entry| &entry.named_ports);
+            let ports = ports_of(backend, named_ports, wanted_port.as_ref());
             targets.extend(ports.into_iter().map(|port| Target {
                 name: name.clone(),
                 port: port.target,
@@ -55,10 +58,14 @@ impl<'a> View<'a> {
 
     /// Returns the backends of the service `key` that `tasks.<service>` resolves to, so that both
     /// record types have the same project scope.
+    ///
+    /// A key has its labels in reverse order. For `tasks.web.shop`, `key` is `shop.web.tasks`, the
+    /// service's key is `shop.web`, and its name is `web`. The `.tasks` suffix is optional. Returns
+    /// `None` if the client can see no such service.
     fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
-        let owner = key.strip_suffix(".tasks").unwrap_or(key);
-        let tasks = format!("{owner}.tasks");
-        let selection = match self.source(&tasks, Search::ClusterOnly) {
+        let service_key = key.strip_suffix(".tasks").unwrap_or(key);
+        let tasks_key = format!("{service_key}.tasks");
+        let selection = match self.source(&tasks_key, Search::ClusterOnly) {
             Some(Source::Entries(selection)) => selection,
             Some(Source::Engine | Source::Hidden | Source::Undecided) => return None,
             // Without a `tasks` entry there is no project scope, so return all backends.
@@ -72,11 +79,12 @@ impl<'a> View<'a> {
 
         // The service is the last label of the key, after the network and the project.
         let network = selection.network;
-        let service_name = owner.rsplit('.').next()?;
+        let service_name = service_key.rsplit('.').next()?;
         let service = network.services(service_name).next()?;
 
+        // Keep only the backends that an address query for the `tasks` name would return.
         let mut ips: Vec<IpAddr> =
-            selection.entries(&tasks).flat_map(|entry| &entry.addresses).copied().collect();
+            selection.entries(&tasks_key).flat_map(|entry| &entry.addresses).copied().collect();
         network.retain_best(&mut ips);
 
         let visible: BTreeSet<&IpAddr> = ips.iter().collect_tree();

@@ -33,6 +33,8 @@ pub(crate) fn check_explicit(
             SiteRange::Route(route) => Some(route),
             SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
         });
+        // A subnet may lie within a summary route, such as 10.0.0.0/8, unless it contains one of
+        // the host's addresses, which shows that the site uses that part.
         let is_in_the_way = |route: &IpNet| {
             let overlaps_summary = Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route);
             hides(subnet.net(), node, *route) || (contains_host && overlaps_summary)
@@ -88,7 +90,8 @@ pub fn alias_conflict(
         SiteRange::Engine(_) => None,
     });
     let route = routes.find(|route| hides(range, node, *route)).map(Conflict::Route);
-    route.or_else(|| address_in(range, cluster, node, |_| true))
+    let every_address = |_: IpAddr| true;
+    route.or_else(|| address_in(range, cluster, node, every_address))
 }
 
 /// Returns a part of the site that `subnet` hides from the containers on `node`, which has the alias

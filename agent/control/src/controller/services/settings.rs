@@ -166,6 +166,7 @@ impl Controller {
     ) -> Result<NetworkId, Refusal> {
         let key = key(network.id);
         let before = self.settings(network.id);
+        // Write unchanged settings only to confirm fields of an existing record.
         if *settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
             return Ok(network.id);
         }

@@ -72,6 +72,8 @@ impl Changes {
             self.add_bucket(project_list::NETWORK, project_list::ENDPOINT);
         }
 
+        // A change to an endpoint's health, stop, listing or drain affects only its bucket of
+        // records.
         let described = changed_keys(&before.verdicts, verdicts)
             .chain(changed_keys(&before.stopping, stopping))
             .chain(changed_keys(&old.listings, listings))

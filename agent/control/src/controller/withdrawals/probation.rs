@@ -234,6 +234,7 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
         }
 
         let role = Role::Listing { version: part.version };
+        // A standby has no probation, because its clients must never return to a former primary.
         let ends = if is_standby { now } else { now + PROBATION };
         let term = Term { node: placed.node, network, ends, is_standby, before_ack: None };
         candidates.push((Candidate { endpoint, role }, term));

@@ -59,6 +59,9 @@ impl<'a> DnsBuilder<'a> {
     }
 
     /// Returns the entries of `service`. Each project gets its own, even if it has no ready backend.
+    ///
+    /// Entries come in pairs. The main name, such as `web`, resolves to the VIPs or else to
+    /// backends. `tasks.web` always resolves to backends.
     pub(super) fn service_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
         let name = service.short_name();
         let mut projects = self.addresses_by_project(service);
@@ -77,6 +80,7 @@ impl<'a> DnsBuilder<'a> {
         } else if projects.is_empty()
             && let Some(scope) = service.scope()
         {
+            // A project's service has no backends, so give it entries without backend addresses.
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
 

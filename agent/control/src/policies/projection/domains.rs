@@ -49,6 +49,8 @@ impl<'a> NameRules<'a> {
                 continue;
             }
 
+            // While the source's identity is uncertain, denies apply to it, but allows grant
+            // nothing.
             match (policy.action, test(cluster, &policy.from, endpoint)) {
                 (_, Match::No) => {}
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
@@ -66,6 +68,8 @@ impl<'a> NameRules<'a> {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
 
+                    // A deny closes its ranges only if it blocks every port, and learning has not
+                    // lifted it.
                     let blocks_all_ports = !policy.audit && policy.ports == PolicyPorts::All;
                     let is_lifted = is_learning && policy.is_default_deny();
                     if blocks_all_ports && !is_lifted {

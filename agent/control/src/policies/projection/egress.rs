@@ -187,6 +187,7 @@ fn listed_prefixes<'a>(
     for (ip, paths) in &published.by_address {
         listed.entry(IpNet::from(*ip)).or_default().paths.clone_from(paths);
     }
+    // With domain policies, mark the hosts' addresses, so that they get classes of their own.
     if has_domains {
         // The loopback address keeps the list from being empty before any node's record is known.
         let others = published.by_address.keys().copied().chain([Ipv4Addr::LOCALHOST.into()]);

@@ -63,6 +63,7 @@ impl<'a> PublishedPorts<'a> {
         let mut published = Self { ports: Vec::new(), by_address: BTreeMap::new() };
         for range in paths.iter().filter(|range| range.first.addresses.iter().any(&is_checked)) {
             let path = &range.first;
+            // Group the backends by the policies that select them as a destination.
             let mut backends_by_policies: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for backend in &path.backends {
                 backends_by_policies
@@ -71,9 +72,12 @@ impl<'a> PublishedPorts<'a> {
                     .push(backend.id);
             }
 
+            // Each pair of adjacent offsets delimits one part. For ports 8000-8009, the offsets
+            // 0, 4 and 10 give 8000-8003 and 8004-8009.
             for part in boundaries(policies, range).windows(2) {
+                let index = published.ports.len();
                 for ip in path.addresses.iter().copied().filter(&is_checked) {
-                    published.by_address.entry(ip).or_default().insert(published.ports.len());
+                    published.by_address.entry(ip).or_default().insert(index);
                 }
                 let offset = part[0];
                 published.ports.push(PublishedPort {

@@ -86,18 +86,21 @@ impl<'a> Table<'a> {
         (first, last): (PolicyPort, PolicyPort),
         change: impl Fn(Option<Outcome<'a>>) -> Option<Outcome<'a>>,
     ) {
+        // Split the ranges that cross either end, so that each is wholly inside or outside.
         self.split_before(first);
         if let Some(following) = next(last) {
             self.split_before(following);
         }
 
-        // Visit each existing range, and each gap between them.
+        // Visit each existing range, and each gap between them. The ports in a gap have the default
+        // outcome, `self.rest`.
         let mut cursor = Some(first);
         while let Some(start) = cursor.filter(|port| *port <= last) {
             let (end, outcome) = match self.ranges.range(start..=last).next() {
                 Some((range_start, (end, outcome))) if *range_start == start => {
                     (*end, Some(*outcome))
                 }
+                // A gap ends before the next range, or else at `last`.
                 Some((later, _)) => (previous(*later), self.rest),
                 None => (last, self.rest),
             };

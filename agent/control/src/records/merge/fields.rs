@@ -98,6 +98,9 @@ impl Field {
     }
 
     /// Formats a value of this field for a message.
+    ///
+    /// `value` is JSON, or `None` if the field is unset. A value without a friendlier form is
+    /// returned as it is.
     pub(crate) fn describe(&self, value: Option<&str>) -> String {
         let Some(value) = value else {
             return match self {
@@ -158,6 +161,7 @@ impl Definition for Box<Service> {
         set(&mut fields, Field::Check, &self.check);
         set(&mut fields, Field::ResetAfter, &self.reset_after);
 
+        // Publications with the same first port and protocol share a field.
         let mut by_port: BTreeMap<Field, Vec<&Publication>> = BTreeMap::new();
         for publication in &self.published {
             by_port

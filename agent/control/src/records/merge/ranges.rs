@@ -43,7 +43,7 @@ pub(super) fn settle(
             let other_ranges = ranges_of(other, &lists, new);
             let overlaps = ranges.iter().any(|range| {
                 starts_in(other, range)
-                    || other_ranges.iter().any(|other| shares_ports(other, range))
+                    || other_ranges.iter().any(|other_range| shares_ports(other_range, range))
             });
             if overlaps && written.insert(other.clone()) {
                 due.push(other.clone());
@@ -88,6 +88,9 @@ pub(super) fn narrow(resolved: &mut Fields, values: &BTreeMap<Field, Values>) {
 }
 
 /// Restricts the `ranges` of `field` by the concurrent writes to the field `other`.
+///
+/// `lists` maps each field and write (dot) to the ranges that the write set. An empty list means
+/// that the write unset the field.
 fn restrict_by_field(
     ranges: &mut Vec<Publication>,
     field: &Field,
@@ -100,6 +103,7 @@ fn restrict_by_field(
     // concurrent change to it, even a removal or a move to another host address.
     let has_replaced = writes.keys().any(|dot| other_writes.get(dot).is_some_and(Vec::is_empty));
 
+    // A write that touched both fields is not concurrent, so skip it.
     for (dot, theirs) in other_writes.iter().filter(|(dot, _)| !writes.contains_key(dot)) {
         if !theirs.is_empty() {
             *ranges =

@@ -27,35 +27,38 @@ pub(super) fn restore<'a, T: Definition + 'a>(
     record: &Revised<T>,
     copies: impl Iterator<Item = &'a Revised<T>>,
 ) -> Option<Revised<T>> {
+    // There is nothing to restore if all copies have the same version and no conflict.
     let version = (record.revision, &record.history);
     let mut others = copies.filter(|copy| (copy.revision, &copy.history) != version).peekable();
     if others.peek().is_none() && !has_conflict(record) {
         return None;
     }
 
+    // Copy the erased values into the registers, then derive the definition from them again.
     let mut registers = Registers::of(record);
     let other_registers: Vec<_> = others.map(registers_of).collect();
-    let restored = restore_registers(&mut registers, &other_registers);
+    let restored_fields = restore_registers(&mut registers, &other_registers);
 
     let before = fields_of(&record.state);
-    let fields = resolve_again(record, &before, &registers, &restored);
+    let fields = resolve_again(record, &before, &registers, &restored_fields);
     let definition = T::from_fields(network, &record.name, &fields);
 
     let state = definition.map_or(Revision::Removed, Revision::Defined);
     let after = fields_of(&state);
-    if restored.is_empty() && after == before {
+    if restored_fields.is_empty() && after == before {
         return None;
     }
 
     if state == Revision::Removed {
         // The removal of a service unsets its extensions.
-        let unset = registers.values.iter_mut().filter(|(field, _)| restored.contains(field));
+        let unset =
+            registers.values.iter_mut().filter(|(field, _)| restored_fields.contains(field));
         unset.flat_map(|(_, values)| values.values_mut()).for_each(|value| *value = None);
     }
 
     // Older agents adopt only a higher revision, so raise it if the change affects access.
     let ports = before.keys().filter(|field| matches!(field, Field::Published(..)));
-    let changes_access = restored
+    let changes_access = restored_fields
         .iter()
         .chain(ports)
         .any(|field| controls_access(field) && after.get(field) != before.get(field));

@@ -13,6 +13,9 @@ use super::fields::{Field, decode, encode};
 /// Returns the value that results from two concurrent writes, where `None` unsets the field. A
 /// field that controls access gets the more restrictive value. In any other field, the later write
 /// wins.
+///
+/// The values are JSON. For two lists, `pairs` intersects each item of one with each item of the
+/// other.
 pub(super) fn combine(
     field: &Field,
     earlier: Option<String>,
@@ -80,6 +83,8 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
         return None;
     }
 
+    // Intersect the host addresses and the clients. An omitted address or an empty list means all.
+    // At least one client range must be in the family of the host address.
     let host_ip = match (earlier.host_ip, later.host_ip) {
         (Some(a), Some(b)) => Some(address(a, b)?),
         (a, b) => a.or(b),
@@ -94,10 +99,14 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
     // If `earlier` serves clients only on hosts with a backend, keep that restriction. Host mode
     // already implies it. Otherwise it needs `Source::Local`.
     let is_local = earlier.source == Source::Local && mode != PublishMode::Host;
-    let source = match later.source {
-        _ if is_local => Source::Local,
-        Source::Local if mode == PublishMode::Host && later.proxy_protocol => Source::Preserve,
-        source => source,
+    let is_proxied_host_port = mode == PublishMode::Host && later.proxy_protocol;
+    let source = if is_local {
+        Source::Local
+    } else if is_proxied_host_port && later.source == Source::Local {
+        // Validation rejects this combination, and host mode already uses only local backends.
+        Source::Preserve
+    } else {
+        later.source
     };
 
     let count = earlier.count().min(later.count());

@@ -69,28 +69,30 @@ fn slot(key: Key, bucket: Bucket) -> Key {
 /// with room, starting at their own. If no key has room, they go to the smallest record, which
 /// gossip still accepts if it compresses well.
 pub(super) fn lay_out(slots: &[Key], wanted: &Records, published: &Records) -> Records {
-    let previous: BTreeMap<EntryId, usize> =
+    let previous_slots: BTreeMap<EntryId, usize> =
         entries_in(slots, published).map(|entry| (entry.id, entry.slot)).collect_tree();
     let mut entries: Vec<_> = entries_in(slots, wanted).collect();
 
     // Place the entries that can stay first, so that no other takes their room.
-    let mut used = vec![0; slots.len()];
+    let mut used_bytes = vec![0; slots.len()];
     let mut unplaced = Vec::new();
     for entry in &mut entries {
         let bytes = json_bytes(&entry.record);
-        match previous.get(&entry.id) {
-            Some(&slot) if has_room(used[slot], bytes) => {
+        match previous_slots.get(&entry.id) {
+            Some(&slot) if has_room(used_bytes[slot], bytes) => {
                 entry.slot = slot;
-                used[slot] += bytes;
+                used_bytes[slot] += bytes;
             }
             _ => unplaced.push((entry, bytes)),
         }
     }
     for (entry, bytes) in unplaced {
-        entry.slot = find_room(&used, entry.slot, bytes);
-        used[entry.slot] += bytes;
+        entry.slot = find_room(&used_bytes, entry.slot, bytes);
+        used_bytes[entry.slot] += bytes;
     }
 
+    // Assemble the records. Start with the wanted records that are empty, because no entry would
+    // create them.
     let empty = slots.iter().filter(|key| wanted.get(key).is_some_and(is_empty));
     let mut records: Records = empty.map(|key| (*key, wanted[key].clone())).collect_tree();
     for entry in entries {

@@ -30,6 +30,8 @@ pub(super) fn add(
 ) {
     let Services { current, settings, .. } = services;
 
+    // Index the services that are declared for one project by their short name, such as `web` for
+    // `web.shop`.
     let mut scoped: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for (name, service) in &*current {
         if let Some(scope) = &service.scope {

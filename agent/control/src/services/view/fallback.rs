@@ -89,6 +89,8 @@ pub(super) fn restore(
 
     let group = |key| if is_declared { None } else { endpoint_at(view, network, key).project() };
 
+    // Find each group's earliest tier that has a usable backend, then activate the fallbacks in
+    // that tier.
     let mut first_tiers = BTreeMap::new();
     for backend in &*backends {
         if backend.state.is_ready() || backend.is_idle_fallback() {

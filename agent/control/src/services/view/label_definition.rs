@@ -14,6 +14,7 @@ impl Cluster {
     /// Fails if the labels publish a port and differ between the containers. A definition would send
     /// that port's connections to all of them.
     pub(crate) fn label_definition(&self, key: &ServiceKey) -> Result<Option<Service>, Refusal> {
+        // For a name such as `web.shop`, use the labels of `web` in the project `shop` only.
         let scope = QualifiedName::of_record(&key.name);
         let name = scope.as_ref().map_or(&key.name, |scope| &scope.service);
         let Some(view) = self.service(key.network, name).filter(|view| view.is_from_labels())
@@ -27,6 +28,7 @@ impl Cluster {
         let backends: Vec<_> = view.backends().filter(is_in_scope).collect();
         let Some(first) = backends.first() else { return Ok(None) };
 
+        // Collect the ports that any of these containers publishes, and check that all of them do.
         let mut published = Vec::new();
         let mut have_same_ports = true;
         for port in view.published() {

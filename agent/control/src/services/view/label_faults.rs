@@ -104,6 +104,8 @@ impl Cluster {
     ) -> Vec<LabelFaultKind> {
         let service = self.service_of(labelled);
         let settings = self.settings(labelled.network.id);
+        // A declared service overrides the labels. That is a fault only if its definition does not
+        // cover them.
         if let Some(definition) = service.and_then(|service| service.definition()) {
             return if covers(definition, labelled) {
                 Vec::new()

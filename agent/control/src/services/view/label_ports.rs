@@ -166,6 +166,8 @@ impl Cluster {
             let claim = placed.claim;
             let service = ServiceKey { network: placed.network, name: placed.service.clone() };
             let lost_to = owners.overlapping(&claim.publication).cloned();
+            // A claim is a spare if its application already has the port on another network. A
+            // drain can then move the port to it.
             let is_spare = hands_over && served.contains(&placed.application());
 
             if lost_to.is_none() {

@@ -53,6 +53,7 @@ pub(super) fn elect<'a>(
         let prefer = members.iter().map(|backend| backend.prefer).max().unwrap_or_default();
         for backend in &mut members {
             let record = endpoint(backend.key);
+            // The highest weight ranks greatest, then the oldest endpoint. The ids break ties.
             let order = (weight(record), Reverse((record.seq, record.id, backend.key.node)));
             backend.prefer = prefer;
             backend.rank = (prefer == Prefer::Standby).then_some(Rank { group, order });

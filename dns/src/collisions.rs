@@ -15,7 +15,7 @@ use crate::limiter::ClientKey;
 /// The maximum number of names that are remembered for one client.
 const MAX_NAMES: usize = 64;
 
-/// One client's series of repeated queries. Each has the times of its first and last query.
+/// The times of one client's first and last query, for each kind of collision and colliding name.
 type Queries = BTreeMap<(Collision, Label), (Instant, Instant)>;
 
 #[derive(Debug, Default)]
@@ -37,7 +37,8 @@ impl Collisions {
         }
     }
 
-    /// Returns the ongoing collisions that have lasted long enough to be reported.
+    /// Returns the names that clients keep querying and that collide with another project's. Omits
+    /// collisions that began too recently to be reported.
     pub(crate) fn current(&self, now: Instant) -> Vec<(ClientKey, Collision, Label)> {
         let mut clients = self.clients();
         clients.retain(|_, queries| expire(queries, now));
@@ -58,13 +59,16 @@ impl Collisions {
     }
 }
 
-/// Deletes the series that have ended. Returns whether any remain.
+/// Deletes the colliding names that the client has stopped querying. Returns whether any names
+/// remain.
 fn expire(queries: &mut Queries, now: Instant) -> bool {
     queries.retain(|(collision, _), (_, last)| {
         let window = match collision {
-            // Keep this for long, because a client with a connection pool resolves rarely.
+            // Remember an ambiguous name for a day, because a client with a connection pool rarely
+            // resolves it again.
             Collision::Ambiguous => Duration::from_secs(24 * 60 * 60),
-            // A client that got no address retries, so a short pause ends the series.
+            // Forget a withheld name soon, because a client that still needs an address keeps
+            // retrying.
             Collision::Withheld => Duration::from_secs(20),
         };
         now.saturating_duration_since(*last) < window
@@ -72,8 +76,8 @@ fn expire(queries: &mut Queries, now: Instant) -> bool {
     !queries.is_empty()
 }
 
-/// Returns the time for which a series must last to be reported. The delay hides the brief
-/// withholding of a name during a normal deployment.
+/// Returns how long a client must keep querying a colliding name before that is reported. The delay
+/// avoids reports for names that are withheld briefly during a normal deployment.
 fn delay(collision: Collision) -> Duration {
     match collision {
         Collision::Ambiguous => Duration::ZERO,

@@ -24,7 +24,8 @@ const MAX_DELAY: Duration = Duration::from_secs(2);
 /// The names, aliases and services of the expected containers, in lower case.
 pub type ExpectedNames = BTreeMap<NetworkId, BTreeSet<String>>;
 
-/// A handle to a server's expected names. Clones share them.
+/// A handle to the names of the containers that are about to start, whose queries the server
+/// delays. Clones share the same names.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     names: watch::Sender<ExpectedNames>,
@@ -44,7 +45,7 @@ impl Expected {
             && contains(&self.names.borrow(), &name_of(query), asker, directory)
     }
 
-    /// Waits until the queried name is no longer expected, for at most `MAX_DELAY`.
+    /// Waits while `query` names a container that is about to start, for at most `MAX_DELAY`.
     pub(crate) async fn wait(&self, query: &[u8], asker: &Asker, directory: &Directory) {
         let name = name_of(query);
         let mut names = self.names.subscribe();

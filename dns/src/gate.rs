@@ -25,7 +25,8 @@ pub trait Gate: fmt::Debug + Send + Sync {
         name: &'a str,
     ) -> GateFuture<'a, Option<Route>>;
 
-    /// Prepares the client's connections to the addresses in `answer`. Returns whether to send the answer.
+    /// Allows the client to connect to the addresses in `answer`, if a domain policy permits that.
+    /// Returns whether the answer may be sent to the client.
     fn admit<'a>(
         &'a self,
         client: (NetworkId, IpAddr),

@@ -47,7 +47,8 @@ impl<T: Clone> Inflight<T> {
     /// is already in flight.
     fn join(&self, query: &[u8]) -> Role<T> {
         let mut queries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // `has_changed` fails if the leader has dropped its sender.
+        // Follow an existing query only if it is still running. `has_changed` fails once its caller
+        // has dropped the sender.
         if let Some(receiver) = queries.get(query)
             && receiver.has_changed().is_ok()
         {

@@ -37,7 +37,8 @@ pub(crate) fn is_success(reply: &[u8]) -> bool {
 /// form can share one upstream reply.
 pub(crate) fn normalised(query: &[u8]) -> Vec<u8> {
     let mut bytes = query.to_vec();
-    // Convert only the name. Elsewhere, a byte such as 65 (type HTTPS) just looks like a letter.
+    // Lower-case only the name. Other fields may have bytes that look like capital letters, such as
+    // record type 65 (HTTPS).
     let name = bytes.iter_mut().skip(HEADER_BYTES).take_while(|byte| **byte != 0);
     name.for_each(u8::make_ascii_lowercase);
     bytes.split_off(2)

@@ -20,7 +20,7 @@ pub(crate) struct Race {
     grace: Instant,
     /// Whether each server was recently unresponsive, by rank.
     unresponsive: Vec<bool>,
-    /// Ranks still to be queried, in reverse order.
+    /// The indexes of the servers that are still to be queried, with the next one last.
     upcoming: Vec<usize>,
     next_start: Instant,
     /// Number of attempts for each server that has neither replied nor failed yet.
@@ -30,7 +30,8 @@ pub(crate) struct Race {
     /// Whether each server has replied or failed, by rank.
     settled: Vec<bool>,
     answer: Option<Vec<u8>>,
-    /// The negative answer from the lowest-ranked server so far, with that rank.
+    /// The negative answer from the most preferred server that has sent one, with that server's
+    /// index.
     denial: Option<(usize, Vec<u8>)>,
     failure: Option<Vec<u8>>,
 }
@@ -144,7 +145,8 @@ impl Race {
             return true;
         }
 
-        // A negative answer is final once no preferred server is worth waiting for.
+        // Accept a negative answer once every more preferred server has finished, or is
+        // unresponsive and has used up its grace period.
         let Some((denial_rank, _)) = &self.denial else { return false };
         let mut preferred = self.open.range(..denial_rank);
         preferred.all(|(rank, _)| self.unresponsive[*rank] && now >= self.grace)

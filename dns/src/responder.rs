@@ -293,7 +293,8 @@ impl Responder {
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
         let engine = self.engine.as_ref();
         let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
-        // Wait for the engine's report, because one of its own networks may rank first.
+        // After start-up, wait until the container engine has reported the sandbox's networks,
+        // because one of the engine's own may come first in the lookup order.
         let is_unreported = networks.as_deref().is_some_and(<[_]>::is_empty);
         if directory.incomplete && is_unreported && self.networks_deadline().is_some() {
             return Reply::Wait;
@@ -327,14 +328,15 @@ impl Responder {
 
         let key = self.client_key(&directory, asker.address);
         let name = name_of(&forward.query);
-        // Deny a withheld name that the client retries with a search domain appended.
+        // Return NXDOMAIN if the client is retrying a cluster name that had no address, with a
+        // search domain appended. An upstream wildcard record could otherwise answer for it.
         if self.shared.search_guard.blocks(key, &name, Instant::now()) {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
 
-        // The gate applies egress policies. A single label may name a container on one of the
-        // engine's own networks, so wait until those are known.
+        // Before applying egress policies to a single-label name, wait until the engine's own
+        // networks are known, because it may name a container on one of them.
         if forward.scope == Scope::Single && self.shared.gate.get().is_some() {
             self.await_engine_networks().await;
         }
@@ -573,7 +575,8 @@ impl Responder {
     }
 }
 
-/// Time after a container's start for which its queries wait for its aliases.
+/// The maximum time after a container's start for which its queries wait for the engine to report
+/// its aliases.
 const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time after a listener's start for which queries wait for the engine to report its networks.
 /// After a restart of the agent, all queries wait. Otherwise, only single-label queries do.

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 /// shortening the time slice would cost 20% of the throughput.
 const PRIORITY: i32 = -10;
 const INTERVAL: Duration = Duration::from_millis(10);
-/// The thread stops preempting when the mean time between queries falls to this value, which is
-/// 20,000 queries per second.
+/// The mean time between queries (20,000 per second) at which the UDP thread stops preempting other
+/// processes, so that queries can form batches.
 const BUSY_GAP: Duration = Duration::from_micros(50);
 
 /// The calling thread's recent rate of queries.
@@ -36,7 +36,8 @@ impl Scheduling {
         Self { since: Instant::now(), queries: 0, policy: libc::SCHED_OTHER }
     }
 
-    /// Counts queries, and adapts the policy after each interval.
+    /// Counts queries, and after each interval chooses the thread's scheduling policy from their
+    /// rate.
     pub(crate) fn count(&mut self, queries: usize, now: Instant) {
         self.queries += queries;
         let elapsed = now - self.since;

@@ -76,8 +76,8 @@ impl UdpThread {
         let is_engine = |served: &&Arc<Served>| served.responder.engine.is_some();
         let listeners: Vec<_> = self.0.served().values().filter(is_engine).cloned().collect();
         for served in listeners {
-            // Ignore the error, which only reports that the receiving rule has dropped the
-            // heartbeat.
+            // Ignore the error. It is expected, because the firewall rule that receives the
+            // heartbeat then drops it.
             let _ = served.socket.send_to(&[], to);
         }
     }

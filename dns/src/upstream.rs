@@ -119,7 +119,8 @@ impl Upstream {
     /// Returns whether an upstream server for the query runs on this host. Forwarding the host's
     /// own queries to such a server could loop.
     pub(crate) fn may_loop(&self, forward: &Forward) -> bool {
-        // Binding succeeds only for a local address.
+        // Test whether a server is local by binding to its address, which fails for any other
+        // host's.
         self.servers(forward).0.iter().any(|s| std::net::UdpSocket::bind((s.ip(), 0)).is_ok())
     }
 
@@ -163,7 +164,8 @@ impl Upstream {
         let targets = servers.into_iter().map(Target::Host).collect();
         let asked = self.ask(forward, transport, targets);
         match self.inflight.share(key, asked).await {
-            // No server was configured, so assume that none runs at libc's default address.
+            // Report a timeout as a missing server if none was configured, because libc's default
+            // address (localhost) may have none.
             Resolved::TimedOut if is_implied => Resolved::NoServer,
             Resolved::Reply(reply) => Resolved::Reply(rewrite_for_client(reply, &forward.query)),
             other => other,
@@ -308,7 +310,8 @@ impl Upstream {
 
 /// Time for which a server counts as unresponsive after a timeout.
 const UNRESPONSIVE_PERIOD: Duration = Duration::from_secs(30);
-/// Time that an unresponsive server gets to override another server's negative answer.
+/// The time for which a negative answer is held back, in case a more preferred but recently
+/// unresponsive server still replies.
 const GRACE: Duration = Duration::from_millis(500);
 /// Timeout of a query for a single-label name.
 const SINGLE_LABEL_TIMEOUT: Duration = Duration::from_secs(2);

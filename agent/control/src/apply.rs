@@ -41,12 +41,12 @@ pub struct Manifest {
     pub ends: Vec<Audit>,
 }
 
-/// One use of an audit or learning policy.
+/// A reference to one revision of an audit or learning policy.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct Audit {
     pub network: Label,
     pub name: Label,
-    /// Distinguishes it from a later policy with the same name.
+    /// The policy's revision, which distinguishes it from a later policy with the same name.
     pub revision: u64,
 }
 

@@ -21,7 +21,8 @@ use crate::{
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
 pub const DOCKER_GATEWAY_LABEL: &str = DockerMode::GATEWAY_LABEL;
-/// The label with the default host address for the published ports of such a network.
+/// The network label that holds the default host address on which Docker containers publish their
+/// ports.
 #[doc(hidden)]
 pub const DOCKER_BINDING_LABEL: &str = "weft.docker.binding";
 
@@ -94,7 +95,8 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
 
 /// Returns the capabilities that other nodes need for a policy in `network`.
 pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability> {
-    // A deny policy needs no support for ranges, because its record lists each of their ports.
+    // Require support for port ranges only for an allow policy. A deny policy's record lists every
+    // port, so older nodes can read it.
     let has_ranges =
         rule.action == PolicyAction::Allow && matches!(rule.ports, PolicyPorts::Ranges(_));
     let selects_no_project = rule

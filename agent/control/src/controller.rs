@@ -235,7 +235,7 @@ impl Controller {
         controller.effects.clear();
         controller.publisher.write_all();
 
-        // The first snapshot must already include this node.
+        // Derive the cluster now, so that the first snapshot includes this node.
         controller.refresh_cluster();
         controller.remember_ended();
         Ok(controller)
@@ -320,7 +320,8 @@ impl Controller {
     /// Passes a request to its handler, and responds once the change is on disk.
     fn request(&mut self, id: RequestId, request: Request) {
         let done = |()| Answer::Done;
-        // An arm that returns early responds by itself: later, or without waiting for the disk.
+        // Most arms produce a response that is sent below. An arm returns early if its handler
+        // sends the response, either later or without waiting for the disk.
         let answer = match request {
             Request::CreateNetwork(request) => return self.begin_create(id, request),
             Request::RemoveNetwork { network, force } => {
@@ -493,8 +494,8 @@ impl Controller {
         }
         self.outputs.last_pass = Pass { uptime: self.now.uptime, warming_up };
 
-        // One round can create work for the next: the node may delegate a block to itself, or
-        // release an address that a pending request needs.
+        // Run several rounds, because one can create work for the next: the node may delegate a
+        // block to itself, or release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
             self.refresh_cluster();
             self.record_failovers();

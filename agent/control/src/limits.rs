@@ -62,8 +62,8 @@ pub fn label_bytes(labels: &Labels) -> usize {
     labels.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// The maximum number of host ports that one endpoint may publish. The agent holds one socket for
-/// each port and address family.
+/// The maximum number of host ports that one endpoint may publish. The number is limited because
+/// the agent holds one socket for each port and address family.
 pub const MAX_PORTS: usize = 1024;
 
 /// Formats the error for a container that publishes more than [`MAX_PORTS`] ports.

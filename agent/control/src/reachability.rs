@@ -18,9 +18,10 @@ use weft_model::{
     AgentLiveness, Capability, ClusterView, CollectTree as _, Liveness, Network, NodeId,
 };
 
-/// The time for which the last backends of a suspect host stay in use.
+/// The time for which a suspect host's backends stay in use if their service has no others.
 const GRACE: Duration = Duration::from_secs(15);
-/// The time after which a stopped agent's tunnel counts as an outage. A restart takes less.
+/// The time after which a stopped agent's tunnel counts as an outage. It is long enough that
+/// restarting the agent causes no failover.
 const TUNNEL_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The results of this host's path probes. A peer without an entry counts as reachable.
@@ -48,7 +49,7 @@ pub enum Reach {
     PathFailed,
     /// The peer became suspect at this uptime, so recently that it may be about to return.
     Lost { since: Duration },
-    /// The peer has been suspect for longer.
+    /// The peer has been suspect for longer than the grace period.
     Unreachable,
     /// The peer has been suspect ever since this agent learnt of it.
     Unseen,
@@ -192,8 +193,8 @@ impl Reachability {
         let failure = self.tunnel_failures.get(&node);
         let has_timed_out = failure.is_some_and(|since| now >= *since + TUNNEL_TIMEOUT);
         match previous {
-            // A host that returns without its agent stays down, or standby services would fail back
-            // to a backend that no traffic reaches.
+            // Keep treating a host as down if it returns without its agent. Otherwise standby
+            // services would fail back to a backend that no traffic reaches.
             Reach::Lost { since } if now < since + GRACE => previous,
             Reach::Lost { .. } | Reach::Unreachable | Reach::AgentStopped => Reach::AgentStopped,
             Reach::Works | Reach::PathFailed | Reach::Unseen => {
@@ -223,8 +224,8 @@ pub(crate) fn tunnel_id(node: NodeId) -> NodeId {
     NodeId::from(*digest.first_chunk::<16>().expect("SHA-256 has 32 bytes"))
 }
 
-/// Returns whether every member fails over from a stopped agent. Otherwise the hosts would elect
-/// different active backends.
+/// Returns whether every member supports failover from a stopped agent on encrypted networks. That
+/// failover is used only if all do, or hosts would elect different active backends.
 fn has_encrypted_failover(view: &ClusterView) -> bool {
     view.members
         .values()

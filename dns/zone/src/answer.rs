@@ -481,7 +481,7 @@ impl ResponseBuilder<'_> {
         answer.header_mut().set_ra(self.forwards);
         answer.header_mut().set_cd(self.query.message.header().cd());
         let reserved = if self.query.edns.is_some() { OPT_LEN } else { 0 };
-        // The builder's size limit is exclusive.
+        // Add 1, because the builder's size limit is exclusive.
         answer.set_push_limit(self.limit - reserved + 1);
         answer
     }

@@ -19,7 +19,8 @@ impl<R: Ord> Cutoff<R> {
     }
 }
 
-/// The place of a container's address among the others in a DNS answer.
+/// The preference of a container's address, which decides whether a DNS answer with several
+/// replicas includes it.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct AddressRank {
     pub rank: usize,

@@ -46,7 +46,8 @@ pub struct NetworkNames {
     /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
     spanning: SpanningServices,
-    /// The rank of each container's address. Empty while traffic reaches all of them.
+    /// The preference of each container's address, used to omit unreachable ones from answers.
+    /// Empty while all are reachable.
     ranks: BTreeMap<IpAddr, AddressRank>,
     /// Whether any entry has a project.
     has_projects: bool,
@@ -157,7 +158,8 @@ impl NetworkNames {
     /// Removes all but the best-ranked addresses from an answer, if any of its addresses is
     /// impaired.
     ///
-    /// A service's backends have passed the same [`Cutoff`] already, so they all stay.
+    /// This never removes a service's backends, because they were already selected with the same
+    /// [`Cutoff`].
     pub(crate) fn retain_best(&self, ips: &mut Vec<IpAddr>) {
         let ranked = ips.iter().filter_map(|ip| self.ranks.get(ip));
         if self.ranks.is_empty() || !ranked.clone().any(|address| address.is_impaired) {
@@ -244,7 +246,8 @@ impl NetworkNames {
         let (_, entry) = self.pointers[at];
         let owner = &self.entries[entry as usize];
 
-        // A replica that is unreachable has no addresses, but still shares the name.
+        // Count an entry without addresses as another container, because an unreachable replica has
+        // none but still shares the name.
         let leads_to_owner = |other: &Entry| {
             !other.addresses.is_empty()
                 && other.addresses.iter().all(|ip| owner.addresses.contains(ip))

@@ -54,7 +54,8 @@ pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
     let Some((_, job)) = client.and_then(job) else { return true };
     let key = key.strip_suffix(".tasks").unwrap_or(key);
 
-    // A key has its labels in reverse order.
+    // Reverse the labels of the job's name, so that it can be compared with `key`, which is in that
+    // order.
     let job_key = job.rsplit('.').collect::<Vec<_>>().join(".").to_ascii_lowercase();
     let is_group_of_own_job = below(key, &job_key).is_some_and(|group| !group.contains('.'));
     let is_qualified = key.contains('.');

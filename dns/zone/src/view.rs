@@ -33,7 +33,8 @@ pub(crate) struct View<'a> {
     networks: Vec<Attached<'a>>,
     project: Option<&'a str>,
     links: Option<&'a BTreeMap<Label, Label>>,
-    /// Whether the client's own names and lookup order are about to arrive.
+    /// Whether the client has just started, and its engine has yet to report its aliases and the
+    /// order of its networks.
     is_starting: bool,
     /// Whether the client's engine has not reported its project yet.
     is_unidentified: bool,
@@ -176,7 +177,8 @@ impl<'a> View<'a> {
         self.names().any(|network| !network.is_internal())
     }
 
-    /// Returns the collision between projects that a lookup has met.
+    /// Returns the short name on which projects collided during a lookup, if any, with the kind of
+    /// collision.
     pub(crate) fn into_collision(self) -> Option<(Collision, Label)> {
         self.collision.into_inner()
     }
@@ -296,7 +298,8 @@ impl<'a> View<'a> {
         }
 
         match network {
-            // A network that is named like a top-level domain shares its suffix with public names.
+            // Forward the query if the network is named like a top-level domain, because the name
+            // may be a public one.
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
             None if is_single(key) => Lookup::External(Scope::Single),

@@ -29,6 +29,7 @@ impl Aliases {
     }
 }
 
-/// A unique local prefix (RFC 4193), which cannot collide in practice.
+/// The IPv6 alias range. It is fixed, because a unique local prefix (RFC 4193) cannot collide in
+/// practice.
 const RANGE_V6: Ipv6Net =
     Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 0x6566, 0x7401, 1, 0, 0, 0, 0), 64);

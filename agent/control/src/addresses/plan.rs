@@ -31,9 +31,10 @@ pub struct AddressPlan {
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Fit {
     Free,
-    /// A summary route covers it, so the site may use it.
+    /// The range lies within a summary route, such as 10.0.0.0/8, so the site may be using it.
     Summarised,
-    /// A container engine will use it once it has enough networks.
+    /// The range overlaps a container engine's address pool, so the engine may assign it to a
+    /// future network.
     Pooled,
     Taken,
 }
@@ -83,7 +84,8 @@ impl AddressPlan {
         self.best(ALIAS_RANGES.into_iter())
     }
 
-    /// Treats `subnets` like those of existing networks.
+    /// Adds `subnets` to the subnets of existing networks, so that automatic choices avoid them
+    /// too.
     pub(crate) fn besides(mut self, subnets: &[Subnet]) -> Self {
         self.subnets.extend(subnets.iter().map(|subnet| subnet.net()));
         self
@@ -192,7 +194,7 @@ impl Carriers {
 }
 
 impl Fit {
-    /// Returns the fit of a range that overlaps `route` on `node`. Unlike in
+    /// Rates how safe it is to choose a range that overlaps `route` on `node`. Unlike in
     /// [`under`](Self::under), the node's LAN counts as taken even if it is as wide as a summary
     /// route.
     fn on(node: &Node, route: IpNet) -> Self {
@@ -202,7 +204,7 @@ impl Fit {
         }
     }
 
-    /// Returns the fit of a range that overlaps `route`.
+    /// Rates how safe it is to choose a range that overlaps `route`, based on the route's width.
     fn under(route: IpNet) -> Self {
         match route {
             _ if route.prefix_len() < MIN_ROUTE_PREFIX_LEN => Self::Free,
@@ -237,10 +239,12 @@ const fn net_v4([a, b, c]: [u8; 3], len: u8) -> Ipv4Net {
     Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), len)
 }
 
-/// Wider routes, such as 0.0.0.0/1, act as default routes.
+/// The minimum prefix length of a route that counts in overlap checks. Wider routes, such as
+/// 0.0.0.0/1, are ignored because they act as default routes.
 pub(crate) const MIN_ROUTE_PREFIX_LEN: u8 = 8;
 
-/// 172.16.0.0/16 is the only private range outside 10.0.0.0/8 that Docker leaves alone.
+/// The ranges from which overlay networks get automatic subnets, in order of preference. The second
+/// is in 172.16.0.0/16, the only private range outside 10.0.0.0/8 that Docker does not use.
 const OVERLAY_POOLS: [Ipv4Net; 3] =
     [net_v4([10, 32, 0], 12), net_v4([172, 16, 0], 17), net_v4([10, 208, 0], 12)];
 const LOCAL_POOLS: [Ipv4Net; 3] =

@@ -22,7 +22,8 @@ const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
 const NOMAD_JOB: &str = "com.hashicorp.nomad.job_id";
 
 impl Requester {
-    /// Returns whether `space` remembers an address for this identity, whatever the policies are.
+    /// Returns whether the IPAM state `space` has a previous address for this container. Does not
+    /// check whether policies allow the address to be reused.
     pub fn is_remembered(&self, space: &State, family: Family) -> bool {
         let endpoint = self.endpoint(NetworkId::from([0; 16]));
         !space.previous(family, name(&endpoint), replica(&endpoint).as_deref()).is_empty()
@@ -85,13 +86,15 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
     let aliases = (!is_partial).then_some(&endpoint.aliases);
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 
-    // The digest is stored, so it covers the selectors in their stored form.
+    // Use the policies in their stored form, because the digest of their selectors is stored too
+    // and must stay comparable.
     let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
     // Take each policy's source selector, and its destination selector unless it is for egress.
     let selectors = policies.flat_map(|policy| {
         [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
     });
-    // Selectors that do not match count too: one that is added later may have matched the predecessor.
+    // Include the selectors that do not match, so that adding any selector changes the digest. A
+    // new selector may match the predecessor.
     let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
         let result = selector.matches(cluster.identity(endpoint));
         (&selector.name, &selector.labels, result != Match::No, result.is_certain())

@@ -9,7 +9,7 @@ use crate::{
     request::Request,
 };
 
-/// The first changes of a list, as one request.
+/// One request that combines the consecutive policy changes at the start of a list.
 #[derive(Debug)]
 #[doc(hidden)]
 pub struct Batch {

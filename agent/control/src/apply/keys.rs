@@ -20,7 +20,8 @@ use crate::{
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Keys(pub Vec<(&'static str, Value)>);
 
-/// Returns the keys of a network, with `docker` in place of the labels that it stands for.
+/// Formats a network as the keys of a file. The labels that encode its Docker mode become the
+/// `docker` key.
 pub fn of_network(network: &Network) -> Keys {
     let mut network = network.clone();
     let docker = DockerMode::is_full(&network) && !network.driver.is_local();
@@ -215,8 +216,8 @@ impl Keys {
     fn labels(self, labels: &Labels) -> Self {
         let pairs = labels.iter().filter(|(key, _)| *key != OWNER_LABEL);
         let pairs = pairs.map(|(key, value)| format!("{key}={value}"));
-        // Omit the mark for host access. Older releases export it, and it then parses as a label with
-        // the key `weft`.
+        // Omit the reserved label for host access. Match it by prefix, because in a file that an
+        // older release exported it parses as a label with the key `weft`.
         self.list("label", pairs.filter(|label| !label.starts_with(host_access::LABEL)))
     }
 }

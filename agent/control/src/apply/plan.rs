@@ -231,8 +231,8 @@ impl<'a> Planner<'a> {
         self.mark(&mut request.labels);
         let network = validate::network(&request)?;
 
-        // Compose creates a transient network in Docker itself. Apply `docker` as a setting instead of
-        // a label, so that the agents only provide the gateway.
+        // For a transient network, store `docker` as a setting instead of a label. The agents then
+        // only provide the gateway, and leave it to Compose to create the network in Docker.
         let is_setting = network.options.transient && entry.place.keys.contains_key("docker");
         if is_setting {
             DockerMode::unmark(&mut request.labels);
@@ -268,7 +268,8 @@ impl<'a> Planner<'a> {
     /// Plans an update of the network's settings, if they differ from those in the file.
     fn settings(&mut self, entry: &NetworkEntry, existing: Option<&Existing>) {
         let from = existing.map(|existing| existing.settings.clone()).unwrap_or_default();
-        // Several files can declare services on one network. Only its owner resets omitted keys.
+        // Reset an omitted setting only if this file owns the network, because other files may list
+        // the network just to declare services on it.
         let is_owner = existing.is_none_or(|existing| self.owns(&existing.network.labels));
         let source = |key: &str| {
             if is_owner || entry.place.keys.contains_key(key) { &entry.settings } else { &from }
@@ -521,8 +522,8 @@ impl<'a> Planner<'a> {
         kept
     }
 
-    /// Plans the removal of the undeclared policies that `--prune` covers or that the file ends,
-    /// and returns the other undeclared policies.
+    /// Plans the removal of the undeclared policies that `--prune` covers or that the manifest
+    /// lists in `ends`. Returns the other undeclared policies.
     fn prune_policies(
         &mut self,
         existing: &Existing,
@@ -625,10 +626,12 @@ fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network
             {
                 !wanted.iter().all(|item| actual.contains(item))
             }
-            // Count only the explicit key, because a macvlan request without its parent is internal too.
+            // Compare `internal` only if the file sets it. A macvlan network also appears internal
+            // when the file merely omits its parent interface.
             (Some(_), _) if key == "internal" => given.internal,
             (Some(_), _) => true,
-            // Default values have no key, so check whether the file states the default explicitly.
+            // The key was left out because it has its default value. That is a contradiction only
+            // if the file sets the key explicitly.
             (None, _) => place.keys.contains_key(key),
         };
         if contradicts {
@@ -641,7 +644,7 @@ fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network
 /// Returns `given` with the driver and subnets of `network` where the file leaves them open.
 fn with_omitted_keys(given: &CreateNetwork, place: &Place, network: &Network) -> CreateNetwork {
     let mut request = given.clone();
-    // Use another name, because validation refuses that of a predefined network.
+    // Use a substitute name, because validation would reject a predefined name such as `bridge`.
     request.name = Label::unique(network.name.as_str());
     if !place.keys.contains_key("driver") {
         request.driver = network.driver;

@@ -22,7 +22,8 @@ pub struct Run {
     is_checked: bool,
     /// The step that failed last, and whether a retry may succeed.
     failed: Option<(Step, bool)>,
-    /// The length of the shortest plan in the current stage.
+    /// The fewest steps that any plan in the current stage has had. A shorter plan counts as
+    /// progress.
     shortest: usize,
     retries: usize,
     done: Vec<Step>,
@@ -43,7 +44,7 @@ pub enum Next {
 #[derive(Debug)]
 pub enum Failure {
     Problems(Vec<Problem>),
-    /// The step that was last passed to [`Run::failed`] is still needed.
+    /// This step was reported to [`Run::failed`], is still needed, and cannot be retried.
     Refused(Box<Step>),
     /// The step succeeds, but another client keeps changing its object.
     Contested(Box<Step>),

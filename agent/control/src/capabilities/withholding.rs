@@ -30,8 +30,8 @@ impl Cluster {
             && require(self, [Capability::PartialIdentity]).is_err()
     }
 
-    /// Returns whether a deny policy selects a container that shares `endpoint`, which older nodes
-    /// cannot see.
+    /// Returns whether several containers share `endpoint` and a deny policy may select one of
+    /// them. Older nodes cannot see those containers, so they would not apply the policy.
     pub(super) fn is_denied_as_group(&self, endpoint: &Endpoint) -> bool {
         SharedIdentity::is_marked(&endpoint.labels) && self.may_be_denied(endpoint)
     }

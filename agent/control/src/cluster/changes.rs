@@ -6,7 +6,8 @@ use weft_model::{ClusterView, Member, NetworkId, differences};
 
 /// The differences between two views.
 pub(super) struct Changes<'a> {
-    /// The old and new records of each member that has joined, changed or gone.
+    /// The old and new records of each member that has joined, changed or disappeared. An entry is
+    /// `None` if the member is missing from that view.
     members: Vec<[Option<&'a Member>; 2]>,
     /// Whether the membership, a member's liveness or node record, the stopped or removed nodes, or
     /// their successors have changed.

@@ -15,7 +15,8 @@ pub struct Standing {
     pub state: RunState,
     /// The endpoint's tier. It ignores pauses, which each container reports in its own listing.
     pub tier: Tier,
-    /// Whether no service needs the endpoint. A Traefik service may still need it.
+    /// Whether none of weft's services uses the endpoint. This ignores Traefik's services, which
+    /// may still need it.
     pub is_spare: bool,
 }
 
@@ -37,7 +38,8 @@ impl Cluster {
     }
 
     /// Returns the containers of `network` whose host is up and whose identity is complete. Each
-    /// comes with its standing and the parts of its listing that have arrived.
+    /// comes with its state as a backend (`Standing`) and the parts of its listing that have
+    /// arrived.
     #[doc(hidden)]
     pub fn listed_containers(
         &self,
@@ -59,7 +61,8 @@ impl Cluster {
         })
     }
 
-    /// Combines the drain of an endpoint with its standing in the services that it backs, if any.
+    /// Returns the state under which the Docker API lists an endpoint, taking a drain into account.
+    /// `in_services` is its state as a backend, or `None` if it backs no service.
     fn standing(&self, placed: &Placed<'_>, in_services: Option<&Standing>) -> Standing {
         let tier = match self.condition(placed) {
             Some(condition) if condition.draining => Tier::of_draining(&self.view, condition),
@@ -67,7 +70,8 @@ impl Cluster {
         };
 
         match (tier, in_services) {
-            // A draining endpoint without a tier receives no connections at all.
+            // Report a draining endpoint as stopped if it is not even a fallback, because it
+            // receives no connections.
             (None, _) => Standing { state: RunState::Stopped, tier: Tier::Regular, is_spare: true },
             (Some(tier), Some(standing)) => Standing { tier, ..*standing },
             (Some(tier), None) => {
@@ -76,7 +80,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the standing of each backend in `network`, without its tier.
+    /// Returns the state of each backend in `network`, combined over all services that it backs.
+    /// The caller must fill in `tier`.
     fn standings_in_services(
         &self,
         network: NetworkId,

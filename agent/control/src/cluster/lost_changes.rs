@@ -21,8 +21,8 @@ pub struct LostChange {
 }
 
 impl Cluster {
-    /// Returns the lost changes to the services, settings and policies of `network`. Those of one
-    /// object are adjacent.
+    /// Returns the changes to the services, settings and policies of `network` that a concurrent
+    /// change has overridden. The result is grouped by object.
     #[doc(hidden)]
     pub fn lost_changes(&self, network: NetworkId) -> Vec<LostChange> {
         let service = |name: &Label| {
@@ -40,7 +40,8 @@ impl Cluster {
     }
 }
 
-/// Returns the lost changes to `record`. `object` formats the record's name for the user.
+/// Describes the changes to `record` that a concurrent change has overridden. `object` formats the
+/// record's name for the user.
 fn describe<T: Definition>(
     record: &Revised<T>,
     object: impl Fn(&Label) -> String,

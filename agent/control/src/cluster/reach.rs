@@ -18,7 +18,8 @@ impl Cluster {
         }
     }
 
-    /// Returns whether this host's traffic may not arrive at some containers of `network`.
+    /// Returns whether this host has lost, or has not confirmed, its path to a peer with containers
+    /// in `network`.
     #[doc(hidden)]
     pub fn is_impaired(&self, network: NetworkId) -> bool {
         self.part(network).is_some_and(|part| !part.impaired.is_empty())
@@ -38,7 +39,8 @@ impl Cluster {
         peers
     }
 
-    /// Returns the [IDs](tunnel_id) of the tunnels whose stopped agent makes containers unreachable.
+    /// Returns the [IDs](tunnel_id) of the encrypted tunnels that are down because the peer's agent
+    /// is stopped.
     pub(crate) fn lost_tunnels(&self) -> impl Iterator<Item = NodeId> {
         self.parts
             .values()

@@ -117,7 +117,8 @@ impl Absences {
             is_running
         });
 
-        // It becomes present again once its agent has run for long enough to catch up.
+        // Mark an absent member as present once its agent has run for long enough to receive all
+        // records.
         for (id, absence) in &mut self.absent {
             absence.observe(cluster.agent(*id).is_running(), now);
             if absence.has_ended(now) {

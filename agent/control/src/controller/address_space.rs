@@ -65,7 +65,8 @@ impl AddressSpaces {
                     let network = Arc::new(network.clone());
                     machines.insert(*id, machine(network, state, node, timing, now)?);
                 }
-                // The machine is restored later, when a peer publishes the network's definition.
+                // Only validate the stored state. The IPAM machine is restored later, when a peer
+                // publishes the network's definition.
                 None => space.check(&id.short(), *id, node)?,
             }
         }
@@ -107,8 +108,8 @@ impl AddressSpaces {
             });
             let step = machine.step(&cluster.space_view(network.id), now);
 
-            // Keep stepping while leases are fenced, so that they are reported until their
-            // endpoints are gone.
+            // Record the step only if no lease is fenced (delegated to another node). Otherwise the
+            // next pass must step again, to report those leases until their endpoints are gone.
             if step.fenced.is_empty() {
                 self.last_steps.insert(network.id, (Arc::clone(part), now));
             } else {

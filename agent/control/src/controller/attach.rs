@@ -27,8 +27,8 @@ use crate::{
     state::{EndpointState, LocalEndpoint},
 };
 
-/// Returns the reason that makes a request wait briefly for an unknown network, which another host
-/// may just have created.
+/// Builds the `WaitReason` for an unknown network. The request waits briefly before it fails,
+/// because another host may just have created the network.
 pub(super) fn wait_for_network(name: &str) -> WaitReason {
     let message = format!(
         "network {name} not found; list networks with `weft network ls`, or create it with `{}`",
@@ -395,7 +395,8 @@ impl Controller {
                 .copied()
                 .find(|ip| Family::of(*ip) == family);
             grants.push(match fixed {
-                // Do not mark Docker's address as static. Its reservation has recorded whether it is.
+                // Reclaim the address that Docker passes, instead of allocating it as static. The
+                // earlier reservation has already recorded whether the address is static.
                 Some(ip) if is_chosen_by_engine => self.reclaim(network, id, ip)?,
                 Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
                 None if is_chosen_by_engine => continue,

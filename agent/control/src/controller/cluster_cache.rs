@@ -29,8 +29,8 @@ const MAX_WARM_UP: Duration = Duration::from_secs(10);
 /// the restart. Receiving a host's records is not enough, because peers also relay the records of a
 /// stopped agent.
 const PROBING: Duration = Duration::from_secs(5);
-/// The age up to which a service or policy undoes the automatic removal of its network. An older
-/// one comes from a host that has missed its deletion.
+/// The maximum age at which a service or policy still revives a network that was removed as unused.
+/// An older record is assumed to be a stale copy from a host that missed the record's deletion.
 const RECENT_SECONDS: u64 = 86_400;
 
 /// The records of all nodes and the [`Cluster`] derived from them.

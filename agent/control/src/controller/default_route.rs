@@ -27,7 +27,8 @@ use crate::{
 pub(crate) struct Routes {
     /// The routes that were sent to the kernel and are assumed to be in place, by endpoint.
     sent: BTreeMap<EndpointId, Sent>,
-    /// The revision of the state at the last election.
+    /// The revision of the state when the default routes were last chosen. They are chosen again
+    /// only if it changes.
     elected: Option<u64>,
 }
 
@@ -136,7 +137,8 @@ impl Controller {
         }
     }
 
-    /// Returns the routes of the connected endpoints in each rerouted sandbox that is not busy.
+    /// Returns the desired default routes of the sandboxes whose routes the agent maintains. Skips
+    /// a sandbox while one of its interfaces is being created or deleted.
     fn wanted_routes(&self) -> Vec<(EndpointId, DefaultRoute)> {
         let endpoints = &self.state().endpoints;
         if endpoints.rerouted.is_empty() {
@@ -176,7 +178,8 @@ impl Controller {
                 return None;
             }
         } else {
-            // Each family has its own winner, whose route replaces any through a sibling's gateway.
+            // Keep the gateways of the address families in which this endpoint ranks highest. Its
+            // routes may replace those through the sandbox's other endpoints.
             gateways.retain(|gateway| self.wins_route(id, Family::of(*gateway), siblings));
             let others = siblings.iter().filter(|other| other.endpoint.id != id);
             displaced.extend(others.flat_map(|other| self.gateways_of(other)));
@@ -204,7 +207,8 @@ impl Controller {
         best(competing).is_some_and(|winner| winner.endpoint.id == id)
     }
 
-    /// Clears the default-route flag of the endpoints in `sandbox`, whose engine has chosen another.
+    /// Clears the default-route flag of the endpoints in `sandbox`, because the container engine
+    /// has given the route to another endpoint.
     pub(super) fn clear_default_route(&mut self, sandbox: &SandboxId) {
         let holders =
             self.state().endpoints.in_sandbox(sandbox).filter(|local| local.default_route);

@@ -350,7 +350,8 @@ impl Controller {
     /// attach removes the endpoint.
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
         self.kernel_ops.end(id);
-        // If a detach began while the attach was running, the detach is already queued.
+        // Ignore the outcome if the endpoint is gone, or if a detach began during the attach. That
+        // detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
 
@@ -364,7 +365,8 @@ impl Controller {
                 local.state = EndpointState::Attached;
                 tracing::info!(name, network, endpoint = %id, "endpoint attached");
 
-                // Detach the endpoint if all requesters have cancelled, because no client ever would.
+                // Detach the endpoint if all requesters have cancelled, because no client is left
+                // to detach it later.
                 if self.requests.is_abandoned(id) {
                     return self.begin_detach(id);
                 }

@@ -44,7 +44,8 @@ impl Controller {
             return self.enqueue(request, PendingRequest::Attach(Box::new(attach)));
         };
 
-        // The host is already attached, or is being attached. Its addresses cannot change.
+        // The host is already attached, or is being attached. Check the request against its current
+        // addresses, because they cannot change.
         let id = local.endpoint.id;
         let state = local.state;
         let assigned: Vec<_> = local.endpoint.ips().collect();

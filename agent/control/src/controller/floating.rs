@@ -28,7 +28,8 @@ impl Controller {
             let corrected = if is_assigned {
                 ASSIGNED
             } else {
-                // Outrank the other endpoints that lack the address, but none that has it.
+                // Choose a claim above those of the other endpoints that lack the address, but
+                // below that of any endpoint that has it.
                 let claims = self.floating_claims(local.endpoint.network, ip);
                 let last = claims.filter(|claim| *claim < ASSIGNED).max();
                 next_revision(last, 0).min(ASSIGNED - 1)

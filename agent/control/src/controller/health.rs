@@ -67,10 +67,10 @@ impl Controller {
             }
         }
 
-        // Then add the stored results under their own keys. Omit that of the engine's check,
-        // because a passing check reports no result that would replace it. Keep it during the
-        // warm-up, while the agent inspects its containers, or an unhealthy container could take
-        // over from a drained host.
+        // Then add the stored results under their own keys. Drop the stored result of the engine's
+        // health check, because a passing check reports nothing that would replace it. During the
+        // warm-up, keep that result too, or an unhealthy container could take over from a drained
+        // host before it is inspected.
         for (key, result) in stored {
             if !is_engine_key(key) || self.is_warming_up() {
                 merged.insert(key.clone(), result.clone());

@@ -211,7 +211,8 @@ impl Controller {
             for endpoint in &endpoints {
                 self.begin_detach(*endpoint);
             }
-            // Detaching is asynchronous, so the state stays until a pass finds no endpoints.
+            // Delete the network's state only once it has no endpoints. Detaching is asynchronous,
+            // so that may take until a later pass.
             if endpoints.is_empty() {
                 let state = self.store.state_mut();
                 state.spaces.remove(&id);

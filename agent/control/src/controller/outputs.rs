@@ -41,9 +41,9 @@ pub(crate) struct Outputs {
     /// Networks kept in the kernel without local containers, with the uptime at which each became
     /// idle.
     unused: BTreeMap<NetworkId, Duration>,
-    /// The attached endpoints that the last records omit.
+    /// The attached endpoints that were left out when this node last built its gossip records.
     hidden: BTreeSet<EndpointId>,
-    /// The endpoints that the last records mark as exited.
+    /// The endpoints that were marked as exited when this node last built its gossip records.
     exited: BTreeSet<EndpointId>,
     /// Whether the last records include empty buckets.
     keeps_empty: bool,
@@ -95,7 +95,8 @@ impl Sources {
 }
 
 impl PartialEq for Sources {
-    /// Compares by identity, which is cheap and suffices to detect a repetition.
+    /// Compares pointers instead of contents, which is cheap and suffices to detect unchanged
+    /// inputs.
     fn eq(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.cluster, &other.cluster)
             && Arc::ptr_eq(&self.state, &other.state)

@@ -122,8 +122,8 @@ impl Controller {
         expired
     }
 
-    /// Removes the learning policies that have expired. The kernel has already stopped applying them,
-    /// but DNS refuses unlisted names again only now.
+    /// Removes the learning policies that have expired. The kernel stops applying such a policy by
+    /// itself, but DNS keeps resolving unlisted names until the policy is removed.
     pub(super) fn expire_learning(&mut self) {
         for (network, name) in self.expired_learning() {
             tracing::info!(policy = %name, network = %network.name, "learning policy expired");

@@ -37,7 +37,8 @@ impl Controller {
         machine.remember(id, new);
     }
 
-    /// Remembers the addresses of the endpoints that a reboot or a crash has ended.
+    /// Records the addresses of the endpoints that did not survive a reboot or a crash, so that
+    /// their containers can reclaim them.
     pub(super) fn remember_ended(&mut self) {
         let ids = self.state().endpoints.by_id.keys().copied();
         for id in ids.filter(|id| self.is_detaching(*id)).collect::<Vec<_>>() {

@@ -20,8 +20,8 @@ use crate::{
     request::Description,
 };
 
-/// The maximum size of a node's endpoints, listings, services or policies in one network. Their 64
-/// records hold 2.75 MiB.
+/// The maximum size of a node's endpoints, listings, services or policies in one network. It leaves
+/// a margin below the 2.75 MiB that fit in the 64 records of each such group.
 const MAX_GROUP_BYTES: usize = 2 << 20;
 const MAX_NODE_BYTES: usize = Member::MAX_BYTES / 4 * 3;
 const MAX_NODE_RECORDS: usize = Member::MAX_RECORDS / 8 * 7;

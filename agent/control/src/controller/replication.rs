@@ -35,8 +35,9 @@ const MAX_TOMBSTONES: usize = 1024;
 /// The maximum number of tombstones kept for absent members: of services or policies per network,
 /// and of networks per node. The oldest are kept, because they are the most likely to be needed.
 const MAX_RETAINED_TOMBSTONES: usize = 2048;
-/// The maximum number of networks that a keeper starts to store at once, before it checks its quota
-/// again. An isolated node is the keeper of every network.
+/// The maximum number of networks that a keeper starts to store before it checks its quota again.
+/// Without this limit, an isolated node, which is the keeper of every network, could exceed its
+/// quota.
 const MAX_ADOPTIONS: usize = 16;
 
 type ByName<T> = BTreeMap<Label, Revised<T>>;
@@ -119,7 +120,7 @@ impl Controller {
                 .any(|record| selection.is_needed(&POLICIES, network, record))
     }
 
-    /// Updates the absences of peers, and persists the lasting ones.
+    /// Updates which peers are absent, and persists those that have been absent for long.
     fn observe_members(&mut self) {
         let cluster = &self.cache.cluster;
         let stored = &self.store.state().absent;
@@ -245,7 +246,7 @@ impl<'a> Selection<'a> {
             let records = self.records_to_store(kind, id, &keepers, stored, received(id, &keepers));
 
             let is_same = match &records {
-                // An empty table is stored as no entry.
+                // An empty table is never stored, so it is unchanged if there is no stored entry.
                 records if records.is_empty() => stored.is_none(),
                 // `records_to_store` borrows the stored table only if it changed nothing.
                 Cow::Borrowed(_) => true,
@@ -330,7 +331,8 @@ impl<'a> Selection<'a> {
         // Of the rest, drop those that are too old or exceed the limit, unless a peer still
         // publishes the definition.
         for (newer_count, record) in tombstones.into_iter().rev().enumerate() {
-            // A tombstone that overrode a change stays until the operator has dismissed the finding.
+            // Do not let a tombstone age out if it overrode a concurrent change, so that the
+            // finding stays until the operator dismisses it.
             let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now
                 && !has_conflict(record);
             if (is_old || newer_count >= MAX_TOMBSTONES)
@@ -389,8 +391,8 @@ impl<'a> Selection<'a> {
                 continue;
             }
 
-            // A keeper's `Unused` tombstone can be undone, so it replaces only one of the same
-            // kind.
+            // Check whether every keeper publishes an equivalent tombstone. A keeper's `Unused`
+            // tombstone can be undone, so it suffices only if the local one is `Unused` too.
             let is_handed_over = self.candidates.keepers(id, &[]).have_taken_over(|keeper| {
                 match keeper.networks.get(&id) {
                     Some(NetworkRecord::Removed) => true,

@@ -49,8 +49,8 @@ impl Controller {
         let current = self.current(&key);
         self.check_order(order, &key, &network, current.as_ref())?;
 
-        // Choose the definition that the order modifies. Publishing a port of an undeclared service
-        // starts from the definition in its labels.
+        // Choose the definition that the request modifies. To publish a port of an undeclared
+        // service, start from the definition in its containers' labels.
         let base = match order {
             ServiceOrder::Publish { publication, .. } if current.is_none() => {
                 self.definition_from_labels(&key, publication)?
@@ -58,7 +58,7 @@ impl Controller {
             _ => current.clone(),
         };
         let Some(Change { mut service, vip }) = changed(base.as_ref(), order, &network)? else {
-            // The order leaves no definition.
+            // Remove the service, because no definition remains after this request.
             self.remove_service(&key);
             return Ok(key);
         };
@@ -302,8 +302,9 @@ impl Controller {
         }
     }
 
-    /// Returns the `seq` of a new endpoint: the time, raised above that of every known endpoint so
-    /// that a slow clock cannot make it the oldest.
+    /// Returns the sequence number of a new endpoint. It is the current time, raised above the
+    /// number of every known endpoint, so that a slow clock cannot make the new endpoint appear
+    /// older.
     pub(super) fn next_endpoint_seq(&self) -> u64 {
         let cluster = &self.cache.cluster;
         let placed = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
@@ -316,7 +317,8 @@ impl Controller {
     /// whether the set changed.
     pub(super) fn record_port_claims(&mut self) -> bool {
         let host = &self.host.data_plane.services.host;
-        // The set is unknown until the data plane has completed its first pass.
+        // Store nothing if the set is unchanged, or is still unknown because the data plane has not
+        // completed its first pass.
         if host.applied.is_none() || host.taken.keys().eq(&self.state().services.claimed) {
             return false;
         }

@@ -13,7 +13,8 @@ use weft_model::{Endpoint, EndpointId, NetworkId};
 use super::Controller;
 use crate::state::verdicts::Withdrawals;
 
-/// The successor of a local container in one role, if every service with that role has one.
+/// A local container and the replica that replaces it in one role (a service's short name). It has
+/// a successor only if every service with that role provides one.
 ///
 /// A project's service shares its role with a service of that name that spans projects.
 struct Handover<'a> {
@@ -22,7 +23,8 @@ struct Handover<'a> {
 }
 
 impl Controller {
-    /// Stores the withdrawals that are due, and deletes those that have ended.
+    /// Stores a withdrawal for each backend of this drained host that another replica has replaced,
+    /// and deletes the withdrawals that no longer apply.
     pub(super) fn record_withdrawals(&mut self) {
         self.follow_successors();
 
@@ -77,8 +79,8 @@ impl Controller {
         self.state().endpoints.drains_all && self.cache.cluster.has_lasting_drains()
     }
 
-    /// Updates the probation of possible successors. There are none unless this host keeps
-    /// withdrawals.
+    /// Tracks how long the replicas that could replace this host's backends have been ready. Tracks
+    /// none unless this host is drained and every node supports withdrawals.
     fn follow_successors(&mut self) {
         let mut drained_networks = Vec::new();
         if self.keeps_withdrawals() {

@@ -31,7 +31,8 @@ impl ProjectLists {
                 self.0.insert(member.id, (version, project_list));
                 has_changed = true;
             } else if let Some(known) = known {
-                // The known list also stays until all parts of a new version have arrived.
+                // Keep the known list if it is current, or if parts of its new version are still
+                // missing.
                 self.0.insert(member.id, known);
             }
         }

@@ -39,12 +39,13 @@ pub struct NamesProjection {
     domain: DnsName,
     built: BTreeMap<NetworkId, CachedNames>,
     clients: BTreeMap<SandboxId, Arc<Client>>,
-    /// The same clients, by each of their addresses.
+    /// The local DNS clients, indexed by network and address.
     by_address: BTreeMap<(NetworkId, IpAddr), Arc<Client>>,
     owned: OwnedProjection,
     /// The `incomplete` and `is_alone` flags of the last directory.
     flags: Option<(bool, bool)>,
-    /// The networks that an earlier agent has set up, until the data plane has applied them again.
+    /// The networks that the previous agent run left in the kernel, and that the data plane has not
+    /// applied again yet.
     pub(crate) adopted: BTreeSet<NetworkId>,
 }
 
@@ -169,8 +170,9 @@ impl NamesProjection {
     ) -> bool {
         let warming_up = kernel.warming_up;
         let active = state.endpoints.networks();
-        // An adopted network was left in the kernel by the previous agent run. Its names do not
-        // wait for the data plane, until the data plane first reports the network.
+        // Stop treating a network as adopted (left in the kernel by the previous agent run) once it
+        // is inactive or the data plane has reported it. Until then, its names resolve without
+        // waiting for the data plane.
         self.adopted.retain(|id| active.contains(id) && kernel.applied(*id).overlay.is_none());
 
         let mut has_changed = false;
@@ -392,7 +394,8 @@ impl DnsBuilder<'_> {
             if !is_reachable || !self.has_endpoint(placed.node, record) {
                 let entry = Arc::make_mut(&mut entry);
                 entry.addresses = Vec::new();
-                // Queries wait if only the kernel's forwarding entry is missing.
+                // Make queries wait if the node is reachable, because then only the kernel's
+                // forwarding entry is missing.
                 entry.pending = is_reachable;
             }
             entries.push(entry);
@@ -430,7 +433,8 @@ impl DnsBuilder<'_> {
         for (rank, endpoints) in by_precedence.into_values().enumerate() {
             for (placed, reach) in endpoints {
                 let is_impaired = reach == Reach::PathFailed || reach.is_in_grace();
-                // With weight 0, a container that cannot serve displaces no other.
+                // Give weight 0 to a container that is out of service, so that it cannot push a
+                // usable container out of DNS answers.
                 let weight =
                     if self.is_out_of_service(&placed) { 0 } else { weight(placed.endpoint) };
                 let address = AddressRank { rank, weight, is_impaired };
@@ -487,7 +491,8 @@ impl DnsBuilder<'_> {
             .collect()
     }
 
-    /// Returns the used backends to which the kernel can forward.
+    /// Returns the backends that DNS may return: those that receive new connections and to which
+    /// the kernel can forward.
     fn answering<'s>(
         &self,
         service: ServiceView<'s>,
@@ -516,7 +521,8 @@ impl DnsBuilder<'_> {
         move |backend| is_candidate(backend) && choice.includes(backend)
     }
 
-    /// Returns whether the kernel can forward to `endpoint`, or does not need to.
+    /// Returns whether the kernel can forward to `endpoint`. Always `true` if this network's names
+    /// do not depend on the kernel's state.
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
         let Some(applied) = self.applied else { return true };
         if node == self.me {
@@ -528,7 +534,8 @@ impl DnsBuilder<'_> {
         self.cluster.node(node).is_some_and(|host| remote.vtep == host.vtep)
     }
 
-    /// Returns whether the kernel translates `vip`, or does not need to.
+    /// Returns whether the kernel translates `vip`. Always `true` if this network's names do not
+    /// depend on the kernel's state.
     fn is_vip_applied(&self, vip: IpAddr) -> bool {
         let Some(applied) = self.applied else { return true };
 

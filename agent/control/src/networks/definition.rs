@@ -202,7 +202,8 @@ fn already_exists(request: &CreateNetwork, network: &Network, cluster: &Cluster)
     Refusal::conflict("name", message)
 }
 
-/// Returns whether a higher Docker mode is all that `request` would add to `network`.
+/// Returns whether `request` matches the existing `network`, except that it asks for more Docker
+/// integration (a higher `DockerMode`).
 fn only_adds_docker(request: &CreateNetwork, network: &Network, cluster: &Cluster) -> bool {
     let current = DockerMode::of(&cluster.with_docker_labels(network).labels);
     let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));

@@ -176,7 +176,8 @@ impl Remotes {
             }
 
             let Some(node) = cluster.node(placed.node) else { continue };
-            // A VXLAN device or tunnel socket can reach VTEPs of only one address family.
+            // Skip a peer whose VTEP has another address family, because a VXLAN device or tunnel
+            // socket supports only one.
             if Family::of(node.vtep.ip()) != Family::of(context.local.ip()) {
                 continue;
             }
@@ -223,8 +224,8 @@ fn spans_hosts(cluster: &Cluster, network: &Network) -> bool {
     !network.driver.is_local() && !has_lost_conflict
 }
 
-/// Returns the MAC addresses of the local endpoints and the gateway. A peer must not divert their
-/// traffic by claiming one.
+/// Returns the MAC addresses of the local endpoints and the gateway. Remote endpoints with one of
+/// these addresses are ignored, so that a peer cannot divert local traffic.
 fn local_macs(state: &LocalState, network: NetworkId) -> BTreeSet<MacAddr> {
     state
         .endpoints
@@ -313,8 +314,8 @@ pub fn local_mtu(me: NodeId, network: &Network, cluster: &Cluster) -> u16 {
 
 /// Computes the [`mtu`] of `network` for the nodes that `participates` selects.
 fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId) -> bool) -> u16 {
-    // Count all nodes if an older agent participates. It uses the smallest MTU of all nodes, and its
-    // containers drop larger packets.
+    // Use the smallest MTU of all nodes if an older agent participates, because that agent does so,
+    // and its containers would drop larger packets.
     let has_older_agent =
         cluster.members().filter(|member| participates(member.id)).any(|member| {
             member.node.as_ref().is_some_and(|node| !node.supports(Capability::ParticipantMtu))

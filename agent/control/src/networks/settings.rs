@@ -11,7 +11,7 @@ const MAX_PORT_RANGES: usize = 64;
 const MAX_PREFIXES: usize = 16;
 const MAX_PREFIX_BYTES: usize = 128;
 
-/// Returns `before` with the fields of `update`.
+/// Returns the settings `before`, with each field that `update` sets replaced.
 ///
 /// # Errors
 ///

@@ -38,7 +38,8 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
             policy.with_ranges(plain.ports.into_iter().map(PortRange::from).chain(port_ranges));
     }
 
-    // An encoded label that cannot be decoded stays in its selector, and is refused there as reserved.
+    // Decode the fields that are stored as reserved selector labels. A malformed label stays in its
+    // selector, where `check_limits` rejects it as reserved.
     let decoded = policy.decode();
     check_limits(&decoded)?;
     check_destinations(decoded, network)
@@ -138,7 +139,7 @@ fn check_host(policy: &Policy, network: &Network) -> Result<(), Refusal> {
     refuse("to_host", why)
 }
 
-/// Checks the other fields of a learning policy.
+/// Checks that a learning policy is an allow policy with a source selector and no other fields.
 fn check_learning(policy: &Policy) -> Result<(), Refusal> {
     let source_only = Policy { from: policy.from.clone(), ..Policy::new(PolicyAction::Allow) };
     let why = if *policy != source_only {

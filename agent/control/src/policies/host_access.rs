@@ -26,14 +26,15 @@ pub(crate) fn with_host_access(
 
     let staying =
         || state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching);
-    // An exposed host gets no such access. It uses its own address, to which policies apply.
+    // Admit no addresses if the host is attached with `weft expose`. It then connects from its own
+    // address in the network, to which policies apply.
     if staying().any(|local| local.sandbox == Sandbox::Host) {
         policy.admit_host([]);
         return policy;
     }
 
-    // Always admit the gateways. The host then keeps its route while all containers are closed, and its
-    // connections fail with an error.
+    // Always admit the gateways, so that the host keeps its route even if policies deny it every
+    // container. Its connections then fail with an error.
     policy.admit_host(network.pools.iter().map(|pool| pool.gateway));
     let endpoints = staying().map(|local| &local.endpoint);
     let open = endpoints.filter(|endpoint| refusing_host(cluster, network, endpoint).is_none());
@@ -41,7 +42,8 @@ pub(crate) fn with_host_access(
     policy
 }
 
-/// Returns the name of a policy that closes the endpoint `to` to its host.
+/// Returns the name of a policy that prevents the host from connecting to its endpoint `to`, if
+/// there is one.
 #[doc(hidden)]
 pub fn refusing_host<'a>(
     cluster: &'a Cluster,

@@ -139,8 +139,8 @@ fn ruling(
     let policy = applying[name];
 
     Some(Ruling {
-        // The table holds the denial that applies once a learning policy expires. Until then, the
-        // connection is only audited.
+        // Report a learning policy's verdict as audited. The table holds a denial, but that applies
+        // only once the policy expires.
         verdict: if policy.is_learning() { Verdict::Audited } else { verdict },
         policy: name.clone(),
         is_certain: matches(policy).is_certain(),
@@ -286,7 +286,8 @@ impl<'a> Receiver<'a> {
         receivers
     }
 
-    /// Returns the strictest verdicts between any of `senders` and any holder of this address.
+    /// Returns, for each port, the strictest verdict for a connection from any of `senders` to any
+    /// endpoint that may use this address.
     fn table_for(
         &self,
         senders: &BTreeSet<Sender<'a>>,
@@ -308,7 +309,7 @@ impl<'a> Receiver<'a> {
 #[derive(Default)]
 struct Holders<'a> {
     sources: BTreeMap<IpAddr, Vec<Option<&'a Endpoint>>>,
-    /// The local endpoints only.
+    /// The local endpoints that may receive connections on each address.
     destinations: BTreeMap<IpAddr, Vec<Option<&'a Endpoint>>>,
 }
 

@@ -45,7 +45,8 @@ pub struct ContainerListing {
     pub created: Option<u64>,
     #[serde(skip_serializing_if = "RunState::is_running")]
     pub state: RunState,
-    /// The state that a paused container had. Releases before 0.6.0 see it only as stopped.
+    /// The state of a paused container before its pause. Releases before 0.6.0 ignore this field,
+    /// and see the container as stopped.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before_pause: Option<RunState>,
     #[serde(skip_serializing_if = "Vec::is_empty")]

@@ -46,7 +46,8 @@ pub(crate) struct Edit<T> {
     pub(crate) state: Revision<T>,
     /// The fields that the request sets, even if they already have that value.
     pub(crate) confirmed: Vec<Field>,
-    /// Whether weft chose the VIPs, so that any others would do.
+    /// Whether weft chose the VIPs automatically. If so, a concurrent write that replaces them is
+    /// not reported as a lost change.
     pub(crate) auto_vip: bool,
 }
 
@@ -93,14 +94,16 @@ impl<T: Definition> Edit<T> {
         let existence = new.keys().filter(|field| field.is_existence());
         let mut written: BTreeSet<Field> =
             changed.chain(existence).cloned().chain(self.confirmed).collect_tree();
-        // Removing or creating a service also settles the conflicts in its other fields.
+        // When a service is created or removed, also write every field that has a value, which
+        // resolves any conflicts in those fields.
         if old.get(&Field::Service) != new.get(&Field::Service) {
             let values = registers.values.iter();
             let set = values.filter(|(_, concurrent)| concurrent.values().any(Option::is_some));
             written.extend(set.map(|(field, _)| field.clone()));
         }
 
-        // A write to a port range also settles the conflicts in the ranges that it overlaps.
+        // Also write the port ranges that overlap a written one, which resolves any conflicts in
+        // them.
         ranges::settle(&mut written, &registers.values, &new);
 
         // Replace all concurrent values of each written field. The dot identifies this write.
@@ -128,8 +131,9 @@ pub(crate) fn next_revision(before: Option<u64>, now: u64) -> u64 {
 /// Combines the copies of a record, or returns `None` if there are none. The result is borrowed if
 /// it equals one of the copies.
 ///
-/// Closed copies cannot be merged. The highest one applies as it is, unless the merge of the open
-/// copies has replaced it.
+/// A copy is closed if it has a restriction that this release cannot read, and then it cannot be
+/// merged. The closed copy with the highest revision is returned unchanged, unless the merge of the
+/// other copies has replaced it.
 pub(crate) fn merge<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
@@ -143,8 +147,8 @@ pub(crate) fn merge<'a, T: Definition>(
     }
 }
 
-/// Returns whether `open` makes the `closed` copy obsolete: it is a later removal, or it includes all
-/// writes of that copy and has lost none of its extensions.
+/// Returns whether `open`, which this release can read fully, supersedes `closed`, which it cannot.
+/// That is so if `open` is a later removal, or includes all writes and extensions of `closed`.
 fn replaces<T: Definition>(open: &Revised<T>, closed: &Revised<T>) -> bool {
     match open.state {
         Revision::Removed => open.supersedes(closed),
@@ -152,7 +156,8 @@ fn replaces<T: Definition>(open: &Revised<T>, closed: &Revised<T>) -> bool {
     }
 }
 
-/// Returns whether `merged`, a result of [`merge`], lacks writes of `copy` because it is closed.
+/// Returns whether [`merge`] had to leave writes of `copy` out of its result `merged`, because this
+/// release cannot read all of `merged`.
 pub(crate) fn is_unmerged<T: Definition>(merged: &Revised<T>, copy: &Revised<T>) -> bool {
     is_closed(merged) && omits(merged, copy)
 }
@@ -175,7 +180,8 @@ fn highest<'a, T>(copies: impl Iterator<Item = &'a Revised<T>>) -> Option<&'a Re
     copies.min_by_key(|record| Reverse((record.revision, record.writer, record.history.is_some())))
 }
 
-/// Merges copies that are not closed, and restores the extensions that an older agent has erased.
+/// Merges the copies that this release can read fully, and restores the extensions that an older
+/// agent has erased.
 fn merge_open<'a, T: Definition>(
     network: NetworkId,
     mut copies: impl Iterator<Item = &'a Revised<T>> + Clone,
@@ -208,7 +214,8 @@ fn latest<'a, T: Definition>(
         if !includes(top_history, other_history) {
             return false;
         }
-        // Older releases compare only revisions, so a tie is acceptable only for the same writes.
+        // Require `top` to have the higher revision, unless both copies have the same writes,
+        // because older releases compare only revisions.
         top.supersedes(other) || includes(other_history, top_history)
     };
     if copies.clone().all(is_included) {
@@ -261,7 +268,7 @@ pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
     changes
 }
 
-/// Returns whether `record` holds values that differ from its definition.
+/// Returns whether the history of `record` holds a value that a concurrent write has overridden.
 pub(crate) fn has_conflict<T>(record: &Revised<T>) -> bool {
     history(record).is_some_and(|history| history.writes.iter().any(|write| !write.lost.is_empty()))
 }
@@ -275,13 +282,16 @@ struct Dot {
 }
 
 impl Dot {
-    /// The write of an extension whose origin an older agent has dropped. Every history includes it.
+    /// A placeholder for the write of an extension that an older agent has dropped from the
+    /// history. Its revision is 0, so every history counts it as seen.
     const UNKNOWN: Self = Self { revision: 0, writer: None, auto_vip: false };
 }
 
-/// A history with the value of each write spelt out. `None` unsets a field.
+/// A record's history in the form used for merging: the concurrent values of each field. A value of
+/// `None` means that the write unset the field.
 struct Registers {
-    /// The history without its writes.
+    /// The part of the history that records which writes have been seen. The writes themselves are
+    /// in `values`.
     context: History,
     values: BTreeMap<Field, Values>,
 }
@@ -294,7 +304,8 @@ impl Registers {
         Self { context, values: BTreeMap::new() }
     }
 
-    /// Expands the history of `record`. Without one, all its fields count as a single write.
+    /// Builds the values of each field from the history of `record`. If it has no history, all its
+    /// fields count as a single write.
     fn of<T: Definition>(record: &Revised<T>) -> Self {
         let fields = fields_of(&record.state);
         let Some(History { created, floor, seen, writes }) = history(record) else {

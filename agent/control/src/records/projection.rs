@@ -32,7 +32,7 @@ pub struct OwnRecords {
     pub private: BTreeMap<Key, Record>,
 }
 
-/// Some of this node's records, which are derived together.
+/// A subset of this node's records that is rebuilt as a unit when its inputs change.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum RecordGroup {
     /// All records of a network.
@@ -74,8 +74,8 @@ impl Stale<RecordGroup> {
 }
 
 impl OwnRecords {
-    /// Returns the member that has the public and the private records. Host-local networks thereby use
-    /// the same DNS and IPAM code as overlay networks.
+    /// Builds this node's `Member` from both its public and its private records, so that host-local
+    /// networks can use the same DNS and IPAM code as overlay networks.
     pub(crate) fn member(&self, me: NodeId) -> Member {
         let records = self.public.iter().chain(&self.private).map(|(key, record)| (*key, record));
         Member::with_records(me, true, records)

@@ -39,7 +39,8 @@ pub(crate) struct Publisher {
     old_peers: Option<String>,
     /// The tables that gossip refused as one record. They are split regardless of `old_peers`.
     too_large: BTreeSet<Key>,
-    /// The groups to lay out again although their entries have not changed.
+    /// The groups of records whose entries must be redistributed over their keys, although the
+    /// entries have not changed.
     outdated: BTreeSet<Key>,
     /// The error of each key whose last write failed.
     failed: BTreeMap<Key, String>,
@@ -58,7 +59,7 @@ impl Publisher {
         self.sizes.values().sum()
     }
 
-    /// Returns the total JSON size in bytes of the records that share their entries with `key`.
+    /// Returns the total JSON size in bytes of all records in the same group as `key`.
     pub(crate) fn group_bytes(&self, key: Key) -> usize {
         slots(key).iter().filter_map(|slot| self.sizes.get(slot)).sum()
     }
@@ -103,7 +104,8 @@ impl Publisher {
     /// Distributes the `wanted` entries of `group` over its keys, and queues the records that change.
     fn lay_out(&mut self, group: Key, wanted: &Records) {
         let slots = slots(group);
-        // Older peers read no parts, so keep a table in one record for as long as gossip accepts it.
+        // While there are older peers, which cannot read split tables, keep a table in one record
+        // unless gossip has refused it as too large.
         let is_table = matches!(slots.last(), Some(Key::Part(..)));
         let keeps_whole = is_table && self.old_peers.is_some() && !self.too_large.contains(&group);
         let mut laid_out = if keeps_whole {

@@ -172,8 +172,9 @@ fn keeping_vips(service: Service) -> Change {
     Change { service, vip }
 }
 
-/// Adds a published port to `service`. Adding an identical entry has no effect. A restricted entry
-/// replaces one that differs only in its clients, so the port stays open while they change.
+/// Adds a published port to `service`. Adding an identical entry has no effect. An entry with
+/// `allow_from` replaces one that differs only in that list, so the permitted clients can change
+/// without closing the port.
 fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusal> {
     if service.published.contains(&publication) {
         return Ok(());

@@ -36,7 +36,8 @@ pub fn places(publication: &Publication) -> impl Iterator<Item = HostPort> + use
 
 /// Returns whether two publications could match the same connection.
 pub(crate) fn clash(one: &Publication, other: &Publication) -> bool {
-    // If the ranges overlap, both contain the higher of their first ports.
+    // Test only the higher of the two first ports, because both ranges contain it if they overlap
+    // at all.
     let port = one.port.max(other.port);
     if port > one.ports().last || port > other.ports().last {
         return false;

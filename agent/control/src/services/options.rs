@@ -87,7 +87,8 @@ pub struct ServiceOption {
     pub default: fn() -> Value,
     /// Formats a value for `weft service inspect`.
     pub describe: fn(&Value) -> String,
-    /// The extension that stores the option. `None` if the released structs have a field for it.
+    /// The record extension that stores the option. `None` for an older option, which has its own
+    /// field in the service definition.
     pub extension: Option<ExtensionKind>,
 }
 
@@ -108,7 +109,7 @@ impl Syntax {
         }
     }
 
-    /// Returns the value of a key in a file.
+    /// Converts `value` from its form in the API to its form in a `weft apply` file.
     pub(crate) fn format(self, value: &Value) -> Value {
         match self {
             Self::Seconds => format!("{value}s").into(),

@@ -21,7 +21,8 @@ pub(super) struct PublishedTarget {
     pub(super) owner: Option<IpAddr>,
     /// The port on the backends.
     pub(super) port: u16,
-    /// Whether `pool` serves a whole range, and therefore names no port.
+    /// Whether the port is part of a range whose ports all share `pool`. The pool's backends then
+    /// have no port number.
     pub(super) is_in_range: bool,
     pub(super) proxied: bool,
     /// Whether another network currently holds the port. This network then only keeps a frontend
@@ -31,7 +32,8 @@ pub(super) struct PublishedTarget {
     pub(super) allow_from: Option<Vec<Cidr>>,
 }
 
-/// The addresses of one network that its ports can use, and their previous use.
+/// The addresses to which one network's published ports can be forwarded, and the targets that the
+/// ports had before.
 pub(super) struct Addresses<'a> {
     pub(super) uplink: &'a Uplink,
     pub(super) blocks: &'a [AliasBlock],
@@ -74,7 +76,8 @@ impl Addresses<'_> {
                 if let Some(to) = unhashed {
                     ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool));
                 } else {
-                    // A hashed port differs from the backends' port, so it needs a pool of its own.
+                    // Set the backends' port explicitly in a copy of the pool, because the
+                    // frontend's hashed port number differs from it.
                     for backend in Arc::make_mut(&mut target.pool).backends.values_mut() {
                         backend.port = Some(target.port);
                     }
@@ -120,7 +123,8 @@ impl Addresses<'_> {
         candidates.find(|to| is_available(*to, at, target, frontends, ranges))
     }
 
-    /// Returns the block for a port. A proxied port needs none, because it is not forwarded.
+    /// Returns the block of NAT aliases from which the port's target is chosen. Returns `None` for
+    /// a proxied port, because the kernel does not forward it.
     fn block(&self, at: &HostPort, target: &PublishedTarget) -> Option<AliasBlock> {
         if target.proxied {
             return None;

@@ -105,8 +105,9 @@ impl ServicesProjection {
         self.applied = applied;
     }
 
-    /// Returns whether a port has moved to another network and the host's kernel has yet to follow.
-    /// The result then changes with the data plane's status.
+    /// Returns whether a port has moved to another network, but the kernel still forwards it to the
+    /// old one. While that is so, the projection must be updated when the data plane's status
+    /// changes.
     pub(crate) fn is_handing_over(&self) -> bool {
         self.is_handing_over
     }
@@ -156,8 +157,8 @@ impl ServicesProjection {
             let derived = match cached.remove(&id) {
                 Some(known) if is_unchanged(id) => known,
                 Some(known) => {
-                    // The network has changed, but possibly in a way that does not affect its
-                    // services.
+                    // The network has changed. Reuse the cached result anyway if the inputs of its
+                    // services are the same.
                     let declared = view.declared(network);
                     if declared == known.declared {
                         known
@@ -175,7 +176,8 @@ impl ServicesProjection {
             };
             self.networks.insert(id, derived);
         }
-        // The networks that remain in `cached` have left this host.
+        // This host no longer participates in the networks that remain in `cached`, so any port
+        // that they had counts as a change.
         has_same_ports &= cached.values().all(|gone| gone.ports.is_empty());
 
         // Rebuild the host's table of ports only if some network's ports have changed.
@@ -291,7 +293,8 @@ pub fn drained(
             let was_acked = earlier_acks.is_some_and(|acks| acks.contains(&endpoint));
             let is_reported =
                 cluster.condition(&placed).is_some_and(|condition| condition.draining);
-            // During warm-up, the ack may be newer than the cached records of an unseen peer.
+            // During warm-up, assume that an acknowledged endpoint on an unseen peer is still
+            // draining, because the peer's cached records may predate the drain.
             let is_presumed = is_warming_up && !placed.alive && was_acked;
             let is_draining = is_reported || is_presumed;
             let may_ack = is_applied || was_acked;
@@ -309,8 +312,8 @@ pub fn drained(
     drained
 }
 
-/// The backend id in the pool of a container's own port. The port has no other backend and stays
-/// open during a drain, so it must not count as a use of the endpoint.
+/// The placeholder backend id for a port that a container publishes itself. Such a port stays open
+/// during a drain, so using the endpoint's real id would prevent the drain ack.
 const OWN_PORT: [u8; 16] = [0; 16];
 
 fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
@@ -487,7 +490,8 @@ impl View<'_> {
             let clients = clients.filter(|range| range.family() == first.family);
             for (port, target) in publication.pairs() {
                 let at = HostPort { port, ..first };
-                // A container's own port replaces an overlapping service port on its host.
+                // Skip the port if a local container publishes it too, because the container's port
+                // takes precedence on this host.
                 if self.is_container_port(&at) {
                     continue;
                 }
@@ -599,7 +603,8 @@ impl View<'_> {
             let tenths = if is_full_weight { 1 } else { u16::from(share / 10).max(1) };
             let weight = weight(endpoint).saturating_mul(tenths);
 
-            // A forged duplicate endpoint id must not displace another node's backend.
+            // Give a duplicate endpoint id a distinct key, so that a forged id cannot displace
+            // another node's backend.
             let is_duplicate = backends.contains_key(&endpoint.id);
             let id = if is_duplicate { distinct(endpoint.id, node) } else { endpoint.id };
             backends.insert(id, Backend { ip, port, weight, node, local: node == me });

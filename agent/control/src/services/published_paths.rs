@@ -25,7 +25,7 @@ pub struct PublishedPath<'a> {
     pub backends: Vec<&'a Endpoint>,
 }
 
-/// The paths of `count` consecutive host ports.
+/// A range of `count` consecutive published ports, as a container of their network can reach them.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
 pub struct PublishedRange<'a> {

@@ -119,7 +119,8 @@ impl<'a> ServiceView<'a> {
         Backend { node, endpoint, state: &derived.state, derived }
     }
 
-    /// Returns the published ports that the definition or the labels have obtained.
+    /// Returns the ports that the service's definition or labels publish, except those that it lost
+    /// to another service in a conflict.
     pub fn published(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
         let held = self.declared_ports().filter(|(_, lost_to)| lost_to.is_none());
         held.map(|(publication, _)| publication)
@@ -130,7 +131,8 @@ impl<'a> ServiceView<'a> {
         self.derived.claims.iter().filter(|claim| claim.lost_to.is_none())
     }
 
-    /// Returns the ports that the service has on another network, and that a drain can move here.
+    /// Returns the ports that the same service currently publishes through another network. They
+    /// move to this network if the backends in the other are drained.
     #[doc(hidden)]
     pub fn spare_ports(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
         self.spare_claims().map(|claim| &claim.publication)
@@ -162,7 +164,8 @@ impl<'a> ServiceView<'a> {
         backend.derived.check.as_deref().or_else(|| self.definition()?.check.as_ref())
     }
 
-    /// Returns whether any backend has a health check, or would have one.
+    /// Returns whether a health check is configured, in the service's definition or else in any
+    /// backend's labels.
     pub fn is_checked(&self) -> bool {
         match self.definition() {
             Some(service) => service.check.is_some(),
@@ -200,8 +203,8 @@ impl<'a> ServiceView<'a> {
         !is_outranked
     }
 
-    /// Returns whether `backend` could serve. A fallback counts only if no replica in an earlier
-    /// tier could serve instead.
+    /// Returns whether `backend` could receive connections. A draining fallback qualifies only if
+    /// no replica in a more preferred tier could receive them instead.
     fn is_usable(
         &self,
         backend: &Backend<'_>,
@@ -317,7 +320,8 @@ pub(crate) struct DerivedService {
     vips: Vec<IpAddr>,
     backends: Vec<DerivedBackend>,
     from_labels: bool,
-    /// The permitted ports in the backends' labels.
+    /// The host ports that the backends request with labels, limited to those that the network
+    /// permits.
     claims: Vec<Claim>,
     lost_ports: LostPorts,
 }
@@ -356,11 +360,14 @@ struct DerivedBackend {
     prefer: Prefer,
     /// The backend's place in an active/standby group.
     rank: Option<standby::Rank>,
-    /// Whether the backend is draining, but serves unless an earlier tier can.
+    /// Whether the backend is draining, but still receives connections while no more preferred
+    /// backend is ready.
     is_fallback: bool,
-    /// Whether the backend would be a fallback if no other had taken over.
+    /// Whether the backend is on a drained host and has been replaced, so that it no longer serves
+    /// even as a fallback.
     is_withdrawn: bool,
-    /// Set only in a service that has a fallback.
+    /// The backend's place in the order of use. It is set only if the service has a draining
+    /// backend that may serve as a fallback.
     tier: Tier,
 }
 
@@ -481,7 +488,8 @@ impl Cluster {
 }
 
 impl Services {
-    /// Returns the place of each record, including tombstones and the settings.
+    /// Returns the name of each service record and the location of its latest revision, including
+    /// tombstones and the settings.
     fn records(&self) -> impl Iterator<Item = (&Label, &Latest)> {
         let current = self.current.iter();
         let current = current.filter_map(|(name, derived)| Some((name, derived.record.as_ref()?)));

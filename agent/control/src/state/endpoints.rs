@@ -41,7 +41,7 @@ pub struct Endpoints {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub rerouted: BTreeSet<SandboxId>,
     /// Endpoints that drain because their container received a stop signal, each with the Unix time
-    /// after which it counts as having survived.
+    /// at which the drain ends if the container is still running.
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub stopping: BTreeMap<EndpointId, u64>,
@@ -128,7 +128,8 @@ impl LocalEndpoint {
 
         let priority = match self.gateway_priority {
             Some(priority) => priority,
-            // State from before gateway priorities has only the flag.
+            // State from before gateway priorities has only the `default_route` flag, so treat that
+            // as priority 0.
             None if self.default_route => 0,
             None => return None,
         };

@@ -8,7 +8,8 @@ use weft_model::{Endpoint, EndpointId};
 use super::endpoints::Endpoints;
 use crate::services::marks::{Entries, Health, Successors};
 
-/// The roles that the containers of a drained host have lost to other backends.
+/// For each container on this drained host, the backends that have replaced it in its services or
+/// in the Docker API.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct Withdrawals(BTreeMap<EndpointId, Successors>);
 

@@ -27,19 +27,21 @@ pub struct Container {
     /// otherwise inherit them.
     #[serde(default)]
     pub dependencies: BTreeSet<Label>,
-    /// Whether the container's engine reports only running containers. The container then stays a
-    /// witness for a while after it has stopped, so that the names survive the replacement of a
-    /// whole job.
+    /// Whether the container's project keeps its names for a while after the container disappears.
+    /// Set if the engine reports only running containers, so that the names survive the replacement
+    /// of a whole job.
     pub lingers: bool,
 }
 
-/// The names that this host's containers have seen in their projects.
+/// For each project, the names that existed during the lifetime of one of its containers on this
+/// host.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct ProjectHistory(BTreeMap<String, Project>);
 
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 struct Project {
-    /// A counter that each new container increases.
+    /// A counter that increases with each new container. It shows which names existed during which
+    /// containers' lifetimes.
     generation: u64,
     /// The last generation in which each name existed.
     names: BTreeMap<Label, u64>,
@@ -48,15 +50,17 @@ struct Project {
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 struct Witness {
-    /// The container's first generation.
+    /// The project's generation counter when the container first appeared.
     since: u64,
     lingers: bool,
-    /// The Unix time at which it was first missing. It may return, as after a reboot.
+    /// The Unix time at which the container disappeared. Its entry is kept because it may return,
+    /// for example after a reboot.
     missing_since: Option<u64>,
 }
 
 impl ProjectHistory {
-    /// The time for which a container [lingers](Container::lingers), in seconds.
+    /// The time in seconds for which a [lingering](Container::lingers) container still counts as
+    /// present after it has disappeared.
     pub const LINGER_SECONDS: u64 = 60;
 
     /// Records the `containers` of this host and the names that exist anywhere in the `cluster`.
@@ -85,8 +89,9 @@ impl ProjectHistory {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
 
-            // `present` holds the local containers' names. List the other names that they have seen
-            // or depend on as `seen`. Omit a project that has no valid witness.
+            // Collect the names that existed during the local containers' lifetime or that they
+            // depend on, except their own (`present`). Skip a project that has no current or
+            // lingering container.
             let Some(mut seen) = project.seen(now) else { continue };
             seen.extend(local.iter().flat_map(|container| &container.dependencies).cloned());
             seen.retain(|name| !present.contains(name));
@@ -100,8 +105,8 @@ impl ProjectHistory {
         project_list
     }
 
-    /// Deletes the projects without witnesses. Of the projects that are not `present`, keeps only
-    /// the [`MAX_MISSING`] that were seen last.
+    /// Deletes the projects that have no recorded containers. Of the projects that are not
+    /// `present`, keeps only the [`MAX_MISSING`] that were seen last.
     fn expire_projects(&mut self, present: &ProjectNames) {
         self.0.retain(|_, project| !project.witnesses.is_empty());
 
@@ -117,7 +122,8 @@ impl ProjectHistory {
         }
     }
 
-    /// Returns whether the project list will change with time alone.
+    /// Returns whether a container that has disappeared still counts as present. The project list
+    /// must then be updated again when that period ends.
     pub fn has_lingering(&self, now: u64) -> bool {
         let mut witnesses = self.0.values().flat_map(|project| project.witnesses.values());
         witnesses.any(|witness| witness.missing_since.is_some() && witness.counts(now))
@@ -125,7 +131,8 @@ impl ProjectHistory {
 }
 
 impl Project {
-    /// Makes each `local` container a witness, and marks all other witnesses as missing.
+    /// Records each `local` container as present, and marks the project's other recorded containers
+    /// as missing.
     fn set_witnesses(&mut self, local: &[&Container], now: u64) {
         for witness in self.witnesses.values_mut() {
             witness.missing_since.get_or_insert(now);
@@ -139,8 +146,8 @@ impl Project {
         }
     }
 
-    /// Deletes the witnesses that have been missing for too long. Of the other missing ones, keeps
-    /// only the [`MAX_MISSING`] that were seen last.
+    /// Deletes the entries of containers that have been missing for too long. Of the other missing
+    /// containers, keeps only the [`MAX_MISSING`] that were seen last.
     fn expire_witnesses(&mut self, now: u64) {
         let mut missing: Vec<_> = self
             .witnesses
@@ -157,7 +164,8 @@ impl Project {
         }
     }
 
-    /// Records that names exist now. Deletes those that no witness has seen, or that exceed the limit.
+    /// Records that the `existing` names exist now. Deletes the names that disappeared before the
+    /// oldest recorded container appeared, and old names above the limit.
     fn record<'a>(&mut self, existing: impl Iterator<Item = &'a Label>) {
         self.names.extend(existing.map(|name| (name.clone(), self.generation)));
 
@@ -170,7 +178,8 @@ impl Project {
         self.names.retain(|_, generation| *generation >= oldest_kept);
     }
 
-    /// Returns the names that a witness has seen, or `None` if no witness counts.
+    /// Returns the names that existed during the lifetime of a current or lingering container.
+    /// Returns `None` if the project has no such container.
     fn seen(&self, now: u64) -> Option<BTreeSet<Label>> {
         let oldest = self
             .witnesses
@@ -184,7 +193,8 @@ impl Project {
 }
 
 impl Witness {
-    /// Returns whether the container exists, or still lingers.
+    /// Returns whether the container exists, or disappeared so recently that it still counts as
+    /// present.
     fn counts(&self, now: u64) -> bool {
         let is_recent = |since: u64| since.abs_diff(now) < ProjectHistory::LINGER_SECONDS;
         self.missing_since.is_none_or(|since| self.lingers && is_recent(since))

@@ -62,7 +62,8 @@ impl OwnedNames {
             }
         }
 
-        // Only the projects on this host matter, because its DNS server has no other clients.
+        // Add the listed names only to projects that run on this host, because its DNS server has
+        // no other clients.
         let lists = peers.chain([own]);
         for (project, names) in lists.flat_map(|list| list.present.iter().chain(&list.seen)) {
             if let Some(known) = owned.names.get_mut(project) {
@@ -103,7 +104,7 @@ impl OwnedNames {
     }
 }
 
-/// Returns the short names that `endpoint` gives its project.
+/// Returns the single-label names of `endpoint` that count as belonging to its project.
 pub fn short_names(endpoint: &Endpoint) -> BTreeSet<Label> {
     let names = endpoint.aliases.iter().map(DnsName::as_str).chain([endpoint.name.as_str()]);
     lasting_names(&endpoint.project().unwrap_or_default(), endpoint.service.as_ref(), names)

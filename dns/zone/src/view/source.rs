@@ -70,8 +70,8 @@ impl<'a> View<'a> {
         let (distance, network) = self.closest(key, search)?;
         let is_cluster_network = network.id.is_some();
 
-        // The last label may name a project, except below the cluster domain. There it is always the
-        // network, because a search domain appends it.
+        // Try to read the last label as a project's name. Skip this below the cluster domain, where
+        // that label is always the network, because a search domain appends it.
         if search == Search::WithEngine
             && is_cluster_network
             && let Some(source) = self.project_source(network.names, key)
@@ -160,7 +160,8 @@ impl<'a> View<'a> {
         selection: Selection<'a>,
     ) -> Option<Source<'a>> {
         let is_ambiguous = match network.names.spanned(&name) {
-            // A service that is declared for all projects answers in any case.
+            // Never hide a service that is declared for all projects. Its name is ambiguous if the
+            // client's project has that service and another project has backends in it.
             Some(projects) => {
                 let is_foreign = |project: &String| Some(project.as_str()) != self.project;
                 is_own && projects.iter().flatten().any(is_foreign)
@@ -231,8 +232,9 @@ impl<'a> View<'a> {
         self.directory.owned.has(project, &name).then_some(Source::Hidden)
     }
 
-    /// Returns whether another project is starting a container with one of the client's names. The
-    /// engine answers with that container before the directory has its names.
+    /// Returns whether `key` is a name of the client's project that a starting container of another
+    /// project also has. If the query were forwarded, the engine could answer with that container,
+    /// which the directory does not list yet.
     pub(super) fn is_starting_in_other_project(&self, key: &str) -> bool {
         let owned = &self.directory.owned;
         self.project.is_some_and(|project| {
@@ -261,7 +263,9 @@ impl<'a> View<'a> {
         self.networks.iter().flat_map(move |network| network.names.entries(key))
     }
 
-    /// Returns whether an unidentified client may belong to a project that must not get these entries.
+    /// Returns whether the client's project is not known yet, and could be one that owns `name`
+    /// while another project has entries for it. The query must then wait, because those entries
+    /// may have to be hidden.
     fn may_be_own(&self, key: &str, name: &Label) -> bool {
         let is_foreign_to =
             |project| self.all_entries(key).any(|entry| entry.project.as_deref() != Some(project));

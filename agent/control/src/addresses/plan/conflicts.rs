@@ -12,7 +12,7 @@ use crate::{
     refusal::{Refusal, refuse},
 };
 
-/// A part of the site that has the same addresses as one of weft's ranges.
+/// An existing route or address that overlaps one of weft's ranges.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Conflict {
     Route(IpNet),
@@ -76,8 +76,9 @@ pub fn alias_conflict(
     is_shared: bool,
 ) -> Option<Conflict> {
     let mut routes: Vec<_> = ranges(node).collect();
-    // The node lists the range itself among its routes, so skip that entry. If it is missing, the list
-    // is a summary, which also covers addresses that have no route, and so proves no conflict.
+    // Remove the route to the alias range itself, which is no conflict. If that route is missing,
+    // ignore all routes: the node has summarised its list, which then also covers addresses that
+    // have no route.
     match routes.iter().position(|route| *route == SiteRange::Route(range)) {
         Some(position) => drop(routes.remove(position)),
         None => routes.clear(),
@@ -94,8 +95,8 @@ pub fn alias_conflict(
     route.or_else(|| address_in(range, cluster, node, every_address))
 }
 
-/// Returns a part of the site that `subnet` hides from the containers on `node`, which has the alias
-/// ranges `aliases`.
+/// Returns a route or address that overlaps `subnet`, so that containers on `node` cannot reach it.
+/// `aliases` are the node's NAT alias ranges, which are ignored.
 pub fn subnet_conflict(
     cluster: &Cluster,
     node: &Node,
@@ -121,7 +122,8 @@ pub fn subnet_conflict(
     route.map(Conflict::Route).or_else(|| address_in(net, cluster, node, |ip| is_site(ip.into())))
 }
 
-/// Returns a network that another host gave the same automatic subnet, before it knew of `network`.
+/// Returns another network with the same automatic subnet as `network`. This happens when two hosts
+/// create networks concurrently.
 pub fn twin<'a>(cluster: &'a Cluster, network: &Network) -> Option<&'a Network> {
     let subnet = automatic_subnet(network)?;
     cluster.networks().map(AsRef::as_ref).find(|other| {

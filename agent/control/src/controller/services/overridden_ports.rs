@@ -38,8 +38,8 @@ impl Controller {
     }
 }
 
-/// Returns whether `me` writes the list of `network`. Only the running agent with the lowest ID does,
-/// so that hosts do not undo each other's work.
+/// Returns whether `me` is responsible for recording the overridden ports of `network`. Only the
+/// running agent with the lowest ID is, so that hosts do not undo each other's writes.
 fn is_writer(cluster: &Cluster, network: &Network, me: NodeId) -> bool {
     let mut lower =
         cluster.running().filter(|member| member.id < me).flat_map(|member| &member.node);
@@ -66,7 +66,8 @@ fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) 
         }
     }
 
-    // The overflow entry may stand for the ports of a stopped service, so it stays too.
+    // Keep the overflow entry, which represents the ports that did not fit in the list, because it
+    // may cover a stopped service.
     if has_stopped_service && !allowed.is_empty() {
         by_service.extend(recorded.overflow());
     }

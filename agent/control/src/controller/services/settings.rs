@@ -67,8 +67,8 @@ impl Controller {
         self.check_docker_mode(&network, mode)?;
 
         let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        // Store the mode only if it adds to the network's labels. The gateway setting always does,
-        // because it also applies to Docker networks that users created.
+        // Store the mode only if the network's labels set none. Always store the gateway mode,
+        // because as a setting it also applies to Docker networks that users created.
         let adds_to_labels = |mode: &DockerMode| {
             *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
         };
@@ -146,7 +146,8 @@ impl Controller {
         self.write_settings(&network, &settings, vec![field])
     }
 
-    /// Exempts an encrypted transient network from the removal of unused ones.
+    /// Marks an encrypted transient network so that it is not removed automatically when it becomes
+    /// unused.
     pub(in crate::controller) fn keep_network(&mut self, network: &Network) -> Result<(), Refusal> {
         let mut settings = self.settings(network.id);
         settings.extensions.set(Some(Kept::Encrypted));
@@ -166,7 +167,8 @@ impl Controller {
     ) -> Result<NetworkId, Refusal> {
         let key = key(network.id);
         let before = self.settings(network.id);
-        // Write unchanged settings only to confirm fields of an existing record.
+        // Skip the write if nothing has changed, unless the request confirms fields of an existing
+        // record, which resolves conflicts in them.
         if *settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
             return Ok(network.id);
         }
@@ -201,8 +203,9 @@ impl Controller {
         let mut settings = before.clone();
         ports.write(&mut settings.extensions);
 
-        // Leave the record alone if a newer release has closed it. Release 0.3.0 finds no label
-        // ports in such a record, so a rollback opens none.
+        // Skip the write if the record has a newer release's restriction that this agent cannot
+        // read. That is safe, because release 0.3.0 finds no label ports in such a record, so a
+        // rollback opens none.
         if settings != before && !self.current(&key).is_some_and(|record| record.is_closed()) {
             let record = settings.to_record(network).map(Box::new);
             let state = record.map_or(ServiceState::Removed, ServiceState::Defined);

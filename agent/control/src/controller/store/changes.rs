@@ -18,8 +18,8 @@ use crate::{
 pub(crate) struct Changes {
     /// The networks whose desired kernel state is stale.
     pub(crate) networks: Stale<NetworkId>,
-    /// Whether the ports that containers publish have changed. They take precedence over the ports
-    /// of services in all networks.
+    /// Whether the ports that containers publish have changed. This affects the services of every
+    /// network, because a container's port takes precedence over a service's.
     pub(crate) ports: bool,
     pub(crate) records: Stale<RecordGroup>,
     /// The sandboxes whose DNS client is stale.
@@ -83,13 +83,15 @@ impl Changes {
         }
     }
 
-    /// Adds an endpoint that has appeared, changed or gone.
+    /// Marks the outputs that depend on an endpoint as stale, after it was added, changed or
+    /// removed.
     pub(super) fn add_endpoint(
         &mut self,
         LocalEndpoint { endpoint, sandbox, ports, .. }: &LocalEndpoint,
     ) {
         self.networks.insert(endpoint.network);
-        // Rebuild every network, because all their containers can reach the host's address in this one.
+        // If the endpoint is the host itself, rebuild every network, because the containers of all
+        // networks can reach the host's address.
         if *sandbox == Sandbox::Host {
             self.networks = Stale::All;
         }
@@ -119,7 +121,8 @@ impl Changes {
         let Services { records, drained, claimed, lost, vips: _ } = new;
         self.add_tables(&old.records, records);
         self.add_tables(&old.drained, drained);
-        // Acks and failovers select the backends during warm-up, so they affect the kernel state too.
+        // Mark the kernel state as stale when drain acks or failovers change, because they
+        // determine which backends are used during warm-up.
         changed_keys(&old.drained, drained).for_each(|id| self.networks.insert(id));
         if old.lost != *lost {
             self.networks = Stale::All;

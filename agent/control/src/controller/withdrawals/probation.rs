@@ -37,7 +37,7 @@ pub(in crate::controller) struct Probation {
     returning_hosts: ReturningHosts,
 }
 
-/// A ready replica, in one of its roles.
+/// A ready replica that could replace a backend of this host, in a service or in the Docker API.
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct Candidate {
     endpoint: EndpointId,
@@ -56,21 +56,21 @@ enum Role {
     },
 }
 
-/// The probation of one candidate.
+/// The period for which a replica must stay ready before it replaces a drained backend.
 #[derive(Debug)]
 struct Term {
     node: NodeId,
     network: NetworkId,
     ends: Duration,
     is_standby: bool,
-    /// The latest records of `node`, if its next drain ack ends the term.
+    /// The latest records of `node`, kept to detect the new drain ack that ends the probation.
+    /// `None` if no ack is awaited.
     before_ack: Option<Arc<Member>>,
 }
 
 impl Term {
-    /// Carries over the progress of `running`, the candidate's term from the last update. If that
-    /// term awaits a drain ack and the host's current `records` contain a new one, the term ends
-    /// now.
+    /// Continues the probation `running` from the last update. If it awaits a drain ack and the
+    /// host's current `records` contain a new one, the probation ends now.
     fn resume(&mut self, running: &Self, records: &Arc<Member>, now: Duration) {
         self.ends = self.ends.min(running.ends);
         match &running.before_ack {
@@ -91,7 +91,8 @@ impl Probation {
         }
     }
 
-    /// Starts a term for each new candidate in `networks`, and drops those that are no longer ready.
+    /// Starts the probation of each replica in `networks` that has become ready, and drops the
+    /// replicas that are no longer ready.
     pub(super) fn follow(&mut self, cluster: &Cluster, networks: &[NetworkId], now: Duration) {
         self.now = now;
         self.returning_hosts.follow(cluster, now);
@@ -120,14 +121,14 @@ impl Probation {
         }
     }
 
-    /// Ends the terms of the present candidates that await no ack.
+    /// Lets each current candidate pass its probation now, unless it is waiting for a drain ack.
     pub(super) fn waive(&mut self) {
         for term in self.terms.values_mut().filter(|term| term.before_ack.is_none()) {
             term.ends = self.now;
         }
     }
 
-    /// Returns whether a term has ended since the last update.
+    /// Returns whether a candidate's probation has ended since the last update.
     pub(in crate::controller) fn is_due(&self, now: Duration) -> bool {
         if self.terms.is_empty() {
             return false;
@@ -152,8 +153,8 @@ impl Probation {
             .collect_tree()
     }
 
-    /// Returns whether the candidate's term has ended, and its record cannot date from an earlier
-    /// boot of its host.
+    /// Returns whether the candidate has passed its probation. The result is `false` while its
+    /// record may predate a reboot of its host, because the container may no longer exist.
     fn is_proven(&self, candidate: &Candidate) -> bool {
         let Some(term) = self.terms.get(candidate) else { return false };
         term.ends <= self.now
@@ -161,7 +162,8 @@ impl Probation {
     }
 }
 
-/// Returns the candidates in the services of `network`, each with a term that starts `now`.
+/// Returns the ready backends in `network` that could replace this host's, each with a probation
+/// that starts `now`.
 fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(Candidate, Term)> {
     let mut candidates = Vec::new();
     for service in cluster.services(network) {
@@ -185,10 +187,11 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
     candidates
 }
 
-/// Returns whether a replica on `node` that looks ready may count as ready.
+/// Returns whether the readiness that `node` last reported for a replica can be trusted.
 ///
-/// A stopped agent reports no failed check and no exit. A standby on a plain network counts anyway,
-/// because clients reach it, and must then never return to the former primary.
+/// It normally cannot if the node's agent is stopped, because failed checks and exits then go
+/// unreported. A standby on an unencrypted network is trusted anyway, because clients reach it, and
+/// must then never return to the former primary.
 fn is_readiness_trusted(
     cluster: &Cluster,
     network: NetworkId,
@@ -211,7 +214,8 @@ fn term_length(backend: &Backend<'_>) -> Duration {
     }
 }
 
-/// Returns the candidates in the Docker API of `network`, each with a term that starts `now`.
+/// Returns the ready containers in the Docker API of `network` that could replace this host's, each
+/// with a probation that starts `now`.
 fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(Candidate, Term)> {
     let in_standby_services: BTreeSet<EndpointId> = cluster
         .services(network)

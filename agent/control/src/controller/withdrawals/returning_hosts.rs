@@ -22,8 +22,8 @@ pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
 struct Outage {
     /// The host's records while it was unreachable.
     records: Arc<Member>,
-    /// Its records at the last update. Acks are compared with these, because a drain that is undone and
-    /// repeated brings back the same acks as before the outage.
+    /// The host's records at the last update, used to detect a new drain ack. The records from the
+    /// outage would not do, because undoing and repeating a drain produces the same acks again.
     latest: Arc<Member>,
     /// The uptime at which the host returned.
     ended: Option<Duration>,
@@ -56,7 +56,8 @@ impl ReturningHosts {
         self.0.values().any(|outage| outage.has_timed_out(now))
     }
 
-    /// Returns whether `endpoint` is known only from before the latest outage of `node`.
+    /// Returns whether `endpoint` is known only from before the latest outage of `node`, so that a
+    /// reboot may have destroyed it.
     pub(super) fn may_have_lost(
         &self,
         node: NodeId,

@@ -11,10 +11,11 @@ use weft_zone::Entry;
 use super::DnsBuilder;
 use crate::{cluster::ServiceView, services::view::choice::Replicas};
 
-/// The endpoint names for which a service answers instead.
+/// The names that resolve to a service, and so are removed from the DNS entries of endpoints.
 #[derive(Default)]
 pub(super) struct HiddenNames<'a> {
-    /// The services that were declared without a project.
+    /// The names of the services that were declared without a project. They are hidden on every
+    /// endpoint.
     everywhere: BTreeSet<&'a str>,
     of_backends: BTreeMap<(NodeId, EndpointId), Vec<DnsName>>,
 }
@@ -70,7 +71,8 @@ impl<'a> DnsBuilder<'a> {
         let is_spanning = service.definition().is_some() && service.scope().is_none();
 
         let mut entries = Vec::new();
-        // A service for all projects has the bare name, and each project gets only its qualified names.
+        // If the service spans projects, resolve its bare name across all of them. The entries for
+        // each project then have only the names that include the project.
         if is_spanning {
             let used = self.answering(service, Replicas::All);
             let all: Vec<_> = used.flat_map(|backend| backend.endpoint.ips()).collect();

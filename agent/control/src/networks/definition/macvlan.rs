@@ -67,7 +67,8 @@ pub(crate) fn reserve_host_addresses(
     let mut reserved: BTreeSet<IpAddr> =
         request.aux_addresses.values().chain(&request.gateways).copied().collect_tree();
     for subnet in &request.subnets {
-        // The first address is the default gateway.
+        // If the request names no gateway in this subnet, reserve the first address, which becomes
+        // the gateway.
         if !request.gateways.iter().any(|gateway| subnet.contains(*gateway)) {
             reserved.insert(subnet.first_host());
         }

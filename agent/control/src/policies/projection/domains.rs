@@ -26,7 +26,8 @@ pub struct NameRules<'a> {
     pub is_restricted: bool,
     /// Whether a policy denies some of the endpoint's egress.
     pub is_enforced: bool,
-    /// A responsible policy, if all egress is denied except to listed destinations.
+    /// The deny policy to report if all egress is denied except to listed destinations. `None`
+    /// otherwise.
     pub closed_by: Option<&'a Label>,
 }
 
@@ -68,8 +69,8 @@ impl<'a> NameRules<'a> {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
 
-                    // A deny closes its ranges only if it blocks every port, and learning has not
-                    // lifted it.
+                    // Count the policy's ranges as denied only if it blocks every port, and no
+                    // learning policy has suspended it.
                     let blocks_all_ports = !policy.audit && policy.ports == PolicyPorts::All;
                     let is_lifted = is_learning && policy.is_default_deny();
                     if blocks_all_ports && !is_lifted {
@@ -89,7 +90,8 @@ impl<'a> NameRules<'a> {
         policies.find(|(_, policy)| policy.resolves(name)).map(|(name, _)| *name)
     }
 
-    /// Returns the policy that closes egress, unless another allows queries for `name`.
+    /// Returns the policy that denies egress by default, and so blocks DNS queries for `name`.
+    /// Returns `None` if there is none, or if another policy allows the name.
     fn closing(&self, name: &str) -> Option<&'a Label> {
         let policy = self.closed_by?;
         if self.allowing(name).is_some() { None } else { Some(policy) }
@@ -153,7 +155,8 @@ pub fn refusing_name(
     let rules = NameRules::of(cluster, network, Some(from));
     let policy = rules.closing(name)?;
 
-    // All of the container's networks must be closed to the name, and one must have a domain policy.
+    // Refuse the name only if all of the container's networks with egress deny it, and at least one
+    // of them has a domain policy.
     let mut has_domains = rules.has_domains;
     for (other_network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal)
     {

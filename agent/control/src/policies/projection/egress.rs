@@ -76,7 +76,8 @@ pub(super) fn compile(
             add_decisions(&mut result, group, *class, &table);
         }
 
-        // Each domain policy has a class of its own, which DNS fills with addresses.
+        // Allow the group to reach the destination class of each domain policy that selects it. The
+        // DNS server adds addresses to that class as it resolves the domains.
         for (class, (name, policy)) in (EgressPolicy::DOMAIN_CLASS..).zip(&domain_policies) {
             if source.policies.contains(*name) {
                 allow_domains(&mut result, group, class, name, policy);
@@ -95,7 +96,8 @@ fn add_decisions(result: &mut EgressPolicy, group: u32, class: u32, table: &Tabl
     }
 }
 
-/// Lets `group` reach the addresses that DNS admits to `class`, on the ports of the domain `policy`.
+/// Allows `group` to reach the addresses that the DNS server adds to the destination `class`, on
+/// the ports of the domain `policy`.
 fn allow_domains(
     result: &mut EgressPolicy,
     group: u32,
@@ -103,7 +105,8 @@ fn allow_domains(
     name: &Label,
     policy: &PolicyRule,
 ) {
-    // List single ports, because the kernel looks up no port blocks for admitted addresses.
+    // List single ports, because the kernel does not match port ranges for addresses that came from
+    // DNS answers.
     let ports = policy.ports.listed().into_iter().map(|range| Some(range.ends().0));
     let any_port = (policy.ports == PolicyPorts::All).then_some(None);
 
@@ -170,7 +173,8 @@ fn listed_prefixes<'a>(
         let prefixes = policy.egress().iter().flat_map(|egress| match egress {
             Egress::Ranges(ranges) => ranges.iter().map(|range| range.net()).collect(),
             Egress::Host => host.into_iter().flat_map(own_addresses).map(IpNet::from).collect(),
-            // The DNS server admits a domain's addresses to a class of their own.
+            // Domains have no fixed prefixes. The DNS server adds their addresses to a separate
+            // class as it resolves them.
             Egress::Domains(_) | Egress::Lookups(_) => Vec::new(),
         });
         for prefix in prefixes {
@@ -178,7 +182,8 @@ fn listed_prefixes<'a>(
         }
     }
 
-    // A learning policy lifts the denies of all addresses, so it applies wherever those do.
+    // Add the learning policies to the /0 prefixes, because they suspend the denies that cover all
+    // addresses.
     let learning = policies.by_name.iter().filter(|(_, policy)| policy.is_learning());
     for (_, whole) in listed.iter_mut().filter(|(prefix, _)| prefix.prefix_len() == 0) {
         whole.policies.extend(learning.clone().map(|(name, _)| *name));
@@ -189,7 +194,8 @@ fn listed_prefixes<'a>(
     }
     // With domain policies, mark the hosts' addresses, so that they get classes of their own.
     if has_domains {
-        // The loopback address keeps the list from being empty before any node's record is known.
+        // Include the loopback address, so that the list of hosts is not empty even before any
+        // node's record is known.
         let others = published.by_address.keys().copied().chain([Ipv4Addr::LOCALHOST.into()]);
         for ip in host_addresses(policies.cluster).into_iter().chain(others) {
             listed.entry(IpNet::from(ip)).or_default().is_host = true;

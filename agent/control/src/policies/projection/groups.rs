@@ -11,7 +11,7 @@ use weft_desired::{NetworkPolicy, PortBlock};
 pub(super) struct Groups<K>(BTreeMap<u32, K>);
 
 impl<K: Eq + Hash> Groups<K> {
-    /// Creates the group of unknown sources.
+    /// Creates a table that contains only the group for sources of unknown identity.
     pub(super) fn new(unknown: K) -> Self {
         Self([(NetworkPolicy::UNKNOWN, unknown)].into())
     }

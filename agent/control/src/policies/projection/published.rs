@@ -15,14 +15,16 @@ use super::{
 };
 use crate::services::published_paths::{PublishedRange, after};
 
-/// The published ports on some addresses.
+/// The published ports to which policies must be applied, indexed by the addresses that they listen
+/// on.
 pub(super) struct PublishedPorts<'a> {
     ports: Vec<PublishedPort<'a>>,
     /// The indexes of the ports on each address.
     pub(super) by_address: BTreeMap<IpAddr, BTreeSet<usize>>,
 }
 
-/// One source's restriction on each published port, by index.
+/// The outcome that restricts one source on each published port, by the port's index. `None` means
+/// that the source may connect.
 pub(super) type Restrictions<'a> = Vec<Option<Outcome<'a>>>;
 
 /// Consecutive ports that every policy treats alike.

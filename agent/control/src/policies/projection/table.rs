@@ -111,7 +111,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Divides the range that contains both `port` and its predecessor.
+    /// Splits the range that contains `port`, if necessary, so that a range starts at `port`.
     fn split_before(&mut self, port: PolicyPort) {
         if let Some((_, (last, outcome))) = self.ranges.range_mut(..port).next_back()
             && port <= *last

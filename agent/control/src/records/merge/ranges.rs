@@ -99,8 +99,9 @@ fn restrict_by_field(
 ) {
     let writes = &lists[field];
     let other_writes = &lists[other];
-    // A write that set `field` and unset `other` has replaced that range. It then conflicts with every
-    // concurrent change to it, even a removal or a move to another host address.
+    // Check whether one write set `field` and unset `other`, and so replaced that range. A
+    // replacement conflicts with every concurrent change to the old range, even a removal or a move
+    // to another host address.
     let has_replaced = writes.keys().any(|dot| other_writes.get(dot).is_some_and(Vec::is_empty));
 
     // A write that touched both fields is not concurrent, so skip it.

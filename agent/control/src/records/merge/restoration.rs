@@ -50,7 +50,7 @@ pub(super) fn restore<'a, T: Definition + 'a>(
     }
 
     if state == Revision::Removed {
-        // The removal of a service unsets its extensions.
+        // Unset the restored values again, because a removed service has no extensions.
         let unset =
             registers.values.iter_mut().filter(|(field, _)| restored_fields.contains(field));
         unset.flat_map(|(_, values)| values.values_mut()).for_each(|value| *value = None);
@@ -138,7 +138,8 @@ fn restore_hidden(current: &mut Registers, copy: &Registers) -> Vec<Field> {
     restored
 }
 
-/// Returns whether both have the same write of an extension, with the same value.
+/// Returns whether `current` and `copy` contain the same write of an extension, with the same
+/// value.
 fn shares_extension(current: &Registers, copy: &Registers) -> bool {
     extensions(copy).any(|(field, values)| {
         let Some(current_values) = current.values.get(field) else { return false };
@@ -155,7 +156,8 @@ fn was_removed_since(current: &Registers, copy: &Registers) -> bool {
     })
 }
 
-/// Returns the registers of a copy. Without a history, the age of its extensions is unknown.
+/// Returns the values of each field in `copy`. If it has no history, its extensions count as older
+/// than any known write, because their age is unknown.
 fn registers_of<T: Definition>(copy: &Revised<T>) -> Registers {
     let mut registers = Registers::of(copy);
     if history(copy).is_none() {

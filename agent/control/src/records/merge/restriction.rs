@@ -41,7 +41,8 @@ pub(super) fn combine(
             let [earlier, later] = [earlier, later].map(|value| decode::<String>(&value?));
             (kind.merge)(earlier.as_deref(), later.as_deref()).as_ref().map(encode)
         }
-        // An empty list would forward all ports, so the later list stands if they share none.
+        // Keep the ports that both lists have. If there are none, use the later list, because an
+        // empty list would forward all ports.
         Field::Ports => {
             let same = |a: &ServicePort, b: &ServicePort| (a == b).then_some(*a);
             let both = earlier.as_ref().zip(later.as_ref());
@@ -77,7 +78,8 @@ fn longer_prefix(a: &str, b: &str) -> Option<String> {
     long.starts_with(short).then(|| long.to_owned())
 }
 
-/// Returns the publication that accepts the connections that both accept, if there are any.
+/// Intersects two publications, so that the result accepts only connections that both accept.
+/// Returns `None` if there are no such connections.
 pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<Publication> {
     if earlier.target != later.target {
         return None;
@@ -103,7 +105,8 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
     let source = if is_local {
         Source::Local
     } else if is_proxied_host_port && later.source == Source::Local {
-        // Validation rejects this combination, and host mode already uses only local backends.
+        // Use `Preserve`, because validation rejects `Local` on a host-mode port with the PROXY
+        // protocol. Host mode uses only local backends anyway.
         Source::Preserve
     } else {
         later.source

@@ -156,7 +156,8 @@ fn entries(record: &Record) -> Vec<(EntryId, Record)> {
             entries.collect()
         }
 
-        // A unit's hold and its last release form one entry, so that readers see both or neither.
+        // Put the hold on a block or address and its last release in one entry, so that readers see
+        // both or neither.
         Record::Hold(table) => {
             let mut units: BTreeMap<Unit, HoldRecord> = BTreeMap::new();
             for (unit, hold) in &table.held {

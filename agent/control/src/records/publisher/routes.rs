@@ -46,7 +46,8 @@ fn summary(mut routes: Vec<IpNet>, limit: usize) -> Vec<IpNet> {
         let mut merged: BTreeMap<IpNet, IpNet> = BTreeMap::new();
         for route in routes {
             let cover = IpNet::new_assert(route.addr(), length.min(route.prefix_len())).trunc();
-            // A route stays as it is unless a second one has the same cover.
+            // Widen a route to the shorter prefix `cover` only if a second route lies in that
+            // prefix too.
             merged.entry(cover).and_modify(|first| *first = cover).or_insert(route);
         }
         routes = merged.into_values().collect();

@@ -162,7 +162,8 @@ impl Matcher<'_> {
         let condition = condition(member, endpoint);
         let definition = definition(self.view, self.network.id, name, service);
 
-        // Expect no result from a host that was rolled back to a release without projects' services.
+        // Treat the backend of a project's service as unchecked if its host was rolled back to a
+        // release without such services, because that host reports no result.
         let has_check =
             check.is_some() || definition.is_some_and(|definition| definition.check.is_some());
         let lacks_projects = |node: &Node| !node.supports(Capability::Projects);
@@ -170,7 +171,8 @@ impl Matcher<'_> {
             service.scope.is_some() && member.node.as_ref().is_some_and(lacks_projects);
         let is_checked = has_check && !is_unknown_to_host;
 
-        // A project's new service uses the result of the labels' check until it has its own.
+        // Until a newly declared project service has a check result, use the result of the check
+        // that the container's labels defined.
         let mut result_name = name;
         if let Some(scope) = &service.scope
             && !self.is_declared(&scope.service)

@@ -23,7 +23,8 @@ use crate::{
     services::weight::weight,
 };
 
-/// The order in which this host uses replicas, the least first. The fields are compared in order.
+/// A sort key for choosing among replicas. This host uses those with the lowest value. The fields
+/// are compared in order.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 #[doc(hidden)]
 pub struct Precedence {
@@ -62,12 +63,14 @@ impl Replicas {
 pub(crate) struct Choice<'a> {
     service: ServiceView<'a>,
     replicas: Replicas,
-    /// The cutoff of each group of replicas. Empty if all backends have the same precedence.
+    /// The worst precedence that is still in use in each group of replicas. Empty if all backends
+    /// have the same precedence.
     cutoffs: BTreeMap<Option<String>, Cutoff<Precedence>>,
 }
 
 impl Choice<'_> {
-    /// Returns whether no other candidate replaces `candidate`.
+    /// Returns whether this host uses `candidate`, which it does unless a replica has a better
+    /// precedence.
     pub(crate) fn includes(&self, candidate: &Backend<'_>) -> bool {
         if self.cutoffs.is_empty() {
             return true;
@@ -96,7 +99,8 @@ impl<'a> ServiceView<'a> {
         choice
     }
 
-    /// Returns the backends that this host uses after its warm-up, apart from `--prefer local`.
+    /// Returns the backends that this host sends connections to. Ignores `--prefer local` and the
+    /// special rules for the warm-up.
     #[doc(hidden)]
     pub fn chosen(&self) -> Vec<Backend<'a>> {
         let replicas =
@@ -111,8 +115,9 @@ impl<'a> ServiceView<'a> {
         candidates
     }
 
-    /// Returns whether the unreachable `backend` is still a candidate. It stops being one if
-    /// another peer relays that it is draining or has failed its check.
+    /// Returns whether `backend` may still be used as a last resort, although its host has just
+    /// become unreachable. That ends if another peer relays that it is draining or has failed its
+    /// check.
     pub(crate) fn is_kept(&self, backend: &Backend<'_>) -> bool {
         backend.derived.is_kept
             && (backend.derived.is_fallback || self.is_ready_if_reachable(backend))
@@ -126,7 +131,8 @@ impl<'a> ServiceView<'a> {
     }
 }
 
-/// Records the reach of each backend, and makes those on peers that are down unreachable.
+/// Records whether this host can reach each backend, and marks the backends on peers that are down
+/// as unreachable.
 pub(super) fn apply_reach(backends: &mut [DerivedBackend], impaired: &Impaired) {
     for backend in backends {
         backend.reach = impaired.get(&backend.key.node).copied().unwrap_or_default();
@@ -137,7 +143,8 @@ pub(super) fn apply_reach(backends: &mut [DerivedBackend], impaired: &Impaired) 
 }
 
 impl Services {
-    /// Keeps the backends on lost hosts that were candidates `before`, until a replica is ready.
+    /// Keeps using the backends whose host has just become unreachable, if they were usable in the
+    /// previous state `before` and no replica is ready.
     pub(crate) fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
         for (name, service) in &mut self.current {
             if service.backends.iter().any(|backend| backend.reach.is_in_grace())
@@ -150,8 +157,8 @@ impl Services {
 }
 
 impl DerivedService {
-    /// Marks each backend on a recently lost host as kept, if it was a candidate `before` and no ready
-    /// backend replaces it.
+    /// Marks each backend whose host has just become unreachable as a last resort (`is_kept`), if
+    /// it was usable in `before` and no ready backend replaces it.
     fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
         let were_candidates: BTreeSet<_> = before
             .backends

@@ -27,7 +27,8 @@ use crate::{
     services::marks::{DrainCause, Marks},
 };
 
-/// The order in which healthy backends are used. Each is left out while an earlier tier has one.
+/// The order of preference among healthy backends. A backend receives connections only if no
+/// earlier tier has a usable backend.
 #[derive(Clone, Copy, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 #[doc(hidden)]
 pub enum Tier {
@@ -106,7 +107,8 @@ pub(super) fn restore(
     }
 }
 
-/// Moves the paused backends to their tier, and excludes the withdrawn ones from the fallbacks.
+/// Assigns paused backends to the paused tier, and stops using a drained backend as a fallback once
+/// another has replaced it.
 fn apply_marks(
     view: &ClusterView,
     network: NetworkId,
@@ -165,7 +167,8 @@ impl<'a> ServiceView<'a> {
             .find(|id| is_proven(*id))
     }
 
-    /// Returns whether the withdrawal of `backend` is part of a cycle.
+    /// Returns whether the withdrawal of `backend` has no effect, because its chain of successors
+    /// leads back to it.
     pub(crate) fn has_void_withdrawal(&self, backend: &Backend<'a>) -> bool {
         backend.derived.is_fallback
             && self.marks(backend).successors.get(self.short_name().as_str()).is_some()
@@ -173,14 +176,16 @@ impl<'a> ServiceView<'a> {
 }
 
 impl Backend<'_> {
-    /// Returns whether the backend would be ready without its stop or its host's drain.
+    /// Returns whether the backend is healthy, and is draining only because it is stopping or its
+    /// host is drained.
     pub(crate) fn is_in_reserve(&self) -> bool {
         self.derived.is_fallback || self.derived.is_withdrawn
     }
 }
 
 impl Cluster {
-    /// Returns whether every host applies withdrawals.
+    /// Returns whether every host supports withdrawals, which keep clients from returning to a
+    /// drained host's backend once it has been replaced.
     #[doc(hidden)]
     pub fn has_lasting_drains(&self) -> bool {
         is_supported(&self.view, Capability::LastingDrain)

@@ -24,13 +24,13 @@ pub struct LabelFault {
 /// The reason why a label does not apply.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum LabelFaultKind {
-    /// The network has no label ports.
+    /// The network does not allow labels to publish any ports, which disables service labels.
     NotEnabled,
-    /// The port is not among the network's label ports.
+    /// The port is not among those that the network allows labels to publish.
     PortNotAllowed(Box<Publication>),
     /// The network cannot publish the port. Holds the reason.
     PortUnusable(String),
-    /// The service is declared with other settings.
+    /// The service has an explicit definition, which overrides the labels and differs from them.
     Declared,
     /// A declared service or an older container has an overlapping port.
     PortHeld(Box<Publication>, ServiceKey),

@@ -29,20 +29,22 @@ use crate::{
 pub(super) struct Claim {
     pub(super) publication: Publication,
     project: Option<String>,
-    /// The attach order of the oldest member.
+    /// The sequence number and ID of the oldest backend that requests the port. The oldest claim
+    /// wins a conflict.
     age: (u64, EndpointId),
     /// The positions of the members in the service's backends, in ascending order.
     pub(super) members: Vec<usize>,
     /// Whether all members are draining.
     is_drained: bool,
-    /// The service that has an overlapping port instead.
+    /// The service that won the conflict over this port. `None` if this claim has the port.
     pub(super) lost_to: Option<ServiceKey>,
     /// Whether the same application has the port on another network, so that a drain or its undo
     /// can move the port here.
     pub(super) is_spare: bool,
 }
 
-/// The outcome of the claim at position `at` of a service.
+/// The decision on whether a service gets a host port that its labels request. `at` is the index in
+/// the service's claims.
 struct Award {
     service: ServiceKey,
     at: usize,
@@ -50,7 +52,8 @@ struct Award {
     is_spare: bool,
 }
 
-/// The claim at position `at` of a service.
+/// A label's request for a host port, with its network and service. `at` is the index in the
+/// service's claims.
 struct PlacedClaim<'a> {
     network: NetworkId,
     service: &'a Label,
@@ -59,14 +62,16 @@ struct PlacedClaim<'a> {
 }
 
 impl<'a> PlacedClaim<'a> {
-    /// Returns the part of the claim that is the same on every network.
+    /// Returns a key that identifies the same application's claim across networks: its service,
+    /// project and port.
     fn application(&self) -> impl Ord + use<'a> {
         (self.service, &self.claim.project, &self.claim.publication)
     }
 }
 
 impl DerivedService {
-    /// Records that `endpoint`, which becomes the next backend, claims a port.
+    /// Records that a label of `endpoint` requests a host port. The caller must add `endpoint` as
+    /// the service's next backend.
     pub(super) fn claim(
         &mut self,
         publication: Publication,
@@ -196,8 +201,8 @@ impl Cluster {
         claims
     }
 
-    /// Returns whether a drain may move a port to another network. An older host would award the port
-    /// differently, and route no replies to the new network.
+    /// Returns whether every host supports moving a port to another network during a drain. An
+    /// older host would choose another owner for the port, and route no replies to the new network.
     fn can_hand_over_ports(&self) -> bool {
         self.members()
             .filter(|member| member.liveness != Liveness::Left)

@@ -17,8 +17,8 @@ use crate::services::weight::weight;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rank {
     pub(super) group: usize,
-    /// The greatest is active: the highest weight, then the oldest endpoint. A new replica
-    /// therefore never takes over from a healthy one of equal weight.
+    /// The sort key for the election. The backend with the highest weight becomes active, and among
+    /// equals the oldest, so a new replica never takes over from a healthy one of equal weight.
     order: (u16, Reverse<(u64, EndpointId, NodeId)>),
 }
 
@@ -30,7 +30,8 @@ impl DerivedBackend {
     }
 }
 
-/// Settles the preference of each group of `backends`, and marks the standbys.
+/// Determines the `prefer` setting of each group of `backends`. In an active/standby group, marks
+/// all ready backends but one as standbys.
 ///
 /// All backends of a declared service form one group. Otherwise each project forms a group, which
 /// takes the most restrictive preference in its containers' labels.

@@ -160,7 +160,8 @@ impl Decoded {
         let name =
             container.engine_name.filter(|name| is_name(name)).unwrap_or_else(|| label.to_string());
 
-        // Filter the labels again, because the container's host may still have older prefixes.
+        // Filter the labels again, because the container's host may have used an outdated list of
+        // allowed label prefixes.
         let mut listing = container.listing;
         listing.retain_labels(prefixes);
 

@@ -158,8 +158,8 @@ impl Audit {
             };
 
             if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
-                // Read again soon, because no snapshot announces that the container has left one of
-                // its engine's own networks.
+                // Read the interfaces again soon, so that the finding clears if the container leaves
+                // its engine's own network. That change produces no new snapshot.
                 reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
                 findings.push(bypass);
             }

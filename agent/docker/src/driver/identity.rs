@@ -87,8 +87,8 @@ pub(super) fn note_health(cx: &Context, identity: &Identity, endpoint: EndpointI
     }
 }
 
-/// Releases the DNS lookups that wait for a container that was described from Docker's files: both
-/// its own queries, and other containers' queries for its names.
+/// Unblocks the joining container's DNS queries, and other containers' queries for its names. Does
+/// nothing unless its description came from Docker's files.
 pub(super) fn note_joined(cx: &Context, req: &Join, identity: Identity) {
     let Some(mut stored) = identity.stored else { return };
     let known = cx.registry();

@@ -1,9 +1,11 @@
-//! Selects the entries that answer for a name, so that a project's own name never leads to another
-//! project.
+//! Selects the entries for a query, so that a name that the client's project defines never resolves
+//! to another project's container.
 //!
-//! The network with the entries closest to the client's project answers. Entries of the client's own
-//! project always apply. Another project's `db` is hidden from a client whose project also has a
-//! `db`, even while that one is stopped.
+//! A network with entries in the client's project is preferred, and then one with entries in its
+//! namespace.
+//!
+//! Entries of the client's own project always apply. Another project's `db` is hidden from a client
+//! whose project also has a `db`, even while that one is stopped.
 
 use weft_model::Label;
 

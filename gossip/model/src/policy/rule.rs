@@ -174,7 +174,7 @@ impl PolicyRule {
         self.domains().iter().any(|domain| domain.matches(name))
     }
 
-    /// Returns whether the rule allows DNS queries for `name`, with or without egress.
+    /// Returns whether the rule allows DNS queries for `name`, even if it allows no connection there.
     pub fn resolves(&self, name: &str) -> bool {
         self.action == PolicyAction::Allow && self.lists(name)
     }

@@ -11,7 +11,8 @@ pub fn spans_public(addresses: &[IpAddr]) -> bool {
 pub fn is_public(address: IpAddr) -> bool {
     match address.to_canonical() {
         IpAddr::V4(ip) => {
-            // Shared address space (RFC 6598), benchmarking (RFC 2544) and the former class E.
+            // Three more ranges are not routed on the Internet: the shared address space (RFC
+            // 6598), the benchmarking range (RFC 2544) and the former class E.
             let is_set_aside =
                 matches!(ip.octets(), [100, 64..=127, ..] | [198, 18 | 19, ..] | [240..=255, ..]);
             !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_set_aside)

@@ -169,8 +169,9 @@ impl Client {
     async fn stops_responding(&self) {
         loop {
             time::sleep(LIVENESS_INTERVAL).await;
-            // Only a timeout counts as a failure. Every release responds to this path with 404. An
-            // agent that is shutting down refuses the connection, but still completes the requests
+            // Only a timeout counts as a failure. An error response shows that the agent is
+            // running: every release responds to `/` with 404. A refused connection is no reason to
+            // give up either, because an agent that is shutting down still completes the requests
             // that it has accepted.
             let check = Box::pin(self.send(Method::GET, "/", Bytes::new()));
             if time::timeout(LIVENESS_TIMEOUT, check).await.is_err() {
@@ -269,6 +270,7 @@ impl ClientError {
     /// Classifies a failure to connect to the agent's socket.
     fn connecting(socket: &Path, source: io::Error) -> Self {
         let socket = socket.to_owned();
+        // A host that has neither the socket nor an identity has never joined a cluster.
         let identity = Path::new(DEFAULT_STATE_DIR).join("identity");
         match source.kind() {
             io::ErrorKind::PermissionDenied => Self::Denied { socket },

@@ -19,7 +19,7 @@ impl Client {
         self.delete(&Route::new("nodes").join(node)).await
     }
 
-    /// Lists the members, including those whose records this host lacks.
+    /// Lists the cluster's members, including members from which this host has received no records.
     pub async fn members(&self) -> Result<Vec<MemberStatus>, ClientError> {
         self.get("/v1/members").await
     }

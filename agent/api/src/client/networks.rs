@@ -53,7 +53,8 @@ impl Client {
         self.patch(&Route::new("networks").join(network), request).await
     }
 
-    /// Adds to the lists in the network's settings.
+    /// Adds the entries of `request` to the lists in the network's settings, and keeps the existing
+    /// entries.
     pub async fn extend_settings(
         &self,
         network: &str,
@@ -174,7 +175,8 @@ impl Client {
     }
 }
 
-/// The inputs of a suggested lock-down.
+/// The parameters of a request for suggested policies, which would allow a network's observed flows
+/// and deny all other traffic.
 #[derive(Debug)]
 pub struct SuggestionQuery<'a> {
     pub since_seconds: u64,

@@ -19,7 +19,8 @@ impl Client {
         self.get(&Route::new("services").optional("network", network)).await
     }
 
-    /// Like [`services`](Self::services), with an entry for each project's part of a service.
+    /// Like [`services`](Self::services), but if several Compose projects use the same service
+    /// name, lists each project's service separately.
     pub async fn services_by_project(
         &self,
         network: Option<&str>,

@@ -199,12 +199,14 @@ impl From<Observations> for FlowReport {
 }
 
 impl ObservedFlow {
-    /// Returns the current verdict, or the recorded one if that is unknown.
+    /// Returns the verdict under the current policies. Falls back to the recorded verdict if the
+    /// current verdict is unknown.
     pub fn verdict_now(&self) -> FlowVerdict {
         self.current_verdict.unwrap_or(self.flow.verdict)
     }
 
-    /// Returns the port with its protocol, or only the protocol if that has no ports.
+    /// Formats the port and the protocol, such as `80/tcp`. Returns only the protocol for a flow
+    /// without a port, such as `icmp`.
     pub fn port(&self) -> String {
         let Flow { protocol, port, .. } = &self.flow;
         port.map_or_else(|| protocol.clone(), |port| format!("{port}/{protocol}"))

@@ -31,7 +31,7 @@ pub const OWNER_LABEL: &str = "weft.apply";
 /// The owner of the objects from a file without an `owner` key.
 const DEFAULT_OWNER: &str = "default";
 
-/// The contents of a file.
+/// The parsed contents of a file for `weft apply`.
 #[derive(Clone, Debug)]
 pub struct Manifest {
     pub owner: Option<Label>,
@@ -62,14 +62,14 @@ pub struct NetworkEntry {
     pub policies: Vec<(Place, Policy)>,
 }
 
-/// The line numbers of a table and of its keys.
+/// The position of a TOML table in the file: the line numbers of its header and of its keys.
 #[derive(Clone, Debug, Default)]
 pub struct Place {
     pub line: usize,
     pub keys: BTreeMap<String, usize>,
 }
 
-/// The treatment of objects that already exist.
+/// The options that control how `weft apply` treats objects that already exist.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     /// Whether to remove the objects that the file owns and no longer declares.

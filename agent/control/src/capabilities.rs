@@ -28,7 +28,8 @@ pub const DOCKER_BINDING_LABEL: &str = "weft.docker.binding";
 
 /// Checks that every node supports all of `needed`.
 ///
-/// Unreachable nodes count, because their kernels keep forwarding. Nodes that have left do not.
+/// Unreachable nodes are checked too, because their kernels keep forwarding traffic. Nodes that
+/// have left the cluster are not checked.
 ///
 /// # Errors
 ///
@@ -95,8 +96,8 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
 
 /// Returns the capabilities that other nodes need for a policy in `network`.
 pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability> {
-    // Require support for port ranges only for an allow policy. A deny policy's record lists every
-    // port, so older nodes can read it.
+    // An allow policy with port ranges needs a capability. A deny policy does not, because its
+    // record lists every single port, which older nodes can read.
     let has_ranges =
         rule.action == PolicyAction::Allow && matches!(rule.ports, PolicyPorts::Ranges(_));
     let selects_no_project = rule
@@ -113,11 +114,9 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         (Capability::Learning, rule.is_learning()),
         (Capability::ExactSelectors, selects_no_project),
     ];
-    let for_egress = rule
-        .egress()
-        .iter()
-        .flat_map(|egress| of_egress(rule, egress))
-        .map(|needed| (needed, true));
+    // `of_egress` returns only capabilities that the rule needs.
+    let for_egress = rule.egress().iter().flat_map(|egress| of_egress(rule, egress));
+    let for_egress = for_egress.map(|capability| (capability, true));
     needed_by_peers(network, general.into_iter().chain(for_egress), None)
 }
 
@@ -212,6 +211,8 @@ fn needed_by_peers(
 }
 
 /// Returns whether `label` is valid only on nodes with [`Capability::RelaxedNames`].
+///
+/// That is the case if it ends in a hyphen or an underscore.
 fn is_relaxed(label: &str) -> bool {
     label.ends_with(['-', '_'])
 }

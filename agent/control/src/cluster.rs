@@ -68,13 +68,14 @@ pub struct Cluster {
 /// its hosts changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
-    /// The endpoints, sorted by id.
+    /// The endpoints whose addresses are confirmed, sorted by id.
     endpoints: Vec<GrantedEndpoint>,
     impaired: Impaired,
     has_floating: bool,
     pub(crate) services: Services,
     pub(crate) policies: Arc<Policies>,
     has_draining: bool,
+    /// Caches the result of [`Cluster::refused`].
     refused: OnceLock<BTreeMap<NodeId, u64>>,
 }
 
@@ -105,8 +106,9 @@ pub struct Placed<'a> {
 /// An endpoint's claim to a floating address. The greatest claim owns the address.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct FloatingHolder {
-    /// Whether the endpoint has the address and its node is alive. This ranks first, because a failed
-    /// node cannot release its claim.
+    /// Whether the address is assigned to the endpoint's interface and the endpoint's node is
+    /// alive. This field is compared first, because a failed node cannot release its claim and must
+    /// still lose the address.
     is_serving: bool,
     /// The time of the claim in Unix seconds, raised if needed to exceed the previous claim.
     pub(crate) taken: u64,
@@ -296,8 +298,9 @@ impl Cluster {
 
     /// Returns the members that must renew their certificates before a former CA is retired.
     ///
-    /// A listed member that is `absent` adopts the new CA when it returns, unless it runs a release
-    /// without the member list. Such a release advertises no capabilities.
+    /// A member in `absent` need not be waited for if it is on the signed member list, because it
+    /// adopts the new CA when it returns. The exception is a member whose release predates the
+    /// member list. That release is recognised by its empty list of capabilities.
     pub fn awaited_by_ca_rotation(&self, absent: &BTreeSet<NodeId>) -> Vec<NodeId> {
         let can_catch_up = |id: &NodeId| {
             self.view.listed.contains(id)
@@ -318,7 +321,8 @@ impl Cluster {
         services.map(|service| &service.name).chain(self.policies(network).map(|(name, _)| name))
     }
 
-    /// Returns whether the network was removed as unused, which a new endpoint on any node undoes.
+    /// Returns whether the network was removed only because it was unused. Such a removal is undone
+    /// as soon as any node has an endpoint in the network.
     pub(crate) fn is_unused(&self, id: NetworkId) -> bool {
         self.unused.contains(&id)
     }
@@ -333,8 +337,9 @@ impl Cluster {
         self.endpoint_records(network).map(|(placed, _)| placed)
     }
 
-    /// Like [`endpoints`](Self::endpoints), but also returns the `Arc` of each record. The pointer
-    /// stays the same until the endpoint's bucket changes.
+    /// Like [`endpoints`](Self::endpoints), but also returns the `Arc` of each record. Endpoints
+    /// are gossiped in groups (buckets), and the pointer stays the same until any endpoint in the
+    /// same bucket changes.
     #[doc(hidden)]
     pub fn endpoint_records(
         &self,
@@ -360,6 +365,8 @@ impl Cluster {
         });
         view.endpoints = owners.collect();
 
+        // IPAM treats a VIP like an endpoint's address, owned by the node that leased it. If that
+        // node has been removed, the VIP must stay allocated.
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
             let owner = lease.map(|lease| (lease.node, lease.id));
@@ -432,7 +439,7 @@ fn part(
         endpoints.iter().any(|granted| granted.endpoint.may_take(network).next().is_some());
 
     let reusable_services = match before {
-        Some(before) if changes.keep(network.id, |member| &member.services) => {
+        Some(before) if changes.leave_unchanged(network.id, |member| &member.services) => {
             Some(&before.services)
         }
         _ => None,
@@ -444,7 +451,7 @@ fn part(
     }
 
     let policies = match before {
-        Some(before) if changes.keep(network.id, |member| &member.policies) => {
+        Some(before) if changes.leave_unchanged(network.id, |member| &member.policies) => {
             Arc::clone(&before.policies)
         }
         _ => Arc::new(merge_policies(view, network.id)),
@@ -500,7 +507,8 @@ fn networks(
         let disagree_on_host_access =
             host_access::is_marked(merged) != host_access::is_marked(network);
 
-        // Two hosts created the same network concurrently. The lower creator id wins.
+        // If two hosts created the same network concurrently, the copy with the lower creator id
+        // wins.
         if network.creator < merged.creator {
             *merged = Arc::new(Network { encrypted: merged.encrypted, ..network.clone() });
         }

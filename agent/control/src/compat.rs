@@ -62,7 +62,8 @@ pub(crate) mod projection {
     }
 
     /// Returns the ports of the network's services on all hosts, and the ports of its containers on
-    /// the host `me`. Peers do not share the ports of their containers.
+    /// the host `me`. The ports of containers on other hosts are unknown, because gossip does not
+    /// carry them.
     pub fn published_paths<'a>(
         me: NodeId,
         cluster: &'a Cluster,

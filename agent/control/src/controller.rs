@@ -185,7 +185,8 @@ impl Controller {
         Self::restore_with(config, Aliases::default(), start, now)
     }
 
-    /// Like [`restore`](Self::restore), for a host with `aliases`.
+    /// Like [`restore`](Self::restore), for a host whose containers have NAT addresses from the
+    /// range in `aliases`.
     #[doc(hidden)]
     pub fn restore_with(
         config: Config,
@@ -229,8 +230,9 @@ impl Controller {
             aliases,
         };
 
-        // Gossip starts with these records (see `records`), so discard the publish effect. The first
-        // pass writes them again to learn whether gossip accepted them.
+        // Build this node's records, but discard the effect that would publish them, because the
+        // caller starts gossip with the result of `Self::records`. `write_all` makes the first
+        // reconcile pass publish them again, which shows whether gossip has accepted them.
         controller.publish();
         controller.effects.clear();
         controller.publisher.write_all();
@@ -488,7 +490,9 @@ impl Controller {
     /// Updates all outputs from the local state and the cluster's records.
     fn reconcile(&mut self) {
         let warming_up = self.is_warming_up();
-        // Derive the cluster again when the warm-up ends, because that changes each network's keepers.
+        // Derive the cluster again when the warm-up (the wait for peers' records after a start)
+        // ends. The choice of the nodes that store each network's definition depends on the
+        // warm-up.
         if self.outputs.last_pass.warming_up != warming_up {
             self.cache.invalidate();
         }

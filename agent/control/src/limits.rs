@@ -9,8 +9,8 @@ use weft_model::Labels;
 pub use crate::compat::limits::*;
 use crate::refusal::{Refusal, refuse};
 
-/// The JSON size up to which gossip accepts any record. In base64 and without compression, such a
-/// record stays below `weft_gossip::MAX_VALUE_BYTES`.
+/// The largest JSON size for which gossip is certain to accept a record. Even in base64 and without
+/// compression, a record of this size stays below `weft_gossip::MAX_VALUE_BYTES`.
 pub const MAX_RECORD_BYTES: usize = 44 << 10;
 
 /// The maximum JSON size of one network, endpoint, service or policy.

@@ -1,8 +1,9 @@
 //! Derives whether this host reaches each peer, over VXLAN and through the encrypted tunnel.
 //!
-//! Gossip reports whether a peer's host and agent run, which all hosts normally agree on. The path
-//! probes report whether this host's own packets arrive. Each peer has one [`Reach`] for each
-//! transport, which follows from both and from its previous value:
+//! Gossip reports whether a peer's host and agent are running, and all hosts normally agree on
+//! that. The path probes report whether this host's own packets arrive. Each peer has one [`Reach`]
+//! for each transport. It is computed from the gossip state, the probe results and its own previous
+//! value:
 //!
 //! ```text
 //! Works or PathFailed ── the host is suspect ──> Lost ── 15 s ──> Unreachable
@@ -53,7 +54,7 @@ pub enum Reach {
     Unreachable,
     /// The peer has been suspect ever since this agent learnt of it.
     Unseen,
-    /// The peer's agent stays stopped, so nothing serves its end of the tunnel.
+    /// The peer's agent has been stopped for some time, so nothing serves its end of the tunnel.
     AgentStopped,
 }
 
@@ -183,8 +184,8 @@ impl Reachability {
         let agent = view.agent(node);
         let path = self.paths.encrypted.get(&node).copied();
 
-        // The usual transitions apply, unless the agent is stopped, its tunnel does not work, and
-        // the cluster supports failover for that case.
+        // The tunnel follows the same transitions as VXLAN, except in one case: the peer's agent is
+        // stopped and its tunnel does not work. Even then, every member must support failing over.
         let is_unserved = agent == AgentLiveness::Stopped && path != Some(PathState::Works);
         if !is_unserved || !has_encrypted_failover(view) {
             return previous.next(agent, path, now);

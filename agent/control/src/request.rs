@@ -47,13 +47,14 @@ pub enum Request {
         network: String,
         update: UpdateNetwork,
     },
-    /// Records that a file has ended the audit or learning policy `name`, which is already removed.
+    /// Records that `weft apply` has removed the audit or learning policy `name`, so that a later
+    /// request to remove that policy succeeds.
     #[doc(hidden)]
     NoteEnded {
         network: String,
         name: Label,
     },
-    /// Adds to the lists in a network's settings.
+    /// Adds the entries of `more` to the lists in a network's settings.
     #[doc(hidden)]
     ExtendNetwork {
         network: String,
@@ -76,7 +77,8 @@ pub enum Request {
     EncryptNetwork {
         network: String,
     },
-    /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
+    /// Accepts the current result of each conflict between concurrent changes in a network, so that
+    /// the overridden changes are no longer reported.
     #[doc(hidden)]
     DismissConflicts {
         network: String,
@@ -89,14 +91,15 @@ pub enum Request {
         network: NetworkId,
         ask: Ask,
     },
-    /// Like `Reserve`, for one of `requesters`, which gets its previous address if possible.
+    /// Like `Reserve`, but gives the container its previous address if possible. The container is
+    /// one of `requesters`; the caller may not know which.
     #[doc(hidden)]
     ReserveFor {
         network: NetworkId,
         ask: Ask,
         requesters: Vec<Requester>,
     },
-    /// Stops remembering `ip` for its previous container.
+    /// Stops keeping `ip` for the container that last had it.
     #[doc(hidden)]
     ForgetPredecessor {
         network: NetworkId,
@@ -106,7 +109,8 @@ pub enum Request {
     Describe(EndpointId, Description),
     /// Publishes or withdraws the Docker API listing of a local endpoint.
     SetListing(EndpointId, Option<Listing>),
-    /// Publishes a listing that also has the container's state and members.
+    /// Like `SetListing`, but the listing also has the container's state, and the containers that
+    /// share its network namespace.
     #[doc(hidden)]
     ListContainer(EndpointId, Box<crate::records::listing::ContainerListing>),
     /// Publishes the names of this host's projects.
@@ -184,8 +188,8 @@ pub enum Mark {
     Paused(bool),
     /// The container has exited, although its engine keeps the sandbox.
     Exited,
-    /// Another container has replaced this one in the Docker API, or with `None` no longer does.
-    /// The withdrawal ends with the host's drain.
+    /// On a drained host, `successor` has replaced this container in the Docker API. `None` means
+    /// that it no longer does. The mark is deleted when the host's drain ends.
     Withdrawal {
         role: String,
         successor: Option<EndpointId>,
@@ -268,10 +272,11 @@ pub enum ServiceOrder {
         name: ServiceName,
         update: UpdateService,
     },
-    /// Like `Create`, with the newer options.
+    /// Like `Create`, with the options for which `CreateService` has no field.
     #[doc(hidden)]
     CreateExtended(CreateService, Options),
-    /// Like `Update`, with the newer options. Fails unless the service is still at `revision`.
+    /// Like `Update`, with the options for which `UpdateService` has no field. If `revision` is
+    /// set, fails unless the service is still at that revision.
     #[doc(hidden)]
     UpdateExtended {
         name: ServiceName,
@@ -578,8 +583,9 @@ impl Attach {
         })
     }
 
-    /// Returns whether a container engine's plugin sent the request. An invalid label is then a
-    /// finding instead of an error, because it may come from the image.
+    /// Returns whether a container engine's plugin sent the request. In that case an invalid label
+    /// does not fail the request, because it may come from the image. `weft status` reports it
+    /// instead.
     pub fn is_from_engine(&self) -> bool {
         matches!(self.sandbox, Sandbox::Engine(_)) || self.labels.contains_key("weft.engine")
     }
@@ -688,7 +694,7 @@ impl ServiceOrder {
         Self::UpdateExtended { name, update: update.base, more: update.more, revision }
     }
 
-    /// Returns the options for which the released requests have no field.
+    /// Returns the options for which `CreateService` and `UpdateService` have no field.
     pub(crate) fn more(&self) -> Options {
         match self {
             Self::CreateExtended(_, more) | Self::UpdateExtended { more, .. } => more.clone(),

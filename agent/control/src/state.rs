@@ -31,7 +31,7 @@ pub use self::{
     services::{Services, VipReservation},
 };
 
-/// The persistent state of one node. Its parts are independent of each other.
+/// The persistent state of one node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub struct LocalState {
     #[serde(flatten)]
@@ -69,9 +69,9 @@ impl LocalState {
 
     /// Prepares the stored state for a new agent run.
     ///
-    /// Marks interrupted attaches as `Detaching`. After a reboot, does the same for container
-    /// endpoints without a port. `ports` lists the endpoints whose port exists in the kernel, and
-    /// `now` is in Unix seconds.
+    /// Marks the endpoints whose attach was interrupted as `Detaching`. After a reboot, it also
+    /// marks the container endpoints whose port (network interface) no longer exists. `ports` lists
+    /// the endpoints whose port exists in the kernel, and `now` is in Unix seconds.
     pub(crate) fn resume(&mut self, ports: &BTreeSet<EndpointId>, boot: String, now: u64) {
         self.endpoints.orphans.retain(|id, _| ports.contains(id));
 

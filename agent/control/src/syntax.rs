@@ -1,8 +1,8 @@
 //! Parsers for published ports, health checks and durations, which the command line and container
 //! labels share.
 //!
-//! Every host parses the labels of all containers. Accepting new syntax in a label therefore needs a
-//! capability.
+//! Every host parses the labels of all containers, and all hosts must get the same result. New
+//! syntax in a label may therefore be accepted only once every node advertises a capability for it.
 
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16, time::Duration};
 

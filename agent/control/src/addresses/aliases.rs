@@ -22,7 +22,8 @@ pub struct Aliases {
 }
 
 impl Aliases {
-    /// Returns the value of [`HostRules::uplink_pools`](weft_desired::HostRules::uplink_pools).
+    /// Returns the alias ranges of both families, followed by the ranges from `link_pools`. The
+    /// result becomes [`HostRules::uplink_pools`](weft_desired::HostRules::uplink_pools).
     pub(crate) fn pools(&self, context: HostContext) -> Vec<IpNet> {
         let ranges = self.range.into_iter().flat_map(|range| [range.into(), RANGE_V6.into()]);
         ranges.chain(link_pools(context)).collect()

@@ -9,14 +9,15 @@
 //! | [`ASSIGNED`] | has the address on its interface, but was not seen to announce it |
 //! | A lower counter | has announced the address, but does not have it on its interface |
 //!
-//! The last kind covers a container that has released the address. It is not deleted, because it
-//! also covers a virtual machine, whose addresses the agent cannot read.
+//! A container that has released the address has a claim of the last kind. The agent does not
+//! delete such a claim, because a virtual machine looks the same: the agent cannot read the
+//! addresses inside a virtual machine, which may still be using the address.
 
 use std::net::IpAddr;
 
 use weft_model::EndpointId;
 
-/// The lowest claim of a container that has the address.
+/// The lowest claim that means that the address is assigned to the container's interface.
 pub(crate) const ASSIGNED: u64 = 1 << 24;
 
 /// The result of looking for a floating address on the interface of a local endpoint.

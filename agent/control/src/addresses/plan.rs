@@ -22,6 +22,7 @@ use crate::cluster::Cluster;
 /// The ranges that an automatic choice should avoid.
 #[derive(Clone, Debug)]
 pub struct AddressPlan {
+    /// The ranges that the site uses, each with the fit of a candidate that overlaps it.
     site: BTreeSet<(Fit, IpNet)>,
     /// The subnets of weft's networks.
     subnets: Vec<IpNet>,
@@ -50,7 +51,8 @@ impl AddressPlan {
     /// Returns the plan for a range that only `carriers` use.
     pub fn of(cluster: &Cluster, carriers: Carriers) -> Self {
         let mut plan = Self::new(carriers.nodes(cluster), cluster.networks().map(AsRef::as_ref));
-        // Avoid every peer's address too, because no listed route covers one behind the default route.
+        // Also avoid the address of every member. A member that is reached through the default
+        // route lies in none of the routes that the nodes report.
         plan.avoid(Carriers::All.nodes(cluster).map(|node| node.address.ip().into()));
         plan
     }
@@ -91,7 +93,8 @@ impl AddressPlan {
         self
     }
 
-    /// Returns the best subnet of the default size. The search starts at the candidate `start`.
+    /// Returns the best subnet of the default size. The search in each pool starts at the candidate
+    /// with the index `start`.
     ///
     /// An overlay network gets a /20 while more than half of the first pool is free. Any other
     /// network gets a /24. The subnet is part of the network's ID, so a /20 is chosen only if every
@@ -124,6 +127,7 @@ impl AddressPlan {
         len: u8,
         start: usize,
     ) -> Option<Subnet> {
+        // Try every subnet of each pool once, from the index `start` and wrapping around.
         let candidates = carriers.pools().into_iter().flat_map(|pool| {
             let count = len.checked_sub(pool.prefix_len()).map_or(0, |bits| 1 << bits);
             let subnets = pool.subnets(len).into_iter().flatten();
@@ -174,8 +178,8 @@ pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> 
 }
 
 impl Carriers {
-    /// Returns the ranges of automatic subnets, in order of preference. Host-local networks have
-    /// their own, because other hosts cannot see which subnets they occupy.
+    /// Returns the ranges of automatic subnets, in order of preference. Host-local networks use
+    /// separate ranges, because other hosts cannot see their subnets and so cannot avoid them.
     #[doc(hidden)]
     pub fn pools(self) -> [Ipv4Net; 3] {
         match self {
@@ -208,6 +212,7 @@ impl Fit {
     fn under(route: IpNet) -> Self {
         match route {
             _ if route.prefix_len() < MIN_ROUTE_PREFIX_LEN => Self::Free,
+            // A route as wide as one of the private ranges (RFC 1918) is a summary route.
             IpNet::V4(net) if net.prefix_len() <= 12 || net == net_v4([192, 168, 0], 16) => {
                 Self::Summarised
             }
@@ -227,6 +232,7 @@ fn is_lan(node: &Node, route: IpNet) -> bool {
         && node.addresses.iter().any(|ip| route.contains(ip) && !has_narrower_route(ip))
 }
 
+/// Returns the routes and the container engines' address pools that `node` reports.
 fn ranges(node: &Node) -> impl Iterator<Item = SiteRange> {
     node.routes.iter().copied().map(SiteRange::decode)
 }
@@ -252,7 +258,7 @@ const LOCAL_POOLS: [Ipv4Net; 3] =
 /// The prefix lengths of automatic subnets.
 const LARGE_PREFIX: u8 = 20;
 const SMALL_PREFIX: u8 = 24;
-/// Half of the large subnets in the first pool.
+/// Half the number of /20 subnets in the first overlay pool.
 const HALF_OF_POOL: usize = 128;
 
 /// The ranges for NAT aliases, in order of preference. The first ones avoid the first choices of

@@ -51,7 +51,8 @@ impl Requester {
 
 /// Returns the MAC address of a new endpoint with the address `ip`.
 ///
-/// That is the derived address, unless another endpoint has it. Updaters such as Watchtower copy a
+/// The MAC address is normally derived from `ip`. If another endpoint already uses that MAC
+/// address, a substitute is generated. This happens when an updater such as Watchtower copies a
 /// container's MAC address to its replacement, which may have another IP address.
 pub fn default_mac(
     cluster: &Cluster,
@@ -62,7 +63,8 @@ pub fn default_mac(
     let is_free = |mac: &MacAddr| {
         let local = state.endpoints.of(network).map(|local| &local.endpoint);
         let mut endpoints = local.chain(cluster.endpoints(network).map(|placed| placed.endpoint));
-        // Ignore an endpoint that has `ip` too. It is a predecessor whose removal is not visible yet.
+        // Ignore an endpoint that also has the address `ip`. That endpoint is the predecessor,
+        // whose record has not been removed yet.
         !endpoints.any(|other| other.mac == *mac && other.ips().all(|address| address != ip))
     };
 
@@ -77,7 +79,9 @@ pub fn default_mac(
 /// Builds the summary that IPAM stores with the address of `endpoint`: its identity, a digest of
 /// its description, and a digest of the results of the policies' selectors.
 ///
-/// `is_partial` omits the details that Docker reports only after the container has started.
+/// The description is the container's name, service, aliases and labels. With `is_partial`, its
+/// digest omits the aliases and weft's own labels, which are known only after Docker has started
+/// the container.
 pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Predecessor {
     // Leave out the labels that the agent adds after the attach, because a new container lacks them.
     let late_prefix = if is_partial { "weft." } else { "weft.engine.shared." };
@@ -86,26 +90,32 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
     let aliases = (!is_partial).then_some(&endpoint.aliases);
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 
-    // Use the policies in their stored form, because the digest of their selectors is stored too
-    // and must stay comparable.
+    Predecessor {
+        name: name(endpoint).to_owned(),
+        replica: replica(endpoint),
+        description: digest(endpoint.network, &description),
+        selectors: selectors_digest(cluster, endpoint),
+    }
+}
+
+/// Returns a digest of every selector in the network's policies, and of whether it matches
+/// `endpoint`. The policies treat two containers with the same digest alike.
+fn selectors_digest(cluster: &Cluster, endpoint: &Endpoint) -> u64 {
+    // Do not decode the policies. The digest is compared with digests that were stored earlier, so
+    // it must always be computed from the policies' stored form.
     let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
     // Take each policy's source selector, and its destination selector unless it is for egress.
     let selectors = policies.flat_map(|policy| {
         [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
     });
+
     // Include the selectors that do not match, so that adding any selector changes the digest. A
     // new selector may match the predecessor.
     let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
         let result = selector.matches(cluster.identity(endpoint));
         (&selector.name, &selector.labels, result != Match::No, result.is_certain())
     });
-
-    Predecessor {
-        name: name(endpoint).to_owned(),
-        replica: replica(endpoint),
-        description: digest(endpoint.network, &description),
-        selectors: digest(endpoint.network, &matches.collect_tree::<BTreeSet<_>>()),
-    }
+    digest(endpoint.network, &matches.collect_tree::<BTreeSet<_>>())
 }
 
 /// Returns the addresses that a container may reclaim, the best first.

@@ -1,7 +1,7 @@
 //! Combines policy changes into one request. Each request costs a write and a pass over all
 //! policies, which is too slow for a file with thousands.
 
-use weft_model::Label;
+use weft_model::{Label, Policy, PolicyAction};
 
 use super::Change;
 use crate::{
@@ -24,31 +24,16 @@ impl Batch {
     /// could otherwise take effect before the allows that precede it. A batch is also limited to
     /// `MAX_RECORD_BYTES`, which fits in the space that is reserved for unpublished records.
     pub fn first_of(changes: &[Change]) -> Option<Self> {
-        // Take the leading changes that fit in the size limit. The batch ends earlier at a change
-        // whose `batch_key` differs from that of the first.
-        let fitting = changes.iter().scan(0, |bytes, change| {
-            *bytes += json_bytes(change);
-            (*bytes <= MAX_RECORD_BYTES).then_some(change)
-        });
-
         match changes.first()? {
             Change::AddPolicy { network, owner, policy } => {
-                let batch_key = (network, owner, policy.action);
-                let policies = Vec::from_iter(fitting.map_while(|change| {
-                    let Change::AddPolicy { network, owner, policy } = change else { return None };
-                    ((network, owner, policy.action) == batch_key).then(|| policy.clone())
-                }));
+                let policies = leading_additions(changes, network, owner, policy.action);
                 let len = policies.len();
                 let network = network.to_string();
                 let owner = owner.clone();
                 Some(Self { len, request: Request::AddPolicies { network, policies, owner } })
             }
             Change::RemovePolicy { network, name } => {
-                let batch_key = (network, action_in(name));
-                let names = Vec::from_iter(fitting.map_while(|change| {
-                    let Change::RemovePolicy { network, name } = change else { return None };
-                    ((network, action_in(name)) == batch_key).then(|| name.clone())
-                }));
+                let names = leading_removals(changes, network, action_in(name));
                 let len = names.len();
                 let network = network.to_string();
                 Some(Self { len, request: Request::RemovePolicies { network, names } })
@@ -56,6 +41,49 @@ impl Batch {
             _ => None,
         }
     }
+}
+
+/// Returns the policies that the start of `changes` adds, up to the first change of another kind or
+/// with another network, owner or action.
+fn leading_additions(
+    changes: &[Change],
+    network: &Label,
+    owner: &Label,
+    action: PolicyAction,
+) -> Vec<Policy> {
+    let batch_key = (network, owner, action);
+    let mut policies = Vec::new();
+    for change in within_size_limit(changes) {
+        let Change::AddPolicy { network, owner, policy } = change else { break };
+        if (network, owner, policy.action) != batch_key {
+            break;
+        }
+        policies.push(policy.clone());
+    }
+    policies
+}
+
+/// Returns the names of the policies that the start of `changes` removes, up to the first change of
+/// another kind or with another network or action.
+fn leading_removals(changes: &[Change], network: &Label, action: Option<&str>) -> Vec<Label> {
+    let batch_key = (network, action);
+    let mut names = Vec::new();
+    for change in within_size_limit(changes) {
+        let Change::RemovePolicy { network, name } = change else { break };
+        if (network, action_in(name)) != batch_key {
+            break;
+        }
+        names.push(name.clone());
+    }
+    names
+}
+
+/// Returns the changes from the start of the list that together fit in `MAX_RECORD_BYTES`.
+fn within_size_limit(changes: &[Change]) -> impl Iterator<Item = &Change> {
+    changes.iter().scan(0, |bytes, change| {
+        *bytes += json_bytes(change);
+        (*bytes <= MAX_RECORD_BYTES).then_some(change)
+    })
 }
 
 /// Returns the first part of a policy's name, which is its action.

@@ -1,4 +1,5 @@
-//! Formats declarations as the keys of a file.
+//! Converts networks, services and policies to the keys and values that declare them in a TOML file
+//! for `weft apply`. Comparing these keys also shows whether two declarations differ.
 
 use std::fmt::Write as _;
 
@@ -35,8 +36,10 @@ pub fn of_network(network: &Network) -> Keys {
 pub(super) fn of_definition(network: &Network) -> Keys {
     let NetworkOptions { mtu, multicast, isolated, transient, macvlan } = &network.options;
     let pools = || network.pools.iter();
-    let gateways = pools().filter(|pool| pool.gateway != pool.subnet.first_host());
+    let custom_gateways = pools().filter(|pool| pool.gateway != pool.subnet.first_host());
     let aux = pools().flat_map(|pool| &pool.aux).map(|(name, ip)| format!("{name}={ip}"));
+
+    // The driver options that are set, in the syntax of `--opt`.
     let mode = macvlan.map(|macvlan| macvlan.mode).filter(|mode| *mode != Default::default());
     let options = [
         mtu.map(|mtu| format!("mtu={mtu}")),
@@ -49,7 +52,7 @@ pub(super) fn of_definition(network: &Network) -> Keys {
     Keys::default()
         .unless_default("driver", network.driver)
         .list("subnet", pools().map(|pool| pool.subnet))
-        .list("gateway", gateways.map(|pool| pool.gateway))
+        .list("gateway", custom_gateways.map(|pool| pool.gateway))
         .list("ip-range", pools().filter_map(|pool| pool.range))
         .list("aux-address", aux)
         .unless_default("internal", network.internal)
@@ -161,6 +164,7 @@ fn publication(published: &Publication) -> String {
         .unless_default("source", source)
         .unless_default("proxy-protocol", proxy_protocol.then_some("v2"));
 
+    // Use the short syntax if no option other than the protocol is set.
     if options.iter().all(|(key, _)| *key == "protocol") && allow_from.is_empty() {
         let target = if port == target { String::new() } else { format!(":{target}") };
         return format!("{port}{target}{}", suffix(protocol));

@@ -1,4 +1,8 @@
 //! Compares a file with the cluster, and lists the changes in a safe order.
+//!
+//! The services and policies that a file creates carry the name of the file's owner, so that
+//! several files can share a network. `--prune` removes only the objects of this file's owner.
+//! `--adopt` lets the file take over objects that have no owner.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,7 +31,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Plan {
     pub steps: Vec<Step>,
-    /// The objects on the file's networks that the file does not declare and the steps keep.
+    /// The services and policies on the file's networks that the file does not declare, and that no
+    /// step removes.
     pub undeclared: Vec<Undeclared>,
 }
 
@@ -60,8 +65,9 @@ impl fmt::Display for Undeclared {
     }
 }
 
-/// The order of the changes. Ports are released before they are taken, policies are in place before
-/// a port opens, and removals come last, because a VIP or a network cannot be restored at once.
+/// The order of the changes. One service releases a host port before another service takes it, and
+/// policies are in place before a port opens. Removals come last, because a removed VIP or network
+/// cannot be restored quickly.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Phase {
     Networks,
@@ -315,8 +321,9 @@ impl<'a> Planner<'a> {
             return self.steps.push((Phase::Services, step));
         };
 
-        // Carry over the owner, and the VIPs if they satisfy the file, so that neither appears as a
-        // difference. `--adopt` gives a service without an owner to this file.
+        // Copy the existing owner into `to`, so that the owner does not count as a change. Do the
+        // same for the existing VIPs if they satisfy the file. With `--adopt`, this file becomes
+        // the owner of a service that has none.
         let is_adopted = self.options.adopt && owner_of(&from).is_none();
         let owner = if is_adopted { Some(self.manifest.owner()) } else { owner_of(&from) };
         if let Some(owner) = owner {
@@ -334,7 +341,8 @@ impl<'a> Planner<'a> {
             return;
         }
 
-        // Close a port first if it loses all its `allow-from` ranges, because an update would keep them.
+        // If the file removes all `allow-from` ranges from a port, close the port first and publish
+        // it again. A plain update would keep the ranges.
         let loses_ranges = |port: &Publication| {
             port.is_restricted()
                 && to.published.iter().any(|new| new.listens_like(port) && !new.is_restricted())
@@ -369,7 +377,7 @@ impl<'a> Planner<'a> {
         self.index.declared_ports.of(port).any(|other| !is_same(other, service))
     }
 
-    /// Plans the addition of `policy`, unless one of the `existing` policies serves in its place.
+    /// Plans the addition of `policy`, unless the file can rely on an equal policy in `existing`.
     fn policy(
         &mut self,
         network: &Label,
@@ -388,7 +396,7 @@ impl<'a> Planner<'a> {
             equal_policies.partition(|name| adopt && Policy::owner(name).is_none());
 
         // An equal policy that belongs to another file disappears when that file is pruned. Rely on
-        // it only if this file names no owner and does not adopt the policy.
+        // such a policy only if this file has no `owner` key and adopts no equal policy.
         let accepts_any_owner = self.manifest.owner.is_none() && adopted.is_empty();
         let suffices = |name: &&Label| match Policy::owner(name) {
             Some(other) => other == owner || accepts_any_owner,
@@ -501,8 +509,9 @@ impl<'a> Planner<'a> {
             let owner = owner_of(service);
             let is_owned = self.may_remove(owner, entry.is_some());
             if is_owned && self.options.prune {
-                // Remove the service early if another takes its port. An update that only released the
-                // port would conflict with the removal by a concurrent run.
+                // If another service takes over one of this service's ports, remove this service
+                // early. A separate update that only releases the port would conflict with a
+                // concurrent `weft apply` that removes the service.
                 let is_in_the_way = service.published.iter().any(|port| self.moves(service, port));
                 let phase = if is_in_the_way { Phase::ReleasePorts } else { Phase::RemoveServices };
                 let change = Change::RemoveService { network: network.clone(), service: name };
@@ -591,6 +600,7 @@ impl<'a> Planner<'a> {
         labels.get(OWNER_LABEL).is_some_and(|owner| owner == self.manifest.owner())
     }
 
+    /// Adds the label that makes this file the owner of an object.
     fn mark(&self, labels: &mut Labels) {
         labels.insert(OWNER_LABEL.to_owned(), self.manifest.owner().to_owned());
     }
@@ -606,7 +616,8 @@ pub fn describes(request: &CreateNetwork, network: &Network) -> bool {
 /// Reports the keys of `given` that contradict the existing `network`. Omitted keys match anything.
 fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network) -> Vec<Problem> {
     let mut network = network.clone();
-    // Copy the requested Docker mode, because it can change and so is no contradiction.
+    // Give the copy of the network the requested Docker mode. The mode of an existing network can
+    // be changed, so a difference must not be reported.
     if let Some(mode) = DockerMode::of(&given.labels) {
         mode.mark(&mut network.labels);
     }
@@ -619,26 +630,38 @@ fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network
 
     let mut problems = Vec::new();
     for key in wanted.differences(&actual) {
-        let contradicts = match (wanted.get(key), actual.get(key)) {
-            // Accept extra items: engines add labels, and macvlan networks reserve the host's addresses.
-            (Some(Value::Array(wanted)), Some(Value::Array(actual)))
-                if ["label", "aux-address"].contains(&key) =>
-            {
-                !wanted.iter().all(|item| actual.contains(item))
-            }
-            // Compare `internal` only if the file sets it. A macvlan network also appears internal
-            // when the file merely omits its parent interface.
-            (Some(_), _) if key == "internal" => given.internal,
-            (Some(_), _) => true,
-            // The key was left out because it has its default value. That is a contradiction only
-            // if the file sets the key explicitly.
-            (None, _) => place.keys.contains_key(key),
-        };
-        if contradicts {
+        if is_contradiction(key, &wanted, &actual, given, place) {
             problems.push(place.problem(key, cannot_change(&network, key, actual.get(key))));
         }
     }
     problems
+}
+
+/// Returns whether the difference in `key` between the `wanted` and the `actual` definition
+/// contradicts the file. `given` and `place` show which keys the file sets explicitly.
+fn is_contradiction(
+    key: &str,
+    wanted: &Keys,
+    actual: &Keys,
+    given: &CreateNetwork,
+    place: &Place,
+) -> bool {
+    match (wanted.get(key), actual.get(key)) {
+        // The network may have more items than the file lists, because engines add labels and
+        // macvlan networks reserve the host's addresses.
+        (Some(Value::Array(wanted)), Some(Value::Array(actual)))
+            if ["label", "aux-address"].contains(&key) =>
+        {
+            !wanted.iter().all(|item| actual.contains(item))
+        }
+        // Compare `internal` only if the file sets it. A macvlan network also appears internal
+        // when the file merely omits its parent interface.
+        (Some(_), _) if key == "internal" => given.internal,
+        (Some(_), _) => true,
+        // `wanted` lacks the key because it has its default value. That is a contradiction only if
+        // the file sets the key explicitly.
+        (None, _) => place.keys.contains_key(key),
+    }
 }
 
 /// Returns `given` with the driver and subnets of `network` where the file leaves them open.

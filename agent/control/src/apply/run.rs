@@ -1,14 +1,16 @@
-//! The course of one `weft apply`: a dry run, the changes, and their verification.
+//! The state machine of one `weft apply`: a dry run, then the changes, then a check of the result.
 //!
-//! A run never reverses a change. A concurrent run on another host may have found the object in
-//! place and reported success, which leaves no record that this run could check. The dry run
-//! therefore finds refusals before the first change, and a later failure keeps the changes so far.
+//! A run never rolls a change back. A concurrent run on another host may have seen the new object
+//! and reported success, and this run cannot find out whether that happened. To make up for this,
+//! the dry run detects refusals before the first change. If a change still fails, the earlier
+//! changes remain.
 
 use std::time::Duration;
 
 use super::{Current, Manifest, Options, Plan, Problem, Step, plan};
 
-/// The delay between a refusal and the next read, in which a concurrent run's change can arrive.
+/// The time to wait after a refusal before planning again, so that the changes of a concurrent run
+/// can reach this host.
 pub const RETRY_DELAY: Duration = Duration::from_millis(400);
 /// The number of times that a run repeats steps without any progress.
 const MAX_RETRIES: usize = 3;
@@ -22,8 +24,8 @@ pub struct Run {
     is_checked: bool,
     /// The step that failed last, and whether a retry may succeed.
     failed: Option<(Step, bool)>,
-    /// The fewest steps that any plan in the current stage has had. A shorter plan counts as
-    /// progress.
+    /// The length of the shortest plan so far. A shorter plan counts as progress. The value is
+    /// reset when the dry run succeeds.
     shortest: usize,
     retries: usize,
     done: Vec<Step>,

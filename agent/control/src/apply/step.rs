@@ -28,7 +28,7 @@ pub struct Step {
     /// The keys that an update changes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     keys: Vec<&'static str>,
-    /// The line that declares the object.
+    /// The number of the line in the file that declares the object.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub line: Option<usize>,
     #[serde(skip)]

@@ -1,4 +1,5 @@
-//! Withholds the records that would let an endpoint bypass a deny policy on an older node.
+//! Delays the publication of an endpoint's record if the record would let the endpoint bypass a
+//! deny policy on a node with an older release.
 
 use weft_model::{Capability, Endpoint, EndpointId, Match, Pending, PolicyAction, SharedIdentity};
 
@@ -21,8 +22,12 @@ impl Cluster {
     }
 
     /// Returns whether publishing `endpoint` now could let it bypass a deny policy on an older
-    /// node. Such a node reads a pending identity as one without labels, but applies every deny
-    /// policy to an address that it has no record of.
+    /// node.
+    ///
+    /// Until the container engine has reported a container's labels, its record is marked as
+    /// pending. An older node ignores the mark and concludes that the container has no labels, so a
+    /// deny policy that selects by label would not match. It is safer to publish nothing, because
+    /// that node applies every deny policy to an address without a record.
     pub(crate) fn must_withhold(&self, endpoint: &Endpoint) -> bool {
         Pending::of(&endpoint.labels) == Some(Pending::All)
             && self.network(endpoint.network).is_some_and(|network| !network.driver.is_local())

@@ -1,4 +1,5 @@
-//! Finds the derived state that a new view makes stale.
+//! Compares two successive views of the gossip records, to find the networks whose state must be
+//! derived again.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -36,19 +37,19 @@ impl<'a> Changes<'a> {
             return true;
         }
 
-        let has_same_records = self.keep(network, |member| &member.endpoints)
-            && self.keep(network, |member| &member.loans)
-            && self.keep(network, |member| &member.holds)
-            && self.keep(network, |member| &member.wants)
-            && self.keep(network, |member| &member.services)
-            && self.keep(network, |member| &member.conditions)
-            && self.keep(network, |member| &member.listings)
-            && self.keep(network, |member| &member.policies);
+        let has_same_records = self.leave_unchanged(network, |member| &member.endpoints)
+            && self.leave_unchanged(network, |member| &member.loans)
+            && self.leave_unchanged(network, |member| &member.holds)
+            && self.leave_unchanged(network, |member| &member.wants)
+            && self.leave_unchanged(network, |member| &member.services)
+            && self.leave_unchanged(network, |member| &member.conditions)
+            && self.leave_unchanged(network, |member| &member.listings)
+            && self.leave_unchanged(network, |member| &member.policies);
         !has_same_records
     }
 
     /// Returns whether every node has the same `records` for `network` in both views.
-    pub(super) fn keep<T: PartialEq + 'a>(
+    pub(super) fn leave_unchanged<T: PartialEq + 'a>(
         &self,
         network: NetworkId,
         records: impl Fn(&'a Member) -> &'a BTreeMap<NetworkId, T>,

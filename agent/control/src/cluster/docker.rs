@@ -17,8 +17,8 @@ impl Cluster {
         network
     }
 
-    /// Returns whether Swarm runs tasks on `network`. Its name may then be that of a Swarm network,
-    /// which no agent must create in Docker.
+    /// Returns whether Swarm runs tasks on `network`. A Swarm network with the same name may then
+    /// exist, so agents must not create the network in Docker themselves.
     #[doc(hidden)]
     pub fn has_swarm_tasks(&self, network: NetworkId) -> bool {
         let mut endpoints = self.endpoints(network);

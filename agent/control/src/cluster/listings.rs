@@ -11,12 +11,14 @@ use super::{BackendState, Cluster, Placed, RunState, Tier};
 #[derive(Clone, Copy, Debug, Default)]
 #[doc(hidden)]
 pub struct Standing {
-    /// The least usable state that any of its services gives the endpoint, ignoring its tier.
+    /// The worst state that the endpoint has in any of the services that it backs. The tier does
+    /// not affect this state.
     pub state: RunState,
-    /// The endpoint's tier. It ignores pauses, which each container reports in its own listing.
+    /// The endpoint's tier, which ranks a draining endpoint below the regular ones. Pausing a
+    /// container does not change the tier, because the container's listing reports the pause.
     pub tier: Tier,
-    /// Whether none of weft's services uses the endpoint. This ignores Traefik's services, which
-    /// may still need it.
+    /// Whether none of weft's services sends connections to the endpoint. A reverse proxy such as
+    /// Traefik defines its own services, so it may still need the endpoint.
     pub is_spare: bool,
 }
 
@@ -81,7 +83,7 @@ impl Cluster {
     }
 
     /// Returns the state of each backend in `network`, combined over all services that it backs.
-    /// The caller must fill in `tier`.
+    /// The `tier` of each result is a placeholder, which `standing` replaces.
     fn standings_in_services(
         &self,
         network: NetworkId,

@@ -64,17 +64,21 @@ pub fn optional_node<'a>(cluster: &'a Cluster, text: &str) -> Result<Option<&'a 
 pub fn endpoints<'a>(cluster: &'a Cluster, text: &str) -> Vec<(&'a Network, Placed<'a>)> {
     let whole = Reference::new(text);
     let address = parse::address(text).ok();
+    // If the text contains a dot, it may also mean `NAME.NETWORK`.
     let qualified = whole.as_str().rsplit_once('.');
     let qualified =
         qualified.map(|(name, network)| (Reference::new(name), Reference::new(network)));
 
     let mut matching = Vec::new();
     for network in cluster.networks() {
-        let in_network =
-            qualified.as_ref().filter(|(_, suffix)| suffix.matches(&network.name, network.id));
+        let unqualified_name = match &qualified {
+            Some((name, suffix)) if suffix.matches(&network.name, network.id) => Some(name),
+            _ => None,
+        };
+
         for placed in cluster.endpoints(network.id) {
             let is_match = is_called(placed.endpoint, &whole)
-                || in_network.is_some_and(|(name, _)| is_called(placed.endpoint, name))
+                || unqualified_name.is_some_and(|name| is_called(placed.endpoint, name))
                 || placed.endpoint.ips().any(|ip| Some(ip) == address);
             if is_match {
                 matching.push((network.as_ref(), placed));
@@ -91,7 +95,8 @@ fn is_called(endpoint: &Endpoint, wanted: &Reference) -> bool {
         || wanted.is_service_of(endpoint)
 }
 
-/// Returns the node of an endpoint that matches `text`, for the error when it is not on this host.
+/// Returns the node of an endpoint that matches `text`. If the endpoint is not on this host, the
+/// caller uses the result to name the right host in its error message.
 pub fn endpoint_node(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Option<NodeId> {
     let wanted = Reference::new(text);
     let networks =

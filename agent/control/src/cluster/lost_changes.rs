@@ -13,7 +13,8 @@ pub struct LostChange {
     pub object: String,
     /// The field, such as `port 8080/tcp`. `None` if the change concerns the whole object.
     pub field: Option<String>,
-    /// The node that accepted the change, unless it ran a release before 0.3.0.
+    /// The node that accepted the change. `None` if that node ran a release before 0.3.0, which
+    /// does not record the writer.
     pub writer: Option<NodeId>,
     /// Descriptions of the value that the change set, and of the current one.
     pub wanted: String,

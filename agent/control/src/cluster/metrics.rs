@@ -1,4 +1,4 @@
-//! The networks whose containers may read the metrics.
+//! Finds the address at which the containers of a network can read the agent's metrics.
 
 use std::net::IpAddr;
 

@@ -40,7 +40,8 @@ impl Cluster {
     }
 
     /// Returns the [IDs](tunnel_id) of the encrypted tunnels that are down because the peer's agent
-    /// is stopped.
+    /// is stopped. This includes the tunnel to a host that is still alive, and whose tunnel has
+    /// been lost only recently (`Reach::is_in_grace`).
     pub(crate) fn lost_tunnels(&self) -> impl Iterator<Item = NodeId> {
         self.parts
             .values()

@@ -1,13 +1,16 @@
 //! Decides which tombstones an absent member may still need.
 //!
-//! A member can return at any time, with the records that it had when its agent stopped. Its old
-//! definition would revive a removed object. Its old tombstone would remove a network that was
-//! created again with the same ID. Keeping the tombstone prevents both, because no node reuses the
-//! ID of a network that it knows to be removed.
+//! A tombstone records that a network, service or policy was removed. A member can return at any
+//! time, with the records that it had when its agent stopped. If the other nodes had dropped a
+//! tombstone by then, one of two things could go wrong:
+//! - The member still has the object's definition, which would bring the object back.
+//! - The member still has the tombstone of a network, which would remove a new network with the
+//!   same ID. Nodes avoid an ID only for as long as they have its tombstone.
 //!
-//! A tombstone is therefore *retained* while a member that may have seen the object is absent, whether
-//! or not the member has seen the removal. An object that was created after the member left needs
-//! no such tombstone, so churn during a long absence accumulates nothing.
+//! A tombstone is therefore *retained* while any member that may have seen the object is absent,
+//! whether or not that member has seen the removal. A member cannot have seen an object that was
+//! created after it left. The tombstones of such objects are not retained, so they do not pile up
+//! during a long absence.
 //!
 //! Times are seconds of uptime, which a clock change does not affect. After a restart, every
 //! tombstone is retained for every absent member.
@@ -25,7 +28,8 @@ use crate::cluster::{Cluster, NetworkState};
 
 /// The time in which a record reaches every connected member. Gossip converges much sooner.
 const CONVERGENCE_SECONDS: u64 = 60;
-/// The length of an absence after which it is persisted. The peer cache covers shorter ones.
+/// The time after which a member's absence is written to the state. For a shorter absence, the peer
+/// cache is enough to remember the member across a restart.
 const PERSIST_AFTER_SECONDS: u64 = 3600;
 
 /// A declaration within a network.
@@ -81,8 +85,8 @@ struct Objects {
     policies: BTreeMap<Label, Created>,
 }
 
-/// The time at which an object was first defined. The default applies to an object whose creation
-/// this node has not observed.
+/// The uptime in seconds at which an object was first defined. It is 0 if this node has not
+/// observed the creation, so that every absent member is assumed to know the object.
 #[derive(Clone, Copy, Debug, Default)]
 struct Created(u64);
 
@@ -145,6 +149,8 @@ impl Absences {
     /// Updates the creation times of all networks, services and policies.
     pub(super) fn observe_objects(&mut self, cluster: &Cluster, now: Now) {
         self.networks.retain(|id, _| cluster.network(*id).is_some() || cluster.is_removed(*id));
+        // Of a removed network, keep only its own creation time, and forget its services and
+        // policies.
         for id in cluster.removed_networks() {
             let objects = self.networks.entry(id).or_default();
             *objects = Objects { network: objects.network, ..Objects::default() };
@@ -156,6 +162,7 @@ impl Absences {
                 ..Objects::default()
             });
 
+            // Read the services and policies again only if the network's derived state has changed.
             let source = cluster.part(network.id);
             if objects.source.as_ref().map(Arc::as_ptr) != source.map(Arc::as_ptr) {
                 objects.source = source.cloned();

@@ -84,8 +84,9 @@ impl AddressSpaces {
 
     /// Steps the IPAM machine of every network that changed or is due.
     ///
-    /// Returns the fenced leases: addresses that were delegated to another node because this node
-    /// was removed from the cluster.
+    /// Returns the fenced leases. A lease is fenced if its address has been delegated to another
+    /// node because this node was removed from the cluster. The caller must stop using those
+    /// addresses.
     pub(crate) fn step(&mut self, cluster: &Cluster, state: &LocalState, now: u64) -> Vec<Lease> {
         self.released = false;
         let mut fenced = Vec::new();
@@ -195,8 +196,9 @@ impl AddressSpaces {
 
     /// Discards the IPAM changes that are not on disk.
     ///
-    /// An address that was released is released again if the durable `state` lacks its endpoint. A
-    /// completed detach is not rolled back, so the address would otherwise leak.
+    /// Reverting also undoes the release of addresses. A completed detach is not rolled back,
+    /// however, so its addresses would leak. Such an address is therefore released again if the
+    /// durable `state` no longer has its endpoint.
     pub(crate) fn revert(&mut self, state: &LocalState, now: u64) {
         self.writing.clear();
         self.last_steps.clear();
@@ -262,7 +264,8 @@ impl Controller {
         self.lease(network, |machine, view, now| machine.allocate(endpoint, ask, view, now))
     }
 
-    /// Allocates an address that this node chose earlier for the same container.
+    /// Allocates `ip` to `endpoint`, where `ip` is an address that this node chose earlier for the
+    /// same container.
     pub(super) fn reclaim(
         &mut self,
         network: &Network,
@@ -288,6 +291,7 @@ impl Controller {
             let reason = Refusal::new(RefusalKind::Unavailable, message);
             let field = Some("addresses");
             match why {
+                // A reachable block owner has not responded yet, which gets the longer timeout.
                 weft_ipam::Refusal::Waiting { .. } => {
                     WaitReason::Waits { reason, timeout: DELEGATION_DEADLINE }
                 }
@@ -357,6 +361,7 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
         text.replace(&member.id.short(), &cluster.node_name(member.id))
     });
 
+    // Only the error for an address in use also mentions an endpoint.
     let weft_ipam::Refusal::InUse { endpoint: owner, .. } = why else { return text };
     if let Some(placed) = cluster.endpoints(network).find(|placed| placed.endpoint.id == *owner) {
         return text.replace(&owner.short(), placed.endpoint.name.as_str());

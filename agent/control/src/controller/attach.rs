@@ -95,6 +95,8 @@ impl Controller {
     ) -> Result<(), WaitReason> {
         let AttachRequest { attach: request, sandbox, reserved } = request;
         let Some(network) = self.cache.cluster.find_network(&request.network).cloned() else {
+            // The predefined `bridge` network is created on first use. The request then waits for
+            // it.
             if request.network.eq_ignore_ascii_case(DEFAULT_BRIDGE) && !self.has_default_bridge() {
                 self.create_default_bridge()?;
             }
@@ -117,12 +119,10 @@ impl Controller {
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
-        // Give the default route to the sandbox's first endpoint, because a container engine keeps
-        // the first route that it sets. For any other sandbox, `elect_default_routes` corrects this
-        // choice before it is persisted.
-        let is_holder = |local: &LocalEndpoint| local.default_route && local.route_rank().is_some();
-        let default_route =
-            may_have_route && !self.state().endpoints.in_sandbox(sandbox).any(is_holder);
+        // The first endpoint of a sandbox gets the default route, because a container engine keeps
+        // the first route that it sets. If weft manages the sandbox's routes itself,
+        // `elect_default_routes` revises this choice before it is persisted.
+        let default_route = may_have_route && !self.has_default_route(sandbox);
 
         let endpoint = Endpoint {
             id,
@@ -157,6 +157,12 @@ impl Controller {
         endpoints.by_id.insert(id, local);
         endpoints.orphans.remove(&id);
         Ok(())
+    }
+
+    /// Returns whether an endpoint in `sandbox` has the default route and may keep it.
+    fn has_default_route(&self, sandbox: &SandboxId) -> bool {
+        let mut endpoints = self.state().endpoints.in_sandbox(sandbox);
+        endpoints.any(|local| local.default_route && local.route_rank().is_some())
     }
 
     /// Returns the requested ports that the sandbox does not publish yet. A runtime passes all of a
@@ -374,7 +380,9 @@ impl Controller {
         waited: Duration,
         request: &Attach,
     ) -> Result<Vec<AddressGrant>, WaitReason> {
-        // An endpoint that replaces an orphan keeps its addresses, unless the request names others.
+        // An orphan is an interface that a previous identity of this host left in the kernel. An
+        // endpoint that replaces an orphan keeps the orphan's addresses, unless the request names
+        // other addresses.
         let orphan = self.state().endpoints.orphans.get(&id);
         let orphan_ips = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
         // Allocate only the addresses that Docker names, because it configures no others.
@@ -420,8 +428,9 @@ impl Controller {
         let alias_capacity =
             self.aliases.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
 
-        // Start in the middle if there are orphans. Networks left in the kernel by a previous identity
-        // of this host may still use the lowest uplink slots.
+        // If a previous identity of this host has left endpoints (orphans) in the kernel, their
+        // networks may still use the lowest uplink slots. In that case, start the search in the
+        // middle of the range.
         let first = if self.state().endpoints.orphans.is_empty() {
             0
         } else {

@@ -113,6 +113,7 @@ impl ClusterCache {
         }
 
         self.peers.forget_heard(&self.view);
+        // Keep waiting only for the peers that are still suspect or known only from the cache.
         self.awaited.retain(|id| match self.view.members.get(id) {
             Some(member) => member.liveness == Liveness::Suspect,
             None => self.peers.contains(*id),
@@ -130,8 +131,8 @@ impl ClusterCache {
         &self.own
     }
 
-    /// Replaces the `stale` ones of this node's records with `fresh`. Returns the keys of the public
-    /// records that have changed.
+    /// Replaces those records of this node that belong to the `stale` groups with the records in
+    /// `fresh`. Returns the keys of the public records that have changed.
     pub(crate) fn update_own(&mut self, stale: &Stale<RecordGroup>, fresh: OwnRecords) -> Vec<Key> {
         let public = replace(&mut self.own.public, stale, fresh.public);
         let private = replace(&mut self.own.private, stale, fresh.private);
@@ -174,7 +175,8 @@ fn has_same_peers(before: &ClusterView, after: &ClusterView, me: NodeId) -> bool
         && before.successors == after.successors
 }
 
-/// Replaces the `stale` ones of `records` with `fresh`, and returns the keys that have changed.
+/// Replaces the entries of `records` that belong to the `stale` groups with those in `fresh`.
+/// Returns the keys that were added, changed or removed.
 fn replace(
     records: &mut BTreeMap<Key, Record>,
     stale: &Stale<RecordGroup>,
@@ -189,8 +191,8 @@ fn replace(
             changed.push(*key);
             return false;
         };
-        // Keep the old record if the new one is equal, so that its endpoints still compare by
-        // pointer.
+        // If the new record is equal, keep the old one. Its endpoints then keep their `Arc`
+        // pointers, which other code compares to detect changes.
         if new != *record {
             changed.push(*key);
             *record = new;
@@ -204,13 +206,17 @@ fn replace(
     changed
 }
 
-/// Returns `view` without the `Unused` tombstones of networks that came into use concurrently: those
-/// with a local endpoint, even an unpublished one, or with a recent service or policy.
+/// Returns `view` without the `Unused` tombstones of networks that turn out to be in use.
+///
+/// A node removes a network as unused by publishing such a tombstone, but another node may start to
+/// use the network at the same time. A network counts as in use if this node has an endpoint in it,
+/// even an unpublished one, or if it has a recent service or policy.
 fn without_unused_tombstones(
     mut view: Arc<ClusterView>,
     state: &LocalState,
     now: u64,
 ) -> Arc<ClusterView> {
+    // Find the networks that have an `Unused` tombstone but are in use.
     let records = view.members.values().flat_map(|member| &member.networks);
     let unused = records.filter(|(_, record)| **record == NetworkRecord::Unused);
     let mut revived: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect_tree();

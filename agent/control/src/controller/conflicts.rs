@@ -1,10 +1,12 @@
-//! Dismisses the changes that lost a conflict.
+//! Dismisses the reports of changes that a concurrent change has overridden.
 
 use super::Controller;
 use crate::{records::merge::Edit, refusal::Refusal, request::ServiceKey};
 
 impl Controller {
-    /// Confirms the current definition of each object of `network` that has a lost change.
+    /// Rewrites each service and policy of `network` in which a concurrent change has overridden
+    /// another change. The new revision confirms the current definition, so the conflict is no
+    /// longer reported.
     pub(super) fn dismiss_conflicts(&mut self, network: &str) -> Result<(), Refusal> {
         let cluster = self.cache.cluster.clone();
         let network = crate::cluster::lookup::network(&cluster, network)?;

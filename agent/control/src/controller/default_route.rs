@@ -1,8 +1,9 @@
 //! Derives each sandbox's default routes from its endpoints, and applies them to the kernel.
 //!
 //! For each address family, the route uses the connected endpoint with the highest
-//! [rank](LocalEndpoint::route_rank). The routes follow the working state, because they must match
-//! the interfaces that exist now. They are applied again after a restart.
+//! [rank](LocalEndpoint::route_rank). Unlike most outputs, the routes are derived from the
+//! in-memory state without waiting for the disk, because they must match the interfaces that exist
+//! now. They are applied again after a restart.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -56,7 +57,8 @@ impl Routes {
         now: Duration,
     ) {
         match (self.sent.values_mut().find(|sent| sent.route == *route), outcome) {
-            // The operation was outdated and may have overwritten a later one, so send the routes again.
+            // This route is no longer wanted, but it may have overwritten a newer one. Send the
+            // sandbox's routes again.
             (None, _) => self.invalidate(&route.id),
             (Some(sent), Ok(())) => sent.failures = 0,
             (Some(sent), Err(error)) => {
@@ -96,13 +98,16 @@ impl Controller {
         for siblings in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
             let sandbox = &siblings[0].endpoint.sandbox;
             let holder = best(siblings.iter().copied()).map(|local| local.endpoint.id);
+            // The agent takes over a sandbox's routes once it has several endpoints, and keeps
+            // maintaining them from then on.
             let mut is_rerouted = siblings.len() > 1 || endpoints.rerouted.contains(sandbox);
             for local in siblings {
                 let is_holder = holder == Some(local.endpoint.id);
                 if local.default_route != is_holder {
                     changed.push((local.endpoint.id, is_holder));
-                    // Set the route now, because release 0.2.0 could leave a sandbox's only endpoint
-                    // without it.
+                    // If the endpoint is already attached, no attach will install its route, so the
+                    // agent must. This can affect a sandbox with a single endpoint, because release
+                    // 0.2.0 could leave that endpoint without the route.
                     is_rerouted |= local.state == EndpointState::Attached;
                 }
             }

@@ -31,8 +31,8 @@ impl Controller {
         Ok(endpoints)
     }
 
-    /// Drains `endpoints` for the next `seconds`, replacing any earlier deadline. Unknown endpoints
-    /// are ignored, and the others are returned.
+    /// Drains `endpoints` for the next `seconds`, replacing any earlier deadline. Ignores the
+    /// endpoints that do not exist, and returns those that it has drained.
     pub(super) fn drain_stopping(
         &mut self,
         mut endpoints: BTreeSet<EndpointId>,
@@ -49,6 +49,8 @@ impl Controller {
     /// Deletes the drains of removed endpoints, and of containers that survived their stop signal.
     pub(super) fn expire_drains(&mut self) {
         let Endpoints { by_id, draining, stopping, .. } = &self.state().endpoints;
+        // `draining` holds the endpoints that were drained individually. `stopping` holds the
+        // endpoints of containers that are being stopped, each with the deadline of its drain.
         let removed: Vec<_> =
             draining.iter().copied().filter(|id| !by_id.contains_key(id)).collect();
         let expired: Vec<_> = stopping
@@ -66,7 +68,8 @@ impl Controller {
         }
     }
 
-    /// Stores the nodes and tunnels that services have failed over from.
+    /// Stores the unreachable nodes and the broken tunnels from which services have failed over, so
+    /// that a restarted agent does not send traffic to them again.
     pub(super) fn record_failovers(&mut self) {
         if self.is_warming_up() {
             return;

@@ -88,6 +88,8 @@ impl DryRun {
     /// Fails if the real controller would refuse the first change.
     pub fn advance(&mut self, changes: &[Change], inspect: Inspect<'_>) -> Result<usize, Refusal> {
         let Some(first) = changes.first() else { return Ok(0) };
+        // If the batch applies no change, try the first change alone, because a batch does not
+        // report the reason for a refusal.
         match Batch::first_of(changes).and_then(|batch| self.ask(batch.request, inspect)) {
             Some(Ok(Answer::Made(count @ 1..))) => Ok(count),
             _ => self.change(first.clone(), inspect).map(|()| 1),
@@ -104,7 +106,8 @@ impl DryRun {
             return outcome;
         }
 
-        // The request is waiting. No peer can delegate a VIP to the copy, so try again without one.
+        // The request is waiting, possibly for a peer to delegate a VIP. No peer can respond to the
+        // copy, so cancel the request and repeat it without the VIP, to run the remaining checks.
         let may_have_peers = self.core.is_warming_up() || self.cluster().running().count() > 1;
         if may_have_peers {
             self.step(Event::Cancelled(RequestId(self.requests)), inspect);

@@ -178,7 +178,8 @@ impl Controller {
         }
     }
 
-    /// Handles the endpoints and orphans whose port is not among the `present` ones.
+    /// Processes the kernel's list of ports (`present`). Every endpoint and every orphan that is
+    /// missing from the list is handled as if its port had just disappeared.
     fn finish_list(&mut self, present: &BTreeMap<NetworkId, BTreeSet<EndpointId>>) {
         let is_there = |local: &LocalEndpoint| {
             let ports = present.get(&local.endpoint.network);
@@ -265,6 +266,8 @@ impl Controller {
             if !fits(self.state()) {
                 continue;
             }
+            // Keep the operation queued until its state change is on disk and no other operation
+            // is in its way.
             let is_written = fits(self.store.durable());
             if !is_written || self.must_wait(id, due) {
                 self.kernel_ops.due.insert(id, due);
@@ -456,7 +459,8 @@ impl Controller {
         };
         AttachWork {
             spec,
-            // `spec` already has the gateways. Pass the route only if it must replace others.
+            // `spec` already has the gateways, which is enough to add a default route. Pass the
+            // route separately only if it must replace the routes of other endpoints.
             default_route: route.filter(|route| !route.displaced.is_empty()),
             reserved_ifnames,
             resolvers: if has_gateway { gateways } else { Vec::new() },

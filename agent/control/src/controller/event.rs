@@ -87,8 +87,8 @@ pub enum Effect {
     Answer(RequestId, Result<Answer, Refusal>),
 }
 
-/// A consistent, read-only view of the node. Apart from the health of containers, it contains only
-/// local changes that survive a crash.
+/// A consistent, read-only view of the node. A local change appears in it only after it has been
+/// written to disk. The health of containers is the exception, and appears immediately.
 #[derive(Clone, Debug)]
 pub struct Snapshot {
     pub me: NodeId,

@@ -1,8 +1,9 @@
 //! Takes exited containers out of their services while their detach waits for the disk.
 //!
-//! An endpoint holds its addresses until its detach is stored. If that write fails or is slow, the
-//! host keeps publishing the endpoint, and marks it as draining. If the write is prompt, the
-//! endpoint is not marked, because every peer would store and publish an ack for the drain.
+//! An endpoint holds its addresses until its detach is written to disk, and the host keeps
+//! publishing the endpoint for that long. If the write fails or is slow, the endpoint is published
+//! as draining, so that peers send it no new connections. If the write is prompt, the drain is
+//! skipped, because every peer would have to store and publish an acknowledgement for it.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +12,7 @@ use weft_model::EndpointId;
 use super::Controller;
 use crate::state::{EndpointState, LocalState};
 
-/// The endpoints that are leaving, but are still attached in the durable state.
+/// The endpoints that are being detached, but are still attached according to the state on disk.
 #[derive(Debug, Default)]
 pub(super) struct Exits {
     /// The endpoints whose container has exited. A failed write does not cancel their detach.
@@ -36,6 +37,7 @@ impl Controller {
             self.begin_detach(id);
         }
 
+        // An endpoint is leaving if it is still attached on disk, but no longer in memory.
         let working = self.store.state();
         let is_leaving = |id: &EndpointId| is_attached(&durable, *id) && !is_attached(working, *id);
         self.exits.announced.retain(is_leaving);

@@ -1,4 +1,9 @@
-//! Tracks floating addresses, which containers move between themselves, as keepalived does.
+//! Tracks floating addresses: addresses that containers move between themselves, for example with
+//! keepalived.
+//!
+//! A container takes such an address by announcing it, for example with a gratuitous ARP. Its node
+//! then publishes a claim, which is a number. The endpoint with the greatest claim holds the
+//! address.
 
 use std::net::IpAddr;
 
@@ -51,25 +56,16 @@ impl Controller {
         for (id, status) in &self.host.data_plane.networks {
             let Some(network) = self.cache.cluster.network(*id) else { continue };
             let announced_before = before.networks.get(id).map(|status| &status.seen.floating);
+            let is_first_status = announced_before.is_none();
+
             for (ip, mac) in &status.seen.floating {
-                if announced_before.is_some_and(|macs| macs.get(ip) == Some(mac)) {
-                    continue;
+                let is_new = announced_before.is_none_or(|macs| macs.get(ip) != Some(mac));
+                if is_new
+                    && let Some(endpoint) = self.announcer(network, *ip, *mac)
+                    && let Some(claim) = self.new_claim(network, endpoint, *ip, is_first_status)
+                {
+                    new_claims.push((endpoint, *ip, claim));
                 }
-                let Some(endpoint) = self.announcer(network, *ip, *mac) else { continue };
-
-                let holder = self.cache.cluster.floating(network).remove(ip).flatten();
-                // An announcement in the first status after start-up may predate another endpoint's
-                // claim, so it never displaces a holder.
-                let may_be_outdated = announced_before.is_none() && holder.is_some();
-                let is_holder = holder.is_some_and(|holder| holder.endpoint == endpoint);
-                if may_be_outdated || is_holder {
-                    continue;
-                }
-
-                // The greatest claim owns the address, so choose a number above all existing
-                // claims.
-                let latest = self.floating_claims(*id, *ip).fold(ASSIGNED, u64::max);
-                new_claims.push((endpoint, *ip, next_revision(Some(latest), self.now.unix)));
             }
         }
 
@@ -79,6 +75,29 @@ impl Controller {
             self.local_mut(*id).endpoint.floating.insert(*ip, *claim);
         }
         !new_claims.is_empty()
+    }
+
+    /// Returns the claim that makes `endpoint` the holder of `ip`, which it has announced. Returns
+    /// `None` if the endpoint holds the address already, or if the announcement may be outdated.
+    fn new_claim(
+        &self,
+        network: &Network,
+        endpoint: EndpointId,
+        ip: IpAddr,
+        is_first_status: bool,
+    ) -> Option<u64> {
+        let holder = self.cache.cluster.floating(network).remove(&ip).flatten();
+        // An announcement in the data plane's first status after start-up may predate another
+        // endpoint's claim, so it never displaces a holder.
+        let may_be_outdated = is_first_status && holder.is_some();
+        let is_holder = holder.is_some_and(|holder| holder.endpoint == endpoint);
+        if may_be_outdated || is_holder {
+            return None;
+        }
+
+        // The greatest claim owns the address, so choose a number above all existing claims.
+        let latest = self.floating_claims(network.id, ip).fold(ASSIGNED, u64::max);
+        Some(next_revision(Some(latest), self.now.unix))
     }
 
     /// Returns the local endpoint with `mac`, if it may take the floating address `ip`.
@@ -93,7 +112,8 @@ impl Controller {
             .map(|endpoint| endpoint.id)
     }
 
-    /// Returns all claims to `ip`. Those on unreachable nodes count too, because the nodes may return.
+    /// Returns all claims to `ip`. The claims of endpoints on unreachable nodes are included,
+    /// because those nodes may return.
     fn floating_claims(&self, network: NetworkId, ip: IpAddr) -> impl Iterator<Item = u64> {
         self.cache
             .cluster

@@ -58,8 +58,8 @@ impl Controller {
         stored: &Entries,
         reported: Option<&Entries>,
     ) -> Entries {
-        // Each step overrides the one before. First, copy each stored result to the service that
-        // inherits its check, if there is one.
+        // Each step below overrides the previous one. First, copy each stored result to the service
+        // that has taken over its check, if there is such a service.
         let mut merged = Entries::new();
         for (service, result) in stored {
             if let Some(heir) = self.heir_of_check(endpoint, service) {
@@ -67,15 +67,17 @@ impl Controller {
             }
         }
 
-        // Then add the stored results under their own keys. Drop the stored result of the engine's
-        // health check, because a passing check reports nothing that would replace it. During the
-        // warm-up, keep that result too, or an unhealthy container could take over from a drained
-        // host before it is inspected.
+        // Then add the stored results under their own keys, except the result of the container
+        // engine's health check. That check reports only failures, so a stored failure would never
+        // be replaced. During the warm-up the containers may not have been inspected yet, so keep
+        // the failure for now. Otherwise an unhealthy container could take over the traffic of a
+        // drained host.
         for (key, result) in stored {
             if !is_engine_key(key) || self.is_warming_up() {
                 merged.insert(key.clone(), result.clone());
             }
         }
+        // Finally, add the new results.
         merged.extend(reported.cloned().unwrap_or_default());
 
         merged.retain(|key, _| {
@@ -85,9 +87,10 @@ impl Controller {
         merged
     }
 
-    /// Returns the service that inherits the stored check result of the label-defined `service`. If
-    /// a service is declared for the endpoint's project, that one inherits the result. Returns
-    /// `None` if `service` is itself declared, or if no service matches.
+    /// Returns the service that takes over the stored check result of `service`, where container
+    /// labels define `service`. That is the service which the endpoint now backs under this name,
+    /// such as a service that has since been declared for the endpoint's project. Returns `None` if
+    /// `service` is itself declared, or if no service matches.
     fn heir_of_check(&self, endpoint: &Endpoint, service: &Label) -> Option<&Label> {
         let cluster = &self.cache.cluster;
         let former = cluster.service(endpoint.network, service);

@@ -62,6 +62,7 @@ fn choose(
     let mut to_scan = BTreeSet::new();
     for request in requests {
         let PortRequest { host_ip, container_port, protocol, .. } = *request;
+        // A port is also in use if an earlier request in this list has got it.
         let user_of = |place: &HostPort| {
             let mut earlier = chosen_places.get(&(protocol, place.port)).into_iter().flatten();
             if earlier.any(|other| overlap(other, place)) {
@@ -73,7 +74,8 @@ fn choose(
         // `places` holds the chosen port once for each address family that it listens in.
         let (host_port, places) = first_free(request, scan, user_of)?;
 
-        // Scan the following candidates too, in case a process has bound this one.
+        // If this port has not been scanned yet, request a scan. Include the next candidates, so
+        // that no second scan is needed if a process has bound this port.
         if places.iter().any(|place| scan.of(place) == PortUse::Unknown) {
             let ahead = (host_port..=*candidates(request).end()).take(SCAN_BATCH);
             to_scan.extend(ahead.flat_map(|port| host_ports(host_ip, protocol, port)));

@@ -40,9 +40,10 @@ impl<'a> Candidates<'a> {
             && member.node.as_ref().is_some_and(|node| node.supports(Capability::DurableRecords))
     }
 
-    /// Chooses the three keepers of `network`. The `block_owners` come first, because they store
-    /// the definition anyway. The other nodes follow in the order of their IDs, starting at the
-    /// network's ID and wrapping around. All releases must make the same choice.
+    /// Chooses the three keepers of `network`. The `block_owners` (the nodes that delegate its
+    /// address blocks) come first, because they store the definition anyway. The other nodes follow
+    /// in the order of their IDs, starting at the network's ID and wrapping around. Do not change
+    /// this order: nodes of all releases must choose the same keepers.
     pub(super) fn keepers(&self, network: NetworkId, block_owners: &[NodeId]) -> Keepers<'a> {
         let start = NodeId::from(*network.as_bytes());
         let by_id = &self.cluster.view.members;

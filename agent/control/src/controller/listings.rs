@@ -1,5 +1,8 @@
 //! Stores the listings of local containers and the project list, so that a restarted agent publishes
 //! them at once.
+//!
+//! A listing is the record from which the cluster-wide Docker API describes a container. The
+//! project list is the record with the service names of this host's projects.
 
 use std::sync::Arc;
 
@@ -17,7 +20,8 @@ impl Controller {
     /// Replaces the listing of a local endpoint, or withdraws it if `parts` is `None`. An error in
     /// `parts` holds the size in bytes of a listing that was too large to split.
     ///
-    /// A listing includes the container's health, so it does not wait for the disk.
+    /// The change is published without waiting for the disk, because a listing includes the
+    /// container's health, which peers must learn quickly.
     pub(super) fn set_listing(
         &mut self,
         id: EndpointId,

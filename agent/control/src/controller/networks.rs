@@ -162,8 +162,9 @@ impl Controller {
         }
 
         let is_reserved = self.spaces.of(id).is_some_and(|space| space.leases().next().is_some());
-        // Wait until every member has seen the removal of its services and policies. A revived network
-        // would come back without their tombstones.
+        // Keep the network while it has services or policies, and until every member has seen their
+        // removal. Removing the network also deletes their tombstones, so they could reappear if
+        // the network were revived.
         let is_declared =
             cluster.declarations(id).next().is_some() || self.has_unsettled_removals(id);
         if is_reserved || is_declared || !self.users(id).is_empty() {
@@ -228,7 +229,8 @@ impl Controller {
         self.release_parents();
     }
 
-    /// Returns whether a network was removed as unused so recently that an attach may still undo that.
+    /// Returns whether a network was removed as unused so recently that a concurrent attach on
+    /// another node may still revive it.
     fn may_be_revived(&self, id: NetworkId) -> bool {
         let Networks { removed, unused, .. } = &self.state().networks;
         let Some(removed_at) = removed.get(&id) else { return false };

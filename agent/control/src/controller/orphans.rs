@@ -12,14 +12,16 @@ use crate::{request::AttachRequest, state::Orphan};
 impl Controller {
     /// Tries to reserve the addresses of orphaned ports that this node has not leased yet.
     pub(super) fn reserve_for_orphans(&mut self) {
-        let orphans = &self.state().endpoints.orphans;
         let mut missing = Vec::new();
-        for (id, orphan) in orphans {
+        for (id, orphan) in &self.state().endpoints.orphans {
             let Some(space) = self.spaces.of(orphan.network) else { continue };
-            let is_leased =
-                |ip| space.leases().any(|lease| lease.endpoint == *id && lease.grant.ip == ip);
-            let ips = orphan.ips.iter().copied().filter(|ip| !is_leased(*ip));
-            missing.extend(ips.map(|ip| (*id, orphan.network, ip)));
+            for &ip in &orphan.ips {
+                let is_leased =
+                    space.leases().any(|lease| lease.endpoint == *id && lease.grant.ip == ip);
+                if !is_leased {
+                    missing.push((*id, orphan.network, ip));
+                }
+            }
         }
 
         for (id, network, ip) in missing {

@@ -45,11 +45,12 @@ pub(crate) struct Outputs {
     hidden: BTreeSet<EndpointId>,
     /// The endpoints that were marked as exited when this node last built its gossip records.
     exited: BTreeSet<EndpointId>,
-    /// Whether the last records include empty buckets.
+    /// Whether the last published records kept the buckets (groups of endpoints or services) that
+    /// have become empty. See `keep_empty_buckets`.
     keeps_empty: bool,
 }
 
-/// The start of a reconcile pass.
+/// The time at which a reconcile pass began, and whether the agent was still warming up then.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pass {
     pub(super) uptime: Duration,
@@ -83,8 +84,9 @@ struct Applied {
 }
 
 impl Sources {
-    /// Returns whether the probe network that was derived from `self` is also valid for `other`.
-    /// The result is `false` while a forged network definition has the probe network's ID.
+    /// Returns whether the probe network, which carries the probes between hosts, is the same when
+    /// derived from `self` and from `other`. Returns `false` if a network definition has the probe
+    /// network's reserved ID, which only a forged record can have.
     fn shares_probes(&self, other: &Self) -> bool {
         let is_forged = |sources: &Self| {
             sources.cluster.network(PROBE_NETWORK).is_some()
@@ -125,8 +127,9 @@ impl Outputs {
         }
     }
 
-    /// Updates and returns the idle networks that stay in the kernel. A network is slow to set up
-    /// and is often needed again soon after its last container leaves.
+    /// Updates and returns the networks that stay in the kernel although they have no local
+    /// containers. Such a network is kept for the duration `keep`, because it is slow to set up and
+    /// is often needed again soon.
     fn unused(&mut self, used: &Desired, now: Duration, keep: Duration) -> Vec<NetworkId> {
         let programmed = self.desired.iter().flat_map(|desired| desired.networks.keys());
         let mut kept = BTreeMap::new();
@@ -183,6 +186,8 @@ impl Controller {
         let is_same_cluster =
             before.as_ref().is_some_and(|before| Arc::ptr_eq(&before.cluster, &sources.cluster));
         let has_local_changes = !stale.is_empty() || has_new_ports;
+        // Even with the same inputs, the desired state can change while a published port is moving
+        // to another network, or when an idle network expires.
         let has_follow_up = self.outputs.is_handing_over()
             || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused);
 
@@ -207,11 +212,13 @@ impl Controller {
             !stale.contains(&id) && before.is_some_and(|before| before.cluster.shares(cluster, id))
         };
 
+        // Derive the load balancers and the published ports.
         let projection = &mut self.outputs.services;
         projection.set_applied(self.host.data_plane.services.host.applied.clone());
         let services = projection.update(cluster, state, *provisional, is_unchanged).clone();
 
-        // `reusable` returns a network's last desired state, if its inputs have not changed.
+        // Derive the networks that are in use. `reusable` returns a network's last desired state,
+        // if its inputs have not changed.
         let last = self.outputs.desired.clone().unwrap_or_default();
         let reusable = |id| {
             let network = last.networks.get(&id)?;
@@ -239,8 +246,8 @@ impl Controller {
     /// Sends `desired` to the data plane, unless it equals the last state.
     fn send_desired(&mut self, mut desired: Desired) {
         if let Some(last) = &self.outputs.desired {
-            // Share equal networks with the last state, because the data plane and DNS compare
-            // pointers first.
+            // Reuse the `Arc` of each network that equals its last state. The data plane and DNS
+            // compare pointers first, and can then skip the network cheaply.
             for (id, network) in &mut desired.networks {
                 if let Some(same) = last.networks.get(id).filter(|same| *same == network) {
                     *network = Arc::clone(same);
@@ -386,8 +393,9 @@ impl Controller {
     }
 }
 
-/// Keeps previously published buckets as empty records while their network exists, so that endpoint
-/// churn creates no gossip tombstones.
+/// Adds an empty record for each `published` bucket that is missing from `records`, as long as its
+/// network exists. Deleting the record would leave a gossip tombstone each time that the last
+/// endpoint in a bucket goes away.
 fn keep_empty_buckets<'a>(
     records: &mut BTreeMap<Key, Record>,
     published: impl Iterator<Item = &'a Key>,

@@ -23,8 +23,8 @@ use crate::{
 const SANDBOX_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time allowed to check, store and apply a change to published ports.
 ///
-/// After a refusal, Docker leaves the container without its network. A slow host therefore gets most
-/// of the 120 s that a plugin call may take.
+/// The timeout is long, because Docker leaves the container without its network if the request
+/// fails. It gives a slow host most of the 120 s that Docker allows for a plugin call.
 pub(super) const PORT_CHANGE_TIMEOUT: Duration = Duration::from_secs(100);
 
 /// A request that has not been granted yet.
@@ -114,8 +114,10 @@ impl Controller {
         }
     }
 
-    /// Refuses a request if the `endpoint` that has its name is running. Otherwise waits, because the
-    /// kernel reports that a namespace is gone only some time after its last process exits.
+    /// Handles a request for a name that the local `endpoint` already has. Refuses the request if
+    /// the sandbox of that endpoint still exists. Until that is known, the request waits: the
+    /// container may have just exited, and the kernel destroys a namespace only some time after its
+    /// last process ends.
     fn await_name(&mut self, mut pending: Pending, endpoint: EndpointId, reason: Refusal) {
         match pending.holder.filter(|holder| holder.endpoint == endpoint) {
             Some(holder) if holder.is_running => return self.refuse(&pending, reason),
@@ -130,7 +132,8 @@ impl Controller {
 
     /// Starts a scan of `ports`, unless one is running, and waits for its result.
     fn await_scan(&mut self, mut pending: Pending, ports: BTreeSet<HostPort>) {
-        // Restart the timeout, because the wait for an address may have used it up.
+        // Restart the timeout when the first scan begins, because the request may have spent all
+        // its time waiting for an address.
         if pending.scan.is_unused() {
             pending.since = self.now.uptime;
         }

@@ -83,9 +83,12 @@ impl Controller {
         }
     }
 
-    /// Records that applying a file has removed the policy `name`, so that removing it again
-    /// succeeds on every host. Scripts do that with an audit policy after they have applied its
-    /// suggestion. The mark is stored as a tombstone, which every release replicates.
+    /// Records that `weft apply` has removed the policy `name`, so that a later request to remove
+    /// it succeeds on every host. Scripts often remove an audit policy after applying the file that
+    /// was suggested from it, and must not fail then.
+    ///
+    /// The note is stored as the tombstone of a policy with a derived name, because every release
+    /// replicates tombstones.
     pub(super) fn note_ended(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
         let removed =
@@ -109,6 +112,7 @@ impl Controller {
     /// Returns the stored learning policies that have expired. Every host that uses a network
     /// stores its policies, so they expire even if the node that added them is gone.
     pub(super) fn expired_learning(&self) -> Vec<(Arc<Network>, Label)> {
+        // The names of learning policies start with `learn`, so skip all names that sort before it.
         let first = Label::standing_for("learn");
         let now = self.now.unix;
         let mut expired = Vec::new();

@@ -135,6 +135,16 @@ impl Controller {
         had_ports.then_some(local.endpoint.network)
     }
 
+    /// Builds the error for a change that has passed its deadline, naming the step that is stuck.
+    fn port_change_timeout(&self, change: &PortChange) -> Refusal {
+        let message = if self.store.has(change.epoch) {
+            "timed out applying published ports to the kernel; run `weft status` for details"
+        } else {
+            "timed out storing published ports; check the disk of the state directory"
+        };
+        Refusal::new(RefusalKind::Failed, message)
+    }
+
     /// Responds to port changes that have completed, failed or timed out. Clears the ports of
     /// failed changes, and returns whether any were cleared.
     pub(super) fn answer_port_changes(&mut self) -> bool {
@@ -160,15 +170,7 @@ impl Controller {
                     self.requests.port_changes.push(change);
                     continue;
                 }
-                Progress::Pending if !self.store.has(change.epoch) => Refusal::new(
-                    RefusalKind::Failed,
-                    "timed out storing published ports; check the disk of the state directory",
-                ),
-                Progress::Pending => Refusal::new(
-                    RefusalKind::Failed,
-                    "timed out applying published ports to the kernel; run `weft status` for \
-                     details",
-                ),
+                Progress::Pending => self.port_change_timeout(&change),
                 Progress::Taken(port, owner) => Refusal::conflict(
                     "ports",
                     format!(
@@ -178,6 +180,7 @@ impl Controller {
                 ),
             };
 
+            // The change has failed, so close the endpoint's ports again.
             if !ports.is_empty() {
                 self.local_mut(change.endpoint).ports.clear();
                 ports_cleared = true;

@@ -46,9 +46,13 @@ impl Controller {
         }
     }
 
-    /// If the MAC address of `endpoint` was derived from another IP address, sets that IP address
-    /// aside. Its next owner would derive the same MAC address, and could take it while `endpoint`
-    /// is stopped.
+    /// Protects a MAC address that `endpoint` has inherited, for example from the container that it
+    /// replaces.
+    ///
+    /// MAC addresses are normally derived from IP addresses. If the endpoint's MAC address was
+    /// derived from an IP address that the endpoint does not have, IPAM sets that IP address aside.
+    /// A container that got it would derive the same MAC address, and could take that while
+    /// `endpoint` is stopped.
     pub(super) fn protect_mac(&mut self, endpoint: &Endpoint) {
         let is_source = |ip| MacAddr::for_address(endpoint.network, ip) == endpoint.mac;
         if !endpoint.ips().any(is_source)
@@ -58,8 +62,9 @@ impl Controller {
         }
     }
 
-    /// Allocates a dynamic address to one of `requesters`: its previous address if possible.
-    /// `waited` is the age of the request.
+    /// Allocates a dynamic address to a container, and prefers the address that it had before. The
+    /// container is one of `requesters`, but the caller may not know which. `waited` is the age of
+    /// the request.
     pub(super) fn allocate_for(
         &mut self,
         network: &Network,
@@ -87,6 +92,7 @@ impl Controller {
         });
         match best.map(|address| (address.ip, address.holder)) {
             None => self.allocate(network, id, Ask::Any(family)),
+            // The previous address is free. If it cannot be reclaimed, take any address.
             Some((ip, None)) => self
                 .reclaim(network, id, ip)
                 .or_else(|_| self.allocate(network, id, Ask::Any(family))),

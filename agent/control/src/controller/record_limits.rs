@@ -20,8 +20,9 @@ use crate::{
     request::Description,
 };
 
-/// The maximum size of a node's endpoints, listings, services or policies in one network. It leaves
-/// a margin below the 2.75 MiB that fit in the 64 records of each such group.
+/// The maximum size of a node's endpoints, listings, services or policies in one network. Each of
+/// these groups is spread over 64 records, which hold 2.75 MiB in total, so the limit leaves a
+/// margin.
 const MAX_GROUP_BYTES: usize = 2 << 20;
 const MAX_NODE_BYTES: usize = Member::MAX_BYTES / 4 * 3;
 const MAX_NODE_RECORDS: usize = Member::MAX_RECORDS / 8 * 7;
@@ -116,8 +117,9 @@ impl Controller {
         self.check_fits(network, key, "service", service, before)
     }
 
-    /// Checks that `policy` can be added to the `existing` ones. If they then exceed one record,
-    /// every node must support split tables.
+    /// Checks that `policy` can be added to the `existing` policies. If the policies then no longer
+    /// fit in one record, every node must be able to read a table that is split over several
+    /// records.
     pub(super) fn check_policy_fits(
         &self,
         network: &Network,

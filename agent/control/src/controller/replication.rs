@@ -2,6 +2,9 @@
 //!
 //! A node stores the records that it wrote or uses, and those of the networks for which it is a
 //! [keeper](super::keepers). It drops any other copy only after every keeper publishes the record.
+//!
+//! A tombstone records that an object was removed. It must stay for as long as any member, present
+//! or absent, may still have the object's definition, or that member would bring the object back.
 
 use std::{
     borrow::Cow,
@@ -83,8 +86,8 @@ impl Controller {
             update(&mut state.policies, policies);
         }
 
-        // Copy no tombstones during warm-up. One from the peer cache may have expired, and its ID may
-        // be in use again.
+        // Do not copy network tombstones during the warm-up. A tombstone from the peer cache may
+        // have expired in the meantime, and a new network may be using its ID.
         if self.is_warming_up() {
             return;
         }
@@ -163,7 +166,8 @@ impl<'a> Selection<'a> {
         record.writer == self.me || lease.is_some_and(|lease| lease.node == self.me)
     }
 
-    /// Returns the definitions to store, including at most `adoptions` new ones as a keeper.
+    /// Returns the network definitions that this node stores. As a keeper, it starts to store at
+    /// most `adoptions` networks that it does not have yet.
     fn networks(&self, mut adoptions: usize) -> BTreeMap<NetworkId, Network> {
         let active = self.state.active_networks();
         let mut selected = BTreeMap::new();
@@ -186,8 +190,9 @@ impl<'a> Selection<'a> {
         selected
     }
 
-    /// Returns whether this node must keep its copy of a definition that it does not use: until the
-    /// keepers publish it, and while it overrides a peer's unencrypted copy.
+    /// Returns whether this node must keep its copy of the definition of a network that it does not
+    /// use. It must until all keepers publish the definition. It must also keep an encrypted copy
+    /// while any peer still publishes an unencrypted one, which the encrypted copy overrides.
     fn must_keep_copy(&self, network: &Network) -> bool {
         if !self.keepers(network).have_taken_over(|member| defines(member, network.id)) {
             return true;
@@ -259,9 +264,9 @@ impl<'a> Selection<'a> {
         updates
     }
 
-    /// Merges the `received` records of one network into the `stored` ones. Then drops the expired
-    /// tombstones, and the unwanted records that are safe elsewhere. Borrows `stored` if nothing
-    /// changes.
+    /// Merges the `received` records of one network into the `stored` ones. Each received record
+    /// comes with whether this node wants to store it. The result omits expired tombstones, and
+    /// unwanted records that the keepers have. It borrows `stored` if nothing changes.
     fn records_to_store<'s, T: Definition>(
         &self,
         kind: &Kind<T>,
@@ -275,17 +280,21 @@ impl<'a> Selection<'a> {
         for (record, is_wanted) in received {
             let local = stored.and_then(|stored| stored.get(&record.name));
             let Some(merged) = merge(network, local.into_iter().chain([record])) else { continue };
-            // Keep the local copy if only a newer agent can merge it, or its writes could be lost.
+            // If this agent is too old to merge the two copies, leave the local copy unchanged,
+            // because replacing it could lose the writes that it contains.
             if local.is_some_and(|local| is_unmerged(&merged, local)) {
                 continue;
             }
 
+            // Drop a record that this node neither wants nor has changed. If the node has a copy
+            // already, wait until all keepers publish the record.
             let has_unpublished_write = merged.supersedes(record);
-            let has_copy = |keeper: &Member| has_full_copy(kind, keeper, network, record);
             let is_needed_here = is_wanted || has_unpublished_write;
-            // An existing local copy may be dropped only once the keepers publish the record.
-            let is_safe_to_drop = || local.is_none() || keepers.have_taken_over(has_copy);
-            if !is_needed_here && is_safe_to_drop() {
+            if !is_needed_here
+                && (local.is_none()
+                    || keepers
+                        .have_taken_over(|keeper| has_full_copy(kind, keeper, network, record)))
+            {
                 unwanted.push(&record.name);
             }
 
@@ -331,8 +340,8 @@ impl<'a> Selection<'a> {
         // Of the rest, drop those that are too old or exceed the limit, unless a peer still
         // publishes the definition.
         for (newer_count, record) in tombstones.into_iter().rev().enumerate() {
-            // Do not let a tombstone age out if it overrode a concurrent change, so that the
-            // finding stays until the operator dismisses it.
+            // A tombstone that overrode a concurrent change does not expire with age. `weft status`
+            // reports that conflict, and must do so until the operator dismisses it.
             let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now
                 && !has_conflict(record);
             if (is_old || newer_count >= MAX_TOMBSTONES)

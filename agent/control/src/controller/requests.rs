@@ -71,6 +71,21 @@ impl Requests {
         taken
     }
 
+    /// Removes and returns all requests whose response depends on the next disk write.
+    fn take_waiting_for_disk(&mut self) -> Vec<RequestId> {
+        let answers = mem::take(&mut self.answers);
+        let mut requests: Vec<RequestId> = answers.into_iter().map(|(_, id, _)| id).collect();
+        for change in mem::take(&mut self.port_changes) {
+            requests.push(change.request);
+        }
+        for waiters in self.waiters.values_mut() {
+            for Waiter::Attach(id) | Waiter::Detach(id) in mem::take(waiters) {
+                requests.push(id);
+            }
+        }
+        requests
+    }
+
     /// Removes the queued attach responses for `endpoint` and returns their request ids.
     pub(super) fn take_attached(&mut self, endpoint: EndpointId) -> Vec<RequestId> {
         let is_attach_response =
@@ -96,8 +111,9 @@ impl Controller {
         self.requests.answers.push((self.store.last_written(), id, Answer::Done));
     }
 
-    /// Like [`answer`](Self::answer), but does not wait for the disk. It serves the tasks that report
-    /// on containers, which must keep running while the disk hangs.
+    /// Like [`answer`](Self::answer), but does not wait for the disk. It is used for reports about
+    /// containers, such as their health, because the tasks that send those must not block while the
+    /// disk hangs.
     pub(super) fn answer_from_memory(&mut self, id: RequestId, answer: Result<Answer, Refusal>) {
         match answer {
             Ok(answer) => self.requests.answers.push((self.store.last_written(), id, answer)),
@@ -142,17 +158,7 @@ impl Controller {
             ),
         );
 
-        let mut refused: Vec<RequestId> =
-            mem::take(&mut self.requests.answers).into_iter().map(|(_, id, _)| id).collect();
-        refused.extend(
-            mem::take(&mut self.requests.port_changes).into_iter().map(|change| change.request),
-        );
-        for waiters in self.requests.waiters.values_mut() {
-            refused.extend(mem::take(waiters).into_iter().map(|waiter| match waiter {
-                Waiter::Attach(id) | Waiter::Detach(id) => id,
-            }));
-        }
-        for id in refused {
+        for id in self.requests.take_waiting_for_disk() {
             self.answer(id, Err(refusal.clone()));
         }
 

@@ -83,7 +83,8 @@ impl Controller {
         Ok(key)
     }
 
-    /// Rejects a reserved name, an outdated revision, and a change to a service that labels define.
+    /// Rejects a request that uses a reserved name, that is based on an outdated revision, or that
+    /// changes a service which only container labels define.
     fn check_order(
         &self,
         order: &ServiceOrder,
@@ -230,8 +231,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Rejects published ports that another service, endpoint or host process uses. Ports in
-    /// `before` are exempt, so that a service that is in a conflict can still be changed.
+    /// Rejects published ports that another service, endpoint or host process uses. The ports that
+    /// the service has published `before` are not checked, so that a service whose port is already
+    /// in a conflict can still be changed.
     fn check_ports_of(
         &self,
         service: &Service,
@@ -239,6 +241,7 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let owner_of = self.port_owners(Some((service.network, &service.name)));
+        // First check the ports of weft's own services and containers.
         let already_published = host_ips_by_port(before.iter());
         for entry in &service.published {
             for port in
@@ -250,7 +253,8 @@ impl Controller {
             }
         }
 
-        // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
+        // Then check whether another process has bound a port, which needs a scan. Scan only
+        // ingress ports, because a host-mode port opens only on hosts with a backend, which may
         // exclude this host.
         let is_ingress = |entry: &&Publication| entry.mode == PublishMode::Ingress;
         let already_bound = host_ips_by_port(before.iter().filter(is_ingress));
@@ -360,7 +364,7 @@ impl Controller {
         let has_lease =
             |record: &ServiceRecord| record.defined().and_then(|service| service.lease) == lease;
 
-        // Merging is slow, so skip it if both copies have the lease.
+        // Merging is slow, so skip it if the cluster's copy and the local copy both have the lease.
         let received = self.cache.cluster.service_record(*network, service);
         let written =
             self.state().services.records.get(network).and_then(|records| records.get(service));
@@ -417,8 +421,9 @@ fn host_ips_by_port<'a>(
     index
 }
 
-/// Returns the only network that has a declared or labelled service called `name`. If `by_members` is set,
-/// endpoints with that name or service also match.
+/// Returns the only network that has a service called `name`, either declared or defined by
+/// container labels. With `by_members`, a network also matches if one of its endpoints has that
+/// name or belongs to that service.
 fn find_service<'a>(
     cluster: &'a Cluster,
     name: &Label,

@@ -150,6 +150,8 @@ impl Store {
     /// It takes effect at once, survives a failed write, and is stored with the next write.
     pub(crate) fn observe(&mut self, record: impl Fn(&mut LocalState)) {
         let before = self.durable.share();
+        // If the working copy has no unwritten changes, it shares its allocation with the durable
+        // copy. Keep it that way.
         let is_written = Arc::ptr_eq(&self.working, &before);
 
         record(self.state_mut());
@@ -193,6 +195,8 @@ impl Store {
             self.durable.0 = Arc::clone(&self.working);
         }
 
+        // Also remove the endpoint from the copies that still have it, so that the write in flight
+        // does not bring it back when it completes.
         let states = [&mut self.durable.0].into_iter().chain(&mut self.writing);
         for state in states.filter(|state| state.endpoints.by_id.contains_key(&id)) {
             Arc::make_mut(state).endpoints.by_id.remove(&id);
@@ -212,8 +216,9 @@ impl Store {
     /// Starts a write if there are changes and no write is in flight. After a failure, waits for
     /// the retry delay unless `urgent` indicates that a request is waiting.
     ///
-    /// Changes are grouped into numbered epochs, so that a response can wait for its own. Starting
-    /// a write closes the current epoch. If there is nothing to write, the epoch is done at once.
+    /// Changes are grouped into numbered epochs, so that a response can wait until the epoch of its
+    /// change is on disk. Starting a write closes the current epoch. If there is nothing to write,
+    /// the epoch is done at once.
     pub(crate) fn write(&mut self, now: Duration, urgent: bool) -> Write {
         if self.writing.is_some() {
             return Write::Later;

@@ -1,7 +1,9 @@
 //! Records a withdrawal for each backend of a drained host that another replica has replaced.
 //!
-//! Clients move to another replica as soon as it is ready. A withdrawal also keeps them from returning
-//! if that replica fails, so it waits until the replica has passed its [`probation`].
+//! When a host is drained, clients move from its backends to another replica (the successor) as
+//! soon as that replica is ready. They would move back if the successor failed. A withdrawal is a
+//! record that prevents this, and so makes the move permanent. It is written only after the
+//! successor has stayed ready for some time, which is called its [`probation`].
 
 pub(super) mod probation;
 mod returning_hosts;
@@ -13,10 +15,11 @@ use weft_model::{Endpoint, EndpointId, NetworkId};
 use super::Controller;
 use crate::state::verdicts::Withdrawals;
 
-/// A local container and the replica that replaces it in one role (a service's short name). It has
-/// a successor only if every service with that role provides one.
+/// A local container, and the replica that replaces it in one role. A role is the short name of a
+/// service. Several services can have the same role: for example, a project's `web` service and a
+/// `web` service that spans projects.
 ///
-/// A project's service shares its role with a service of that name that spans projects.
+/// `successor` is set only if every service with that role has a successor for the container.
 struct Handover<'a> {
     container: &'a Endpoint,
     successor: Option<EndpointId>,
@@ -38,7 +41,8 @@ impl Controller {
         self.store_withdrawals(&withdrawals);
     }
 
-    /// Withdraws a container from the Docker API, or deletes that withdrawal if there is no `successor`.
+    /// Records that `successor` has replaced `endpoint` in `role`, so that the Docker API stops
+    /// listing the container. Deletes that withdrawal if `successor` is `None`.
     pub(super) fn record_withdrawal(
         &mut self,
         endpoint: EndpointId,
@@ -56,7 +60,7 @@ impl Controller {
     }
 
     /// Starts, repeats or ends the drain of this host. The replicas that are ready now skip their
-    /// probation, because the operator has chosen this moment.
+    /// probation, because the operator has explicitly asked for them to take over.
     pub(super) fn set_host_drain(&mut self, draining: bool) {
         let was_drained = self.state().endpoints.drains_all;
         self.store.state_mut().endpoints.drains_all = draining;

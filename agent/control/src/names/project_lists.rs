@@ -7,7 +7,7 @@ use weft_zone::ProjectList;
 
 use crate::records::listing::join;
 
-/// The latest complete project list of each member.
+/// The latest complete project list of each member, with its version.
 #[derive(Debug, Default)]
 pub struct ProjectLists(BTreeMap<NodeId, (u64, ProjectList)>);
 
@@ -25,9 +25,11 @@ impl ProjectLists {
             let known = before.remove(&member.id);
             let is_current =
                 known.as_ref().is_some_and(|(known_version, _)| *known_version == version);
-            if !is_current
-                && let Some(project_list) = decode(&Vec::from_iter(parts(member).cloned()))
-            {
+            // A list is published in several parts, and can be decoded only when all have arrived.
+            let newer =
+                if is_current { None } else { decode(&Vec::from_iter(parts(member).cloned())) };
+
+            if let Some(project_list) = newer {
                 self.0.insert(member.id, (version, project_list));
                 has_changed = true;
             } else if let Some(known) = known {

@@ -76,7 +76,15 @@ impl CachedNames {
     }
 }
 
-/// The record of each endpoint, and its entry with all names and addresses.
+/// The result of building a network's DNS contents again.
+struct Rebuilt {
+    endpoints: EndpointEntries,
+    contents: Contents,
+    /// The previous index of the names, if it is still valid for `contents`.
+    reused: Option<Arc<NetworkNames>>,
+}
+
+/// For each endpoint, its gossip record and the complete DNS entry that was built from that record.
 type EndpointEntries = BTreeMap<(EndpointId, NodeId), (Arc<Endpoint>, Arc<Entry>)>;
 
 /// The state of the local data plane, as last reported by its reconcilers.
@@ -114,10 +122,10 @@ impl NamesProjection {
     /// client may query.
     ///
     /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
-    /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
-    /// keep their names but lose their addresses after a grace period. After a restart, the kernel
-    /// counts as current until the network's first pass, which may take seconds on a host with many
-    /// networks.
+    /// forward to it, and a VIP only once the kernel translates it. After a restart of the agent,
+    /// the kernel is assumed to be up to date until the data plane first reports on the network,
+    /// because that may take seconds on a host with many networks. Endpoints on unreachable nodes
+    /// keep their names, but lose their addresses after a grace period.
     ///
     /// During warm-up all nodes count as reachable, and queries wait for names that have no address
     /// yet. Queries for unknown names also wait, unless this node has no peers.
@@ -178,8 +186,9 @@ impl NamesProjection {
         let mut has_changed = false;
         let mut cached = mem::take(&mut self.built);
         for network in cluster.networks() {
-            // The inputs are the kernel's state (`applied`) and the state derived from gossip
-            // (`part`).
+            // A network's names are built from two inputs: the state that the kernel has applied
+            // (`applied`), and the state derived from gossip (`part`). Keep the cached names if
+            // both are unchanged.
             let depends_on_kernel =
                 active.contains(&network.id) && !self.adopted.contains(&network.id);
             let applied = depends_on_kernel.then(|| kernel.applied(network.id));
@@ -189,18 +198,10 @@ impl NamesProjection {
                 Some(before) if before.is_built_from(part.as_ref(), applied.as_ref()) => {
                     CachedNames { applied, ..before }
                 }
-                mut before => {
-                    // Rebuild the contents, reusing the entries of unchanged endpoints.
-                    let mut endpoints = before
-                        .as_mut()
-                        .map(|before| mem::take(&mut before.endpoints))
-                        .unwrap_or_default();
+                before => {
                     let builder =
                         DnsBuilder { me, cluster, state, applied: applied.as_ref(), warming_up };
-                    let contents = builder.contents(network.id, &mut endpoints);
-
-                    // Keep the old index if the contents turn out to be the same.
-                    let reused = before.and_then(|before| before.into_index_of(network, &contents));
+                    let Rebuilt { endpoints, contents, reused } = builder.rebuild(network, before);
                     has_changed |= reused.is_none();
                     let names = reused.unwrap_or_else(|| Arc::new(index(network, &contents)));
                     CachedNames { part, applied, endpoints, contents, names }
@@ -235,8 +236,9 @@ impl NamesProjection {
         let has_changed = before != fresh;
         self.clients.extend(fresh);
         if has_changed {
-            // Rebuild the whole table. Two sandboxes can briefly have one address, so removing the
-            // entries of one could lose the other.
+            // Rebuild the whole address table instead of removing single entries. Two sandboxes can
+            // briefly have the same address, and removing one sandbox's entry could then remove the
+            // other's.
             self.by_address = self.clients.values().flat_map(addresses).collect();
         }
         has_changed
@@ -251,6 +253,8 @@ impl NamesProjection {
         directory.clients = self.by_address.clone();
         directory.owned = Arc::clone(&self.owned.names);
 
+        // Also serve the containers that a previous identity of this host attached, unless an
+        // endpoint has taken over their address.
         for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
             let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
             let orphan = Arc::new(Client { attachments, ..Client::default() });
@@ -321,6 +325,15 @@ struct DnsBuilder<'a> {
 }
 
 impl DnsBuilder<'_> {
+    /// Builds the contents of `network`, reusing whatever is still valid in the cache `before`.
+    fn rebuild(&self, network: &Network, mut before: Option<CachedNames>) -> Rebuilt {
+        let mut endpoints =
+            before.as_mut().map(|before| mem::take(&mut before.endpoints)).unwrap_or_default();
+        let contents = self.contents(network.id, &mut endpoints);
+        let reused = before.and_then(|before| before.into_index_of(network, &contents));
+        Rebuilt { endpoints, contents, reused }
+    }
+
     /// Builds the DNS entries of `network`. A declared service's name shadows endpoints with the
     /// same name. Backends that are not ready are left out of their service's answers.
     ///
@@ -333,8 +346,9 @@ impl DnsBuilder<'_> {
         for service in self.cluster.services(network) {
             entries.extend(self.service_entries(service).into_iter().map(Arc::new));
 
-            // Services with one short name share their SRV records. If a backend is in two, it gets
-            // the ports of its own project's service.
+            // Services with the same short name share their SRV records. If a backend is in both a
+            // project's service and a service that spans projects, it gets the ports of the
+            // project's service.
             let backends = services.entry(service.short_name()).or_default();
             for backend in self.backends(service) {
                 if service.scope().is_some() || !backends.contains_key(&backend.target) {
@@ -414,8 +428,10 @@ impl DnsBuilder<'_> {
         }
     }
 
-    /// Ranks the addresses of an impaired network by their [`Precedence`]. The containers that share a
-    /// name depend on the client's project, so the DNS server chooses among them for each answer.
+    /// Ranks the addresses in `network` by their [`Precedence`], if this host cannot reach some of
+    /// the network's hosts. The DNS server uses the ranks to prefer reachable containers. It has to
+    /// make that choice for each answer, because the containers that share a name depend on the
+    /// client's project.
     fn ranks(&self, network: NetworkId) -> BTreeMap<IpAddr, AddressRank> {
         if !self.cluster.is_impaired(network) {
             return BTreeMap::new();
@@ -453,8 +469,9 @@ impl DnsBuilder<'_> {
         condition.draining || fails_check
     }
 
-    /// Returns a test for the backends that the service's own name may resolve to. A service from
-    /// labels has no VIP, so DNS applies its preference for local backends, in each project.
+    /// Returns a test for the backends that the service's own name may resolve to. A service that
+    /// labels define has no VIP and so no load balancer. DNS therefore applies the service's
+    /// preference for local backends itself, separately for each project.
     fn named_backends(&self, service: ServiceView<'_>) -> impl Fn(&cluster::Backend<'_>) -> bool {
         let is_used = self.used_backends(service, Replicas::SameProject);
         let mut served_here = BTreeSet::new();

@@ -55,8 +55,9 @@ pub fn define(
         ));
     }
 
-    // Remove the mark for host access before hashing, so that an older host that creates the same
-    // network gets the same id.
+    // A reserved label marks the networks whose containers the host may connect to. Remove it
+    // before hashing the request, and add it again at the end. A host with an older release does
+    // not know the label, and must get the same id if it creates the same network.
     let mut request = request.clone();
     let is_gateway = host_access::unmark(&mut request.labels)
         || DockerMode::of(&request.labels) == Some(DockerMode::Gateway);
@@ -65,16 +66,16 @@ pub fn define(
         return define_as(request, fresh, me, cluster, now);
     }
 
-    // Derive the id in two steps: a hash of the request seeds the automatic choices, and a hash of
-    // that seed and the choices is the id. Try again if the id belongs to an existing or removed
-    // network.
+    // Derive the id in two steps. First hash the request to get a seed, from which the automatic
+    // choices (subnets and block owners) are made. Then hash the seed and those choices to get the
+    // id. Try again with another seed if the id belongs to an existing or removed network.
     let text = serde_json::to_vec(request).expect("a request has only string map keys");
     let mut attempt: u64 = 0;
     loop {
         let seed = derived_id(&[&text, &attempt.to_be_bytes()]);
         let mut network = define_as(request, seed, me, cluster, now)?;
-        // Hash the chosen subnets and block owners too, because hosts may choose differently before
-        // gossip converges.
+        // The choices are part of the id, because two hosts with different records may choose
+        // differently. Their networks must then not share an id.
         let picked = serde_json::to_vec(&(&network.pools, &network.lenders));
         let id = derived_id(&[seed.as_bytes(), &picked.expect("pools have only string map keys")]);
 

@@ -47,6 +47,7 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
     let members = cluster.members().filter(|member| hosts.is_empty() || hosts.contains(&member.id));
     let nodes = members.filter_map(|member| member.node.as_ref());
     let narrowest = nodes.map(|node| (fitting_mtu(&after, node), &node.name)).min();
+
     match network.options.mtu.zip(narrowest) {
         Some((fixed, (max_mtu, host))) if fixed > max_mtu => {
             let why = format!(
@@ -59,7 +60,9 @@ pub fn encrypted(cluster: &Cluster, network: &Network) -> Result<Network, Refusa
     }
 }
 
-/// Returns the members whose kernel may carry `network`, whether or not their agent runs.
+/// Returns the members whose kernel may carry traffic of `network`, whether or not their agent
+/// runs. If every host serves the network's published ports, this includes the members from which
+/// no records have arrived.
 pub fn hosts(cluster: &Cluster, network: &Network) -> BTreeSet<NodeId> {
     let mut hosts = cluster.carriers(network.id);
     if cluster.is_entered_everywhere(network.id) {

@@ -18,8 +18,9 @@ use crate::cluster::Cluster;
 /// Returns the internal VXLAN network that carries path probes. Returns `None` if this host has no
 /// unencrypted overlay network, or if no peer supports probes.
 ///
-/// The network includes every peer that supports probes, because two hosts do not learn at the same
-/// time that they share a network. `kept` is the last result, if no node has changed since.
+/// The network includes every peer that supports probes, not only the peers that this host probes.
+/// A peer may learn earlier that the two hosts share a network, and its probes must then be
+/// answered. `kept` is the last result, which is reused if no node has changed since.
 pub(super) fn probe_network(
     context: HostContext,
     cluster: &Cluster,

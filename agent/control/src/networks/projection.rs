@@ -147,7 +147,8 @@ fn overlay_network(
 struct Remotes {
     endpoints: BTreeMap<MacAddr, RemoteEndpoint>,
     hosts: BTreeMap<NodeId, VtepAddr>,
-    /// The endpoints that may forward other sources' packets.
+    /// The MAC addresses of the endpoints that act as routers, and so may send packets with any
+    /// source address.
     forwarders: BTreeSet<MacAddr>,
 }
 
@@ -168,8 +169,9 @@ impl Remotes {
         let local_macs = local_macs(state, network.id);
         for placed in cluster.endpoints(network.id).filter(|placed| placed.node != context.me) {
             let endpoint = placed.endpoint;
-            // Skip orphans: a previous identity of this host may still be a member, but its
-            // containers are local. Also skip an endpoint that claims a local MAC address.
+            // Skip the containers that a previous identity of this host attached (orphans). That
+            // identity may still be a member, which makes them look remote. Also skip an endpoint
+            // that claims a local MAC address.
             let is_orphan = state.endpoints.orphans.contains_key(&endpoint.id);
             if is_orphan || local_macs.contains(&endpoint.mac) {
                 continue;

@@ -32,6 +32,8 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
+    // Encode the ports again as ranges if there are too many to list, or if some are ranges
+    // already.
     let DecodedPolicy { plain, port_ranges, .. } = policy.clone().decode();
     if plain.ports.len() > Policy::MAX_PORTS || !port_ranges.is_empty() {
         policy =
@@ -58,6 +60,7 @@ fn check_limits(decoded: &DecodedPolicy) -> Result<(), Refusal> {
         }
     }
 
+    // Check the length of each list. `items` names its elements in the error message.
     for (field, items, count, limit) in [
         ("ports", "ports or port ranges", policy.rule().ports.merged().len(), Policy::MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),

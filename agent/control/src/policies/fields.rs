@@ -70,8 +70,9 @@ impl PolicyFields {
         } = policy.clone().decode();
         let Policy { action, from, to, ports, mut to_cidr, audit } = plain;
 
-        // Add a placeholder destination. A client of 0.3.0 ignores the newer fields, and would otherwise
-        // read, and copy, a policy for all containers.
+        // If the destination is only in fields that release 0.3.0 does not know, add a placeholder
+        // range that matches nothing. Without it, a client of that release would see a policy for
+        // all containers, and might create such a policy when it copies this one.
         if to_cidr.is_empty() && (to_host || learn_until.is_some() || !resolve.is_empty()) {
             to_cidr.push(nowhere());
         }

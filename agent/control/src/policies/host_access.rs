@@ -33,8 +33,9 @@ pub(crate) fn with_host_access(
         return policy;
     }
 
-    // Always admit the gateways, so that the host keeps its route even if policies deny it every
-    // container. Its connections then fail with an error.
+    // Always admit the gateways, so that the host keeps its route to the network even if policies
+    // deny it every container. Its connections are then rejected with an error, instead of
+    // following another route.
     policy.admit_host(network.pools.iter().map(|pool| pool.gateway));
     let endpoints = staying().map(|local| &local.endpoint);
     let open = endpoints.filter(|endpoint| refusing_host(cluster, network, endpoint).is_none());

@@ -139,8 +139,8 @@ fn ruling(
     let policy = applying[name];
 
     Some(Ruling {
-        // Report a learning policy's verdict as audited. The table holds a denial, but that applies
-        // only once the policy expires.
+        // A learning policy lets the connection pass and records it, so report it as audited. The
+        // table holds the denial that will apply once the policy expires.
         verdict: if policy.is_learning() { Verdict::Audited } else { verdict },
         policy: name.clone(),
         is_certain: matches(policy).is_certain(),
@@ -175,12 +175,9 @@ pub(crate) fn network_policy(
     }
 
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
-    // Only a deny between endpoints can restrict the connections through a published port.
-    let restricts_endpoints = policies
-        .by_name
-        .values()
-        .any(|policy| policy.action == PolicyAction::Deny && !policy.is_egress());
-    let paths = if restricts_endpoints && !network.internal {
+    // A container could bypass a deny by connecting to a port that its target publishes on a host.
+    // List the published ports only if a policy denies connections between endpoints.
+    let paths = if policies.denies_between_endpoints() && !network.internal {
         published_ranges(me, cluster, state, network)
     } else {
         Vec::new()
@@ -197,20 +194,12 @@ pub(crate) fn network_policy(
         ..NetworkPolicy::default()
     };
 
-    // The ports that this host publishes on its own address in the network.
+    // With `weft expose`, this host has an address in the network, and its published ports can be
+    // reached there too.
     let exposed = PublishedPorts::of(&policies, &paths, |ip| destinations.contains_key(ip));
+    let groups = group_sources(&mut result, sources, &policies, &exposed);
 
-    // Assign each source address to a group.
-    let unknown_sender = Sender::new(&policies, &exposed, None);
-    let mut groups = Groups::new(BTreeSet::from([unknown_sender]));
-    for (ip, holders) in sources {
-        if let Some(owner) = holders.iter().flatten().next() {
-            result.owners.insert(ip, owner.id);
-        }
-        let senders = holders.into_iter().map(|holder| Sender::new(&policies, &exposed, holder));
-        result.groups.insert(ip, groups.id(senders.collect_tree()));
-    }
-
+    // The gateways and the VIPs form a special group.
     let gateways = network.pools.iter().map(|pool| pool.gateway);
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     result.groups.extend(gateways.chain(vips).map(|ip| (ip, NetworkPolicy::GATEWAY)));
@@ -225,6 +214,26 @@ pub(crate) fn network_policy(
     }
     result.allowed = result.allowed_by.keys().copied().collect_tree();
     result
+}
+
+/// Records the owner and the group of each source address in `result`, and returns the groups.
+/// There is always a group for the sources of unknown identity.
+fn group_sources<'a>(
+    result: &mut NetworkPolicy,
+    sources: BTreeMap<IpAddr, Vec<Option<&Endpoint>>>,
+    policies: &Policies<'a>,
+    exposed: &PublishedPorts<'a>,
+) -> Groups<BTreeSet<Sender<'a>>> {
+    let unknown_sender = Sender::new(policies, exposed, None);
+    let mut groups = Groups::new(BTreeSet::from([unknown_sender]));
+    for (ip, holders) in sources {
+        if let Some(owner) = holders.iter().flatten().next() {
+            result.owners.insert(ip, owner.id);
+        }
+        let senders = holders.into_iter().map(|holder| Sender::new(policies, exposed, holder));
+        result.groups.insert(ip, groups.id(senders.collect_tree()));
+    }
+    groups
 }
 
 /// Adds the entries of `table` for the connections from `group` to each of `ips`.
@@ -265,7 +274,7 @@ impl<'a> Sender<'a> {
 struct Receiver<'a> {
     /// The policies of each endpoint that may use the address.
     holders: BTreeSet<Names<'a>>,
-    /// The indexes of the ports that are published on the address.
+    /// The ports that are published on the address, as indexes into the list in `PublishedPorts`.
     ports: BTreeSet<usize>,
 }
 
@@ -345,7 +354,8 @@ impl<'a> Holders<'a> {
             }
         }
 
-        // Protect the ports of leaving endpoints and orphans too, unless the address has a new owner.
+        // Endpoints that are being detached and orphans can still receive connections, so policies
+        // must protect them too. Skip an address that already has a new owner.
         for endpoint in leaving.iter().map(|local| &local.endpoint) {
             for ip in endpoint.usable_ips(network) {
                 holders.destinations.entry(ip).or_insert_with(|| vec![Some(endpoint)]);
@@ -370,6 +380,13 @@ struct Policies<'a> {
 }
 
 impl<'a> Policies<'a> {
+    /// Returns whether any policy denies connections from one endpoint to another.
+    fn denies_between_endpoints(&self) -> bool {
+        self.by_name
+            .values()
+            .any(|policy| policy.action == PolicyAction::Deny && !policy.is_egress())
+    }
+
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
         self.applying(|policy| match policy.destination() {

@@ -82,8 +82,9 @@ impl RunState {
 impl ContainerListing {
     /// Splits the listing like [`Listing::split`].
     ///
-    /// Release 0.2.0 serves every listing that it can decode as a ready container. Any other
-    /// container is therefore encoded as `[null, LISTING]`.
+    /// Release 0.2.0 treats every listing that it can decode as a ready container. The listing of a
+    /// container that is not ready is therefore encoded as `[null, LISTING]`, which that release
+    /// cannot decode.
     pub fn split(&self, endpoint: EndpointId) -> Result<Vec<Arc<ListingPart>>, usize> {
         if self.state.is_ready() { split(self, endpoint) } else { split(&((), self), endpoint) }
     }

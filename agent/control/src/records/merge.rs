@@ -1,16 +1,22 @@
 //! Writes and merges the revisions of services, policies and network settings.
 //!
-//! A definition is a set of [`fields`]. Each field is a multi-value register: a write replaces the
-//! values that its author had seen, and concurrent values stay side by side in the record's
-//! [`History`]. The definition in the record is their most restrictive combination. A value that
-//! differs from it is a lost change, which remains until a write replaces it.
+//! Any host can change a definition, so two hosts can change the same one concurrently. To keep
+//! both changes where possible, a definition is split into [`fields`], which are merged separately.
 //!
-//! A record without a history was written or copied by a release before 0.3.0. Nothing tells which
-//! revisions its author had seen, so the higher revision wins. Only its extensions are
-//! [restored](restoration) from other copies.
+//! Each field is a multi-value register: a write replaces only the values that its author had seen,
+//! and concurrent values stay side by side in the record's [`History`]. The definition in the
+//! record combines them in the most restrictive way. A value that differs from that result is a
+//! *lost change*, which is reported until a later write replaces it.
 //!
-//! A copy is closed if a narrowing extension that this release cannot read hides some of its fields.
-//! Such a copy is never merged. It applies as it is, until an agent that can read it has merged it.
+//! A record without a history was written or copied by a release before 0.3.0. It does not show
+//! which revisions its author had seen, so the copy with the higher revision wins. Only the
+//! extensions (the fields that later releases have added) are [restored](restoration) from other
+//! copies.
+//!
+//! A newer release can add an extension that restricts access, and hide the affected fields from
+//! the releases that cannot enforce it. A copy with an extension of that kind which this release
+//! cannot read is called *closed*. It is never merged here. It applies as it is, until an agent
+//! that can read it has merged it.
 
 mod restoration;
 mod ranges;
@@ -35,8 +41,8 @@ pub(crate) use self::fields::{Definition, Field};
 /// The maximum number of writers in a history. The oldest writers are dropped, and all writes up to
 /// their revisions then count as seen.
 const MAX_WRITERS: usize = 128;
-/// The maximum size of the history's entries for unset fields. Once such an entry is dropped, a
-/// concurrent write of its field wins without a conflict.
+/// The maximum total size of the history entries which record that a field was unset. If such an
+/// entry has to be dropped, a concurrent write that sets the field wins without a conflict.
 const MAX_UNSET_BYTES: usize = 8 << 10;
 /// The JSON size of the entry for an unset field, without the field's name.
 const WRITE_BYTES: usize = 80;
@@ -89,24 +95,13 @@ impl<T: Definition> Edit<T> {
         let old = before.map(|before| fields_of(&before.state)).unwrap_or_default();
         let new = fields_of(&self.state);
 
-        // Write the fields that change, those that the request names, and the object's existence.
-        let changed = old.keys().chain(new.keys()).filter(|field| old.get(field) != new.get(field));
-        let existence = new.keys().filter(|field| field.is_existence());
-        let mut written: BTreeSet<Field> =
-            changed.chain(existence).cloned().chain(self.confirmed).collect_tree();
-        // When a service is created or removed, also write every field that has a value, which
-        // resolves any conflicts in those fields.
-        if old.get(&Field::Service) != new.get(&Field::Service) {
-            let values = registers.values.iter();
-            let set = values.filter(|(_, concurrent)| concurrent.values().any(Option::is_some));
-            written.extend(set.map(|(field, _)| field.clone()));
-        }
-
+        let mut written = written_fields(&old, &new, self.confirmed, &registers);
         // Also write the port ranges that overlap a written one, which resolves any conflicts in
         // them.
         ranges::settle(&mut written, &registers.values, &new);
 
-        // Replace all concurrent values of each written field. The dot identifies this write.
+        // Replace all concurrent values of each written field with its new value, which is tagged
+        // with the identity of this write (`Dot`).
         let dot = Dot { revision, writer: Some(writer), auto_vip: self.auto_vip };
         for field in written {
             let value = new.get(&field).cloned();
@@ -117,6 +112,30 @@ impl<T: Definition> Edit<T> {
         registers.trim();
         Revised { name, revision, writer, history: registers.store(&new), state: self.state }
     }
+}
+
+/// Returns the fields that a change from `old` to `new` writes. `confirmed` lists the fields that
+/// the request sets explicitly, and `registers` holds the values before the change.
+fn written_fields(
+    old: &Fields,
+    new: &Fields,
+    confirmed: Vec<Field>,
+    registers: &Registers,
+) -> BTreeSet<Field> {
+    let changed = old.keys().chain(new.keys()).filter(|field| old.get(field) != new.get(field));
+    // Every change writes the object's existence, so that it conflicts with a concurrent removal.
+    let existence = new.keys().filter(|field| field.is_existence());
+    let mut written: BTreeSet<Field> =
+        changed.chain(existence).cloned().chain(confirmed).collect_tree();
+
+    // When a service is created or removed, also write every field that has a value, which
+    // resolves any conflicts in those fields.
+    if old.get(&Field::Service) != new.get(&Field::Service) {
+        let values = registers.values.iter();
+        let set = values.filter(|(_, concurrent)| concurrent.values().any(Option::is_some));
+        written.extend(set.map(|(field, _)| field.clone()));
+    }
+    written
 }
 
 /// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
@@ -204,21 +223,10 @@ fn latest<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
-    // The highest revision wins as it is if it has no history, or if its history includes the
-    // writes of all other copies.
+    // A copy without a history cannot be merged, so it wins if it has the highest revision.
     let top = highest(copies.clone())?;
     let Some(top_history) = history(top) else { return Some(Cow::Borrowed(top)) };
-
-    let is_included = |other: &Revised<T>| {
-        let Some(other_history) = history(other) else { return true };
-        if !includes(top_history, other_history) {
-            return false;
-        }
-        // Require `top` to have the higher revision, unless both copies have the same writes,
-        // because older releases compare only revisions.
-        top.supersedes(other) || includes(other_history, top_history)
-    };
-    if copies.clone().all(is_included) {
+    if copies.clone().all(|other| can_stand_for(top, top_history, other)) {
         return Some(Cow::Borrowed(top));
     }
 
@@ -244,6 +252,18 @@ fn latest<'a, T: Definition>(
     }))
 }
 
+/// Returns whether `top`, the copy with the highest revision, already includes `other`, so that the
+/// two need no merge. A copy without a history always counts as included.
+fn can_stand_for<T>(top: &Revised<T>, top_history: &History, other: &Revised<T>) -> bool {
+    let Some(other_history) = history(other) else { return true };
+    if !includes(top_history, other_history) {
+        return false;
+    }
+    // Older releases compare only revisions. To make them choose `top` too, it must have the higher
+    // revision, unless both copies have the same writes.
+    top.supersedes(other) || includes(other_history, top_history)
+}
+
 /// Returns the changes in `record` that lost a conflict.
 pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
     if !has_conflict(record) {
@@ -255,7 +275,8 @@ pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
     for (field, values) in Registers::of(record).values {
         let actual = fields.get(&field);
         for (dot, wanted) in values {
-            // Report no value that weft chose itself, because the operator has lost nothing.
+            // Do not report a value that weft chose itself, such as an automatic VIP, because no
+            // change by the operator was lost.
             let is_automatic_vip = field == Field::Vip && dot.auto_vip && actual.is_some();
             let is_automatic = is_automatic_vip || field == Field::named(OverriddenPorts::NAME);
             if wanted.as_ref() != actual && !is_automatic {
@@ -403,8 +424,9 @@ impl Registers {
     /// Returns whether these registers have seen the write `dot` to `field`, and no longer hold its
     /// value.
     fn has_replaced(&self, field: &Field, dot: Dot, is_removal: bool) -> bool {
-        // A removal from before the object's creation counts as seen. Tombstones expire, so the history
-        // of an object that is created again may not include it.
+        // A removal that is older than the object's creation counts as seen. The history of an
+        // object that was created again may not include that removal, because its tombstone may
+        // have expired.
         let is_obsolete = is_removal && dot.revision < self.context.created;
         let is_seen = is_obsolete || has_seen(&self.context, dot.writer, dot.revision);
         let is_held = self.values.get(field).is_some_and(|values| values.contains_key(&dot));

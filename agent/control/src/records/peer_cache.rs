@@ -15,12 +15,12 @@ use weft_model::{
     ServiceRecord, WantRecord, reserved::project_list,
 };
 
-/// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
-/// forwarding entries and address blocks expire with it.
+/// The time in seconds for which an unreachable peer stays cached. It is long, because this host
+/// also forgets the peer's forwarding entries and address blocks when the peer expires.
 const PEER_TTL_SECONDS: u64 = 7 * 86_400;
 
-/// The resolution in seconds of a peer's last-seen time. Coarse, so that the timestamp alone rarely
-/// causes a disk write.
+/// The resolution in seconds of a peer's last-seen time. It is coarse, so that updating the time
+/// alone rarely causes a disk write.
 const LAST_SEEN_STEP_SECONDS: u64 = 3600;
 
 /// The last known records of each peer.
@@ -90,8 +90,9 @@ impl PeerCache {
         Arc::new(whole)
     }
 
-    /// Marks the cached endpoints whose drain this host has acknowledged as draining. An ack is
-    /// stored at once and the cache later, so a crash can leave the cache without the drain.
+    /// Marks a cached endpoint as draining if this host has acknowledged its drain. The
+    /// acknowledgement (`acks`) is written to disk sooner than the cache, so after a crash the
+    /// cache may not show the drain yet.
     pub(crate) fn restore_drains(&mut self, acks: &BTreeMap<NetworkId, BTreeSet<EndpointId>>) {
         for CachedPeer { member, .. } in self.nodes.values_mut() {
             for (network, acks) in acks {

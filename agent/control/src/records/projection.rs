@@ -215,7 +215,8 @@ fn declaration_records(
     services.chain(drained).chain(policies)
 }
 
-/// Builds the drain and health records of endpoints.
+/// Builds the stale buckets of conditions. A condition holds an endpoint's drain state and check
+/// results, and is published only if there is something to report.
 fn condition_records(
     stale: &Stale<RecordGroup>,
     state: &LocalState,

@@ -1,7 +1,10 @@
 //! Turns changes to this node's records into gossip writes, and tracks the writes that failed.
 //!
-//! The [projection](super::projection) builds records of any size. The publisher moves
-//! the entries that do not fit to other keys, which readers merge again.
+//! The [projection](super::projection) builds records of any size, but gossip limits the size of a
+//! record. The publisher therefore moves the entries that do not fit to other keys of the same
+//! *group*, whose records the readers merge again. A group is either the buckets of one kind in one
+//! network, such as its endpoints, or a *table*, such as its policies, together with the keys for
+//! the table's parts. Older releases cannot read a table that is split into parts.
 
 mod layout;
 mod routes;
@@ -74,8 +77,9 @@ impl Publisher {
         after: &Records,
         old_peers: Option<String>,
     ) -> Vec<(Key, Option<Record>)> {
-        // Whether a table may be split depends on old peers. Lay out the overflowing groups again
-        // when the first one appears or the last one disappears.
+        // Tables are kept whole while any peer is too old to read split ones. When the first such
+        // peer appears or the last one disappears, distribute the entries of the overflowing groups
+        // again.
         if self.old_peers.is_some() != old_peers.is_some() {
             self.too_large.clear();
             self.outdated.extend(&self.overflowing);

@@ -72,8 +72,9 @@ pub(crate) fn changed(
     }
 }
 
-/// Returns the fields that `order` sets explicitly. A list of labels or published ports does not
-/// count, because clients send back the entries that they leave alone.
+/// Returns the fields that `order` sets explicitly, which resolves any conflict in them. The
+/// entries in an update's lists of labels and published ports are not included, because a client
+/// sends the whole list even if it changes only one entry.
 pub(crate) fn confirmed(order: &ServiceOrder) -> Vec<Field> {
     match order {
         ServiceOrder::Publish { publication, .. } => {
@@ -145,8 +146,8 @@ fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<C
     service.check = update.check.unwrap_or(service.check);
     service.published = update.published.unwrap_or(service.published);
 
-    // Keep each port's restriction, because a client that predates `allow_from` omits it when it
-    // sends the list back.
+    // If the update has a port without `allow_from`, keep the ranges that the port had before. A
+    // client that predates this field drops it when it reads the list and sends it back.
     for port in service.published.iter_mut().filter(|port| !port.is_restricted()) {
         if let Some(before) = current.published.iter().find(|before| before.listens_like(port)) {
             *port = port.with_clients(before.allow_from);

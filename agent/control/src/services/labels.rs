@@ -76,6 +76,8 @@ impl ServiceLabels {
 /// Parses ports in the syntax of `--publish`, separated by whitespace or semicolons. Commas also
 /// separate ports in the short form.
 fn publications(text: &str) -> Result<Vec<Publication>, String> {
+    // Remove the whitespace around commas, so that it does not split an entry in the long form
+    // (`published=80, target=8080`).
     let text = text.split(',').map(parse::trim).collect::<Vec<_>>().join(",");
     let mut published = Vec::new();
     for word in text.split(|c: char| c.is_whitespace() || c == ';') {

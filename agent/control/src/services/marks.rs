@@ -1,7 +1,9 @@
-//! The drain, pause and withdrawals of a container, as plain values.
+//! The marks of a container: whether it is draining or paused, and which replicas have permanently
+//! replaced it (its withdrawals).
 //!
-//! Records and the state file hold them as reserved entries among the health check results, where
-//! every release tolerates them. This module converts between the two forms.
+//! Gossip records and the state file have no fields for these marks. They store them as reserved
+//! entries among the health check results, which older releases accept without understanding them.
+//! This module converts between those entries and plain values.
 
 use std::collections::BTreeMap;
 

@@ -87,8 +87,8 @@ pub struct ServiceOption {
     pub default: fn() -> Value,
     /// Formats a value for `weft service inspect`.
     pub describe: fn(&Value) -> String,
-    /// The record extension that stores the option. `None` for an older option, which has its own
-    /// field in the service definition.
+    /// The extension (an entry that newer releases add to a service record) that stores the option.
+    /// `None` for an older option, which has its own field in the service definition.
     pub extension: Option<ExtensionKind>,
 }
 

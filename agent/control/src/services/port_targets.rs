@@ -1,8 +1,11 @@
 //! Chooses the address and port to which the host forwards each published port.
 //!
-//! The rules in the host's forward chain see this target as the destination. The target is an alias
+//! The host forwards a published port to a target, from which the network's load balancer forwards
+//! it to a backend. The rules in the host's forward chain see the target as the destination. It is
+//! normally an alias (an address from the host's NAT range that stands for the container or VIP)
 //! with the container's own port, so that rules written for a Docker bridge still match. If no
-//! alias is available, the target is the network's end of the uplink with a hashed port.
+//! alias is available, the target is the network's end of its uplink to the host, with a port
+//! number that is chosen by hashing.
 
 use std::{
     collections::BTreeMap,
@@ -32,6 +35,16 @@ pub(super) struct PublishedTarget {
     pub(super) allow_from: Option<Vec<Cidr>>,
 }
 
+impl PublishedTarget {
+    /// Gives a port in a range its own copy of the pool, in which the backends have an explicit
+    /// port. That is needed if the port is forwarded to a hashed port number.
+    fn use_own_pool(&mut self) {
+        for backend in Arc::make_mut(&mut self.pool).backends.values_mut() {
+            backend.port = Some(self.port);
+        }
+    }
+}
+
 /// The addresses to which one network's published ports can be forwarded, and the targets that the
 /// ports had before.
 pub(super) struct Addresses<'a> {
@@ -42,8 +55,9 @@ pub(super) struct Addresses<'a> {
 }
 
 type Frontends = BTreeMap<Frontend, Arc<Pool>>;
-/// The pool of the port range on each alias. An alias takes only one range for each protocol, because
-/// the data plane shares one slot table among its ports.
+/// The pool of the port range that uses each alias. An alias can serve only one range for each
+/// protocol, because the data plane uses a single table of backends for all range ports on an
+/// address.
 type RangePools = BTreeMap<(IpAddr, Protocol), Arc<Pool>>;
 
 impl Addresses<'_> {
@@ -68,19 +82,17 @@ impl Addresses<'_> {
         let mut ports = BTreeMap::new();
         let mut ranges = RangePools::new();
         for (at, mut target) in kept.into_iter().chain(new) {
-            // Prefer a target that has the backends' own port number.
+            // Prefer an address on which the backends' own port number is free.
             let unhashed = self
                 .alias(&at, &target, frontends, &ranges)
                 .or_else(|| self.same_port(&at, &target, frontends, &ranges));
+
+            // The ports of a range can share their pool only if they keep their numbers.
             if target.is_in_range {
                 if let Some(to) = unhashed {
                     ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool));
                 } else {
-                    // Set the backends' port explicitly in a copy of the pool, because the
-                    // frontend's hashed port number differs from it.
-                    for backend in Arc::make_mut(&mut target.pool).backends.values_mut() {
-                        backend.port = Some(target.port);
-                    }
+                    target.use_own_pool();
                 }
             }
 
@@ -205,7 +217,8 @@ pub(super) fn internal_port(
         .find(|port| is_free(*port))
 }
 
-/// FNV-1a (RFC 9923), because the hash must be identical in every release.
+/// Hashes `text` with FNV-1a (RFC 9923). The standard library's hasher would not do, because the
+/// result must be identical in every release.
 fn digest(text: &str) -> u32 {
     let step = |digest: u32, byte| (digest ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     text.bytes().fold(0x811c_9dc5, step)

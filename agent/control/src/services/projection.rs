@@ -64,9 +64,18 @@ struct Declared {
     uplink: Uplink,
     vips: BTreeMap<Frontend, Arc<Pool>>,
     published: BTreeMap<HostPort, PublishedTarget>,
+    /// The time after which connections are reset, for each backend address on an unreachable host.
     silent: BTreeMap<IpAddr, Duration>,
 }
 
+/// The result of bringing a cached [`DerivedNetwork`] up to date.
+struct Refreshed {
+    network: DerivedNetwork,
+    /// Whether the network forwards the same host ports as before, to the same addresses.
+    has_same_ports: bool,
+}
+
+/// A port on the host (`at`), and the address to which the host forwards it (`to`).
 #[derive(Debug, PartialEq)]
 struct ForwardedPort {
     at: HostPort,
@@ -156,22 +165,10 @@ impl ServicesProjection {
 
             let derived = match cached.remove(&id) {
                 Some(known) if is_unchanged(id) => known,
-                Some(known) => {
-                    // The network has changed. Reuse the cached result anyway if the inputs of its
-                    // services are the same.
-                    let declared = view.declared(network);
-                    if declared == known.declared {
-                        known
-                    } else {
-                        let derived = view.derive(declared);
-                        has_same_ports &= derived.ports == known.ports;
-                        derived
-                    }
-                }
-                None => {
-                    let derived = view.derive(view.declared(network));
-                    has_same_ports &= derived.ports.is_empty();
-                    derived
+                known => {
+                    let refreshed = view.refresh(network, known);
+                    has_same_ports &= refreshed.has_same_ports;
+                    refreshed.network
                 }
             };
             self.networks.insert(id, derived);
@@ -200,9 +197,9 @@ impl ServicesProjection {
             .collect_tree()
     }
 
-    /// Keeps the old frontend of each port that has moved to another network, until the host's
-    /// kernel forwards the port there. The former network would otherwise refuse the connections
-    /// that still arrive. Returns whether any frontend was kept.
+    /// When a published port moves to another network, keeps its frontend in the former network
+    /// until the host's kernel forwards the port to the new one. The former network would otherwise
+    /// refuse the connections that still arrive there. Returns whether any frontend was kept.
     fn keep_former_frontends(&self, desired: &mut DesiredServices) -> bool {
         let Some((before, applied)) = self.desired.as_ref().zip(self.applied.as_ref()) else {
             return false;
@@ -291,17 +288,13 @@ pub fn drained(
         for placed in cluster.endpoints(*id) {
             let endpoint = placed.endpoint.id;
             let was_acked = earlier_acks.is_some_and(|acks| acks.contains(&endpoint));
-            let is_reported =
-                cluster.condition(&placed).is_some_and(|condition| condition.draining);
-            // During warm-up, assume that an acknowledged endpoint on an unseen peer is still
-            // draining, because the peer's cached records may predate the drain.
-            let is_presumed = is_warming_up && !placed.alive && was_acked;
-            let is_draining = is_reported || is_presumed;
             let may_ack = is_applied || was_acked;
-            if !is_draining || !may_ack {
+            if !counts_as_draining(cluster, &placed, is_warming_up, was_acked) || !may_ack {
                 continue;
             }
 
+            // Do not acknowledge an endpoint that may still get connections: one that serves as a
+            // fallback, or that is a backend in the applied or the desired load balancer.
             let is_in_use = fallbacks.contains(&(placed.node, endpoint))
                 || applied.into_iter().chain(wanted).any(|balance| is_backend(balance, endpoint));
             if !is_in_use {
@@ -310,6 +303,19 @@ pub fn drained(
         }
     }
     drained
+}
+
+/// Returns whether an endpoint's node reports it as draining. During the warm-up, an endpoint on a
+/// peer that has not been seen yet also counts if this host has acknowledged its drain before,
+/// because the peer's cached records may predate the drain.
+fn counts_as_draining(
+    cluster: &Cluster,
+    placed: &cluster::Placed<'_>,
+    is_warming_up: bool,
+    was_acked: bool,
+) -> bool {
+    let is_reported = cluster.condition(placed).is_some_and(|condition| condition.draining);
+    is_reported || (is_warming_up && !placed.alive && was_acked)
 }
 
 /// The placeholder backend id for a port that a container publishes itself. Such a port stays open
@@ -332,6 +338,25 @@ struct View<'a> {
 }
 
 impl View<'_> {
+    /// Derives a network that is new or has changed. Reuses the cached result `known` if the change
+    /// does not concern the network's services.
+    fn refresh(&self, network: &Network, known: Option<DerivedNetwork>) -> Refreshed {
+        let declared = self.declared(network);
+        match known {
+            Some(known) if known.declared == declared => {
+                Refreshed { network: known, has_same_ports: true }
+            }
+            known => {
+                let derived = self.derive(declared);
+                let has_same_ports = match known {
+                    Some(known) => derived.ports == known.ports,
+                    None => derived.ports.is_empty(),
+                };
+                Refreshed { network: derived, has_same_ports }
+            }
+        }
+    }
+
     /// Collects the VIPs and published ports of the services in `network`.
     fn declared(&self, network: &Network) -> Declared {
         let mut vips = BTreeMap::new();
@@ -459,6 +484,7 @@ impl View<'_> {
         role: PortRole,
         targets: &mut BTreeMap<HostPort, PublishedTarget>,
     ) {
+        // A port that uses only local backends stays closed on a host without any.
         let local_only = is_local_only(publication);
         let candidates = || {
             service
@@ -581,7 +607,8 @@ impl View<'_> {
             .filter(|backend| self.state.services.sends_to(service, backend, self.warming_up));
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
 
-        // Keep the backends with the best precedence, and only the local ones if those are preferred.
+        // Keep the backends with the best precedence, and only the local ones if those are
+        // preferred.
         let has_family = |backend: &cluster::Backend<'_>| {
             backend.endpoint.ips().any(|ip| Family::of(ip) == family)
         };

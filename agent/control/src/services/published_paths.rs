@@ -10,7 +10,11 @@ use std::{
 use weft_model::{CollectTree as _, Endpoint, Family, Network, Node, NodeId, PolicyPort};
 
 use super::{host_port::host_ports, projection::is_local_only};
-use crate::{cluster::Cluster, request::Sandbox, state::LocalState};
+use crate::{
+    cluster::Cluster,
+    request::{PublishedPort, Sandbox},
+    state::LocalState,
+};
 
 /// A published port, as a container of its network can reach it.
 #[derive(Clone, Debug)]
@@ -52,7 +56,8 @@ pub(crate) fn after(first: PolicyPort, offset: u16) -> PolicyPort {
 }
 
 /// Returns the ports of the network's services on all hosts, and the ports of its containers on the
-/// host `me`. Peers do not share the ports of their containers.
+/// host `me`. The ports of containers on other hosts are unknown, because gossip does not carry
+/// them.
 #[doc(hidden)]
 pub fn published_ranges<'a>(
     me: NodeId,
@@ -88,18 +93,11 @@ pub fn published_ranges<'a>(
         }
     }
 
+    // Add the ports that local containers publish themselves.
     for local in state.endpoints.of(network.id) {
-        paths.extend(local.ports.iter().filter_map(|published| {
-            let protocol = published.protocol;
-            let port = PolicyPort { protocol, port: NonZeroU16::new(published.host_port)? };
-            let first = PublishedPath {
-                addresses: hosts.listening(&[me].into(), published.host_ip, port),
-                port,
-                target: PolicyPort { protocol, port: NonZeroU16::new(published.container_port)? },
-                backends: vec![&local.endpoint],
-            };
-            Some(PublishedRange { first, count: 1 })
-        }));
+        for published in &local.ports {
+            paths.extend(hosts.container_port(me, &local.endpoint, published));
+        }
     }
 
     paths.retain(|range| !range.first.addresses.is_empty() && !range.first.backends.is_empty());
@@ -124,14 +122,35 @@ impl<'a> Hosts<'a> {
             exposed.extend(placed.endpoint.ips().map(|ip| (ip, placed.node)));
         }
 
-        // Add this host's exposed addresses in all networks, because containers reach them through
-        // the gateway. Skip an address that one of this network's subnets hides.
+        // Add the addresses that `weft expose` has given this host in any network, because
+        // containers reach those through the gateway. Skip an address from another network if it
+        // lies in one of this network's subnets, because containers would look for it in their own
+        // network.
         for local in state.endpoints.by_id.values().filter(|local| local.sandbox == Sandbox::Host) {
             let is_here = local.endpoint.network == network.id;
             let ips = local.endpoint.ips().filter(|ip| is_here || network.pool_of(*ip).is_none());
             exposed.extend(ips.map(|ip| (ip, me)));
         }
         Self { cluster, network, exposed }
+    }
+
+    /// Returns the path of a port that `endpoint` publishes on its host `me`, or `None` if a port
+    /// number is 0.
+    fn container_port<'e>(
+        &self,
+        me: NodeId,
+        endpoint: &'e Endpoint,
+        published: &PublishedPort,
+    ) -> Option<PublishedRange<'e>> {
+        let protocol = published.protocol;
+        let port = PolicyPort { protocol, port: NonZeroU16::new(published.host_port)? };
+        let first = PublishedPath {
+            addresses: self.listening(&[me].into(), published.host_ip, port),
+            port,
+            target: PolicyPort { protocol, port: NonZeroU16::new(published.container_port)? },
+            backends: vec![endpoint],
+        };
+        Some(PublishedRange { first, count: 1 })
     }
 
     /// Returns the reachable addresses of `nodes` that a port bound to `host_ip` listens on.

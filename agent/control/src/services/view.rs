@@ -88,7 +88,8 @@ impl<'a> ServiceView<'a> {
         self.scope().map_or(self.name, |scope| &scope.service)
     }
 
-    /// Returns the extensions of the definition, or else of the first backend whose labels have any.
+    /// Returns the service's newer options (extensions). They come from its definition or, for a
+    /// service from labels, from the first backend whose labels set any.
     #[doc(hidden)]
     pub fn extensions(&self) -> Extensions {
         if let Some(definition) = self.definition() {
@@ -131,8 +132,8 @@ impl<'a> ServiceView<'a> {
         self.derived.claims.iter().filter(|claim| claim.lost_to.is_none())
     }
 
-    /// Returns the ports that the same service currently publishes through another network. They
-    /// move to this network if the backends in the other are drained.
+    /// Returns the spare ports: ports that the same service currently publishes through another
+    /// network. They move to this network if the backends in that other network are drained.
     #[doc(hidden)]
     pub fn spare_ports(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
         self.spare_claims().map(|claim| &claim.publication)
@@ -281,8 +282,8 @@ impl<'a> ServiceView<'a> {
     /// Returns whether the service publishes a port in ingress mode, which requires its network on
     /// every host.
     pub fn is_ingress(&self) -> bool {
-        // Include the ports that were lost in a conflict, because older releases may award them
-        // differently.
+        // Include the declared ports that the service has lost to another service. An older release
+        // may resolve that conflict differently, and then sends this network traffic for them.
         let declared = self.declared_ports().map(|(publication, _)| publication);
         let claimed = self.held_claims().map(|claim| &claim.publication);
         // Include spare ports too. The network must be set up before such a port moves to it, and
@@ -488,6 +489,26 @@ impl Cluster {
 }
 
 impl Services {
+    /// Adds the `latest` revision of the service record `name`. Tombstones and the network's
+    /// settings are service records too. They define no service, so they go to `unlisted`.
+    fn add_record(&mut self, view: &ClusterView, network: NetworkId, name: &Label, latest: Latest) {
+        match latest.get(view, network, name).and_then(defined) {
+            None => drop(self.unlisted.insert(name.clone(), latest)),
+            Some(record) if Settings::is_record(network, name) => {
+                self.settings = Settings::from_record(record);
+                self.unlisted.insert(name.clone(), latest);
+            }
+            Some(_) => {
+                let derived = DerivedService {
+                    record: Some(latest),
+                    scope: QualifiedName::of_record(name),
+                    ..DerivedService::default()
+                };
+                self.current.insert(name.clone(), derived);
+            }
+        }
+    }
+
     /// Returns the name of each service record and the location of its latest revision, including
     /// tombstones and the settings.
     fn records(&self) -> impl Iterator<Item = (&Label, &Latest)> {
@@ -513,28 +534,15 @@ pub(crate) fn derive_services(
         Some(merged) => merged.records().map(|(name, latest)| (name, latest.clone())).collect(),
         None => latest(view, network.id).collect(),
     };
-    // Tombstones and the network's settings are service records too. They define no service, so
-    // they go to `unlisted`.
     for (name, latest) in records {
-        match latest.get(view, network.id, name).and_then(defined) {
-            None => drop(services.unlisted.insert(name.clone(), latest)),
-            Some(record) if Settings::is_record(network.id, name) => {
-                services.settings = Settings::from_record(record);
-                services.unlisted.insert(name.clone(), latest);
-            }
-            Some(_) => {
-                let derived = DerivedService {
-                    record: Some(latest),
-                    scope: QualifiedName::of_record(name),
-                    ..DerivedService::default()
-                };
-                services.current.insert(name.clone(), derived);
-            }
-        }
+        services.add_record(view, network.id, name, latest);
     }
 
     backends::add(view, network, places, &mut services);
 
+    // Adjust the backends' states. Each step depends on the previous one: mark the unreachable
+    // backends, let draining backends serve where no other is ready, and then elect the active
+    // backend of each active/standby group.
     for (name, derived) in &mut services.current {
         choice::apply_reach(&mut derived.backends, impaired);
         let is_declared = definition(view, network.id, name, derived).is_some();
@@ -595,8 +603,9 @@ fn endpoint_at(view: &ClusterView, network: NetworkId, key: EndpointKey) -> &End
     &view.members[&key.node].endpoints[&network][&key.endpoint]
 }
 
-/// Returns whether `endpoint` can be a backend. A one-off container cannot. Nor can a Docker
-/// container whose aliases are pending, because Docker reports them only once it has started.
+/// Returns whether `endpoint` can be a backend. A one-off container (from `docker compose run`)
+/// cannot. Nor can a Docker container whose aliases are still unknown, because they determine its
+/// services. Docker reports them only once the container has started.
 fn may_serve(endpoint: &Endpoint) -> bool {
     Pending::of(&endpoint.labels) != Some(Pending::Aliases) && !endpoint.is_one_off()
 }

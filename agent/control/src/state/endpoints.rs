@@ -128,8 +128,8 @@ impl LocalEndpoint {
 
         let priority = match self.gateway_priority {
             Some(priority) => priority,
-            // State from before gateway priorities has only the `default_route` flag, so treat that
-            // as priority 0.
+            // An older release stored only the `default_route` flag. Give the endpoint that has the
+            // flag the default priority.
             None if self.default_route => 0,
             None => return None,
         };

@@ -31,7 +31,8 @@ pub struct Services {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub claimed: BTreeSet<HostPort>,
     /// The unreachable nodes that have backends of active/standby services. A restarted agent
-    /// assumes that its other cached peers are up, but must not fail back to these.
+    /// assumes at first that its cached peers are up. It must not assume that of these nodes, or
+    /// services would fail back to them.
     ///
     /// A node that is unreachable only on encrypted networks is stored under a hash of its ID.
     #[serde(default, rename = "lost_standby_nodes", skip_serializing_if = "BTreeSet::is_empty")]
@@ -46,8 +47,9 @@ pub struct VipReservation {
 }
 
 impl Services {
-    /// Returns whether this host sends new connections to `backend`, unless it has a better replica.
-    /// While `warming_up`, backends on peers that have not been seen yet keep their cached state.
+    /// Returns whether `backend` is a candidate for new connections from this host. The caller
+    /// still prefers a better replica if there is one. While `warming_up`, backends on peers that
+    /// have not been seen yet keep their cached state.
     pub fn sends_to(
         &self,
         service: &ServiceView<'_>,

@@ -1,5 +1,7 @@
-//! Typed access to [`Endpoints::verdicts`], which stores two tables: the health of each endpoint under
-//! its ID, and the withdrawals of each container under an ID that follows from its name.
+//! Gives typed access to [`Endpoints::verdicts`], which stores two tables in one map. The health of
+//! each endpoint is stored under the endpoint's ID. The withdrawals of a container on a drained
+//! host, which name the replicas that have replaced it, are stored under a hash of the container's
+//! name.
 
 use std::collections::BTreeMap;
 

@@ -28,19 +28,7 @@ pub(crate) fn check_explicit(
     cluster: &Cluster,
 ) -> Result<(), Refusal> {
     for node in carriers.nodes(cluster) {
-        let contains_host = node.addresses.iter().any(|ip| subnet.contains(*ip));
-        let mut routes = ranges(node).filter_map(|range| match range {
-            SiteRange::Route(route) => Some(route),
-            SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
-        });
-        // A subnet may lie within a summary route, such as 10.0.0.0/8, unless it contains one of
-        // the host's addresses, which shows that the site uses that part.
-        let is_in_the_way = |route: &IpNet| {
-            let overlaps_summary = Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route);
-            hides(subnet.net(), node, *route) || (contains_host && overlaps_summary)
-        };
-
-        if let Some(route) = routes.find(is_in_the_way) {
+        if let Some(route) = overlapping_main_route(subnet, node) {
             return refuse(
                 "subnets",
                 format!(
@@ -63,6 +51,22 @@ pub(crate) fn check_explicit(
         }
     }
     Ok(())
+}
+
+/// Returns a route in the main routing table of `node` that rules out `subnet`.
+fn overlapping_main_route(subnet: Subnet, node: &Node) -> Option<IpNet> {
+    let contains_host = node.addresses.iter().any(|ip| subnet.contains(*ip));
+    let mut routes = ranges(node).filter_map(|range| match range {
+        SiteRange::Route(route) => Some(route),
+        SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
+    });
+
+    // A subnet may lie within a summary route, such as 10.0.0.0/8, unless the subnet contains one
+    // of the host's addresses. That address shows that the site uses this part of the route.
+    routes.find(|route| {
+        let overlaps_summary = Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route);
+        hides(subnet.net(), node, *route) || (contains_host && overlaps_summary)
+    })
 }
 
 /// Returns a route or an address that conflicts with `range`, the alias range of `node`.
@@ -152,7 +156,8 @@ fn hides(range: IpNet, node: &Node, route: IpNet) -> bool {
     }
 }
 
-/// Finds a member's address in `range`, or one of the addresses of `node` that `counts` selects.
+/// Finds a host address that lies in `range`. Checks the address of every member's agent, and then
+/// the addresses of `node` for which `counts` returns true.
 fn address_in(
     range: IpNet,
     cluster: &Cluster,

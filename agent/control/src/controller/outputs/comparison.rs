@@ -17,6 +17,7 @@ impl Controller {
         self.outputs.mode = Mode::Compared;
     }
 
+    /// Panics unless the last desired kernel state equals one that is derived from scratch.
     pub(super) fn compare_desired(&self) {
         let host = self.config.host;
         let cluster = &self.cache.cluster;
@@ -45,6 +46,7 @@ impl Controller {
         assert!(names.agrees_with(&full), "the DNS directory is stale: {names:?} != {full:?}");
     }
 
+    /// Panics unless this node's gossip records equal those that are built from scratch.
     pub(super) fn compare_records(&self) {
         let me = self.config.host.me;
         let state = self.store.durable();

@@ -1,4 +1,9 @@
 //! Keeps each network's [`OverriddenPorts`] up to date, so that a rollback opens none of them.
+//!
+//! Container labels can publish ports. If the service is also declared, the declaration overrides
+//! the labels, and those ports stay closed. Release 0.3.0 does not recognise some containers as
+//! backends of the declared service, so after a rollback it would open their ports. The network's
+//! settings therefore list those ports, in an encoding that makes 0.3.0 keep them closed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,8 +43,9 @@ impl Controller {
     }
 }
 
-/// Returns whether `me` is responsible for recording the overridden ports of `network`. Only the
-/// running agent with the lowest ID is, so that hosts do not undo each other's writes.
+/// Returns whether `me` is responsible for recording the overridden ports of `network`. Of the
+/// running agents that support this, only the one with the lowest ID writes them, so that hosts do
+/// not undo each other's writes.
 fn is_writer(cluster: &Cluster, network: &Network, me: NodeId) -> bool {
     let mut lower =
         cluster.running().filter(|member| member.id < me).flat_map(|member| &member.node);
@@ -66,8 +72,8 @@ fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) 
         }
     }
 
-    // Keep the overflow entry, which represents the ports that did not fit in the list, because it
-    // may cover a stopped service.
+    // The list is limited in size, and one overflow entry represents all ports that did not fit.
+    // Keep that entry while a service has no containers, because it may cover that service's ports.
     if has_stopped_service && !allowed.is_empty() {
         by_service.extend(recorded.overflow());
     }
@@ -81,8 +87,9 @@ fn ports_in_labels(service: ServiceView<'_>, recorded: &OverriddenPorts) -> BTre
         let Ok(Some(labels)) = ServiceLabels::parse(&backend.endpoint.labels) else { continue };
         let is_affected = OverriddenPorts::applies(service.name, backend.endpoint);
 
-        // Keep recorded ports too. A container that 0.3.0 has restarted backs the service only by an
-        // alias, and so no longer counts as affected.
+        // Also keep the ports that are already recorded. If release 0.3.0 has restarted a
+        // container, the container backs the service only through an alias, and `is_affected` is
+        // then false.
         for port in labels.published.iter().map(PortRange::of) {
             if is_affected || recorded.contains(service.name, backend.endpoint, port) {
                 ports.insert(port);

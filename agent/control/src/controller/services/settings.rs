@@ -67,8 +67,9 @@ impl Controller {
         self.check_docker_mode(&network, mode)?;
 
         let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        // Store the mode only if the network's labels set none. Always store the gateway mode,
-        // because as a setting it also applies to Docker networks that users created.
+        // A mode in the network's labels makes the setting redundant, so do not store the setting
+        // then. The exception is the gateway mode: as a setting, it also applies to the Docker
+        // networks that users have created themselves, which the label does not.
         let adds_to_labels = |mode: &DockerMode| {
             *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
         };
@@ -158,7 +159,8 @@ impl Controller {
         self.current(&key(network)).as_ref().map(Settings::from_record).unwrap_or_default()
     }
 
-    /// Stores `settings`. `confirmed` are the fields that the request names, even if unchanged.
+    /// Stores `settings`. `confirmed` lists the fields that the request sets explicitly. Setting a
+    /// field resolves any conflict in it, even if its value stays the same.
     fn write_settings(
         &mut self,
         network: &Network,
@@ -203,9 +205,9 @@ impl Controller {
         let mut settings = before.clone();
         ports.write(&mut settings.extensions);
 
-        // Skip the write if the record has a newer release's restriction that this agent cannot
-        // read. That is safe, because release 0.3.0 finds no label ports in such a record, so a
-        // rollback opens none.
+        // Do not overwrite a record that a newer release has restricted in a way that this agent
+        // cannot read. Skipping the write is safe: release 0.3.0 treats such a record as allowing
+        // no ports from labels, so a rollback opens none.
         if settings != before && !self.current(&key).is_some_and(|record| record.is_closed()) {
             let record = settings.to_record(network).map(Box::new);
             let state = record.map_or(ServiceState::Removed, ServiceState::Defined);

@@ -22,7 +22,8 @@ pub(crate) struct Changes {
     /// network, because a container's port takes precedence over a service's.
     pub(crate) ports: bool,
     pub(crate) records: Stale<RecordGroup>,
-    /// The sandboxes whose DNS client is stale.
+    /// The sandboxes whose entry in the DNS directory, which determines the names that they can
+    /// resolve, is stale.
     pub(crate) sandboxes: Stale<SandboxId>,
 }
 
@@ -53,27 +54,35 @@ impl Changes {
         let Endpoints { by_id, orphans, draining, drains_all, verdicts, stopping, rerouted: _ } =
             endpoints;
         let before = &old.endpoints;
-        // Rebuild everything if the orphans or their leases have changed, because an orphan's record
-        // lists its leases.
+
+        // Orphans are containers that a previous identity of this host attached. Rebuild everything
+        // if they or their address leases have changed, because an orphan's record lists its
+        // leases.
         let orphan_leases_may_differ = !orphans.is_empty() && old.spaces != *spaces;
         if before.orphans != *orphans || orphan_leases_may_differ {
             *self = Self::all();
         }
-        // Rebuild all records, because a withdrawal's key does not tell which endpoint changed.
+
+        // The drain of the whole host affects every endpoint's record. So may its withdrawals (the
+        // notes that another replica has replaced a backend), because a withdrawal's key does not
+        // show which endpoint it belongs to.
         let withdrawals_differ = *drains_all && before.withdrawals() != endpoints.withdrawals();
         if before.drains_all != *drains_all || withdrawals_differ {
             self.records = Stale::All;
         }
 
+        // For each endpoint that has changed, mark the outputs of its old and its new version.
         for (_, old, new) in differences(&before.by_id, by_id) {
             old.into_iter().chain(new).for_each(|local| self.add_endpoint(local));
         }
+
+        // The project list is stored as the listing of a reserved endpoint.
         if old.listings.get(&project_list::ENDPOINT) != listings.get(&project_list::ENDPOINT) {
             self.add_bucket(project_list::NETWORK, project_list::ENDPOINT);
         }
 
-        // A change to an endpoint's health, stop, listing or drain affects only its bucket of
-        // records.
+        // Endpoints are published in groups (buckets). A change to an endpoint's check results,
+        // drain or listing affects only the records of its bucket.
         let described = changed_keys(&before.verdicts, verdicts)
             .chain(changed_keys(&before.stopping, stopping))
             .chain(changed_keys(&old.listings, listings))

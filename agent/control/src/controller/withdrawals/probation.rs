@@ -1,12 +1,15 @@
-//! Decides which replicas on other hosts have proved that they can succeed a drained host's backends.
+//! Decides which replicas on other hosts are reliable enough to replace a drained host's backends
+//! permanently. That permanent replacement is recorded as a withdrawal.
 //!
-//! A broken replica can look ready for a moment. One that appears during the drain must therefore stay
-//! ready for a while, and any interruption starts that time again. The times are kept only in memory,
-//! so a restart of the agent can delay a withdrawal, but cannot cause one.
+//! A broken replica can look ready for a moment. A replica that appears during the drain must
+//! therefore stay ready for a while (its probation), and any interruption starts that time again.
+//! The times are kept only in memory, so a restart of the agent can delay a withdrawal, but cannot
+//! cause one.
 //!
-//! A host that has just lost power looks ready too. A replica that is ready when the drain begins
-//! therefore waits for its host's drain ack, or until the loss would have been detected. A standby
-//! does not, because it may accept writes before its host's ack arrives.
+//! The replicas of a host that has just lost power also still look ready. A replica that is ready
+//! when the drain begins therefore passes only when its host acknowledges the drain (the drain
+//! ack), or when enough time has passed to detect a failed host. The standby of a primary/standby
+//! service does not wait for the ack, because clients may already be writing to it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,10 +24,12 @@ use crate::cluster::{Backend, Cluster, Tier};
 
 /// The time for which a replica that appears during the drain must stay ready.
 const PROBATION: Duration = Duration::from_secs(30);
-/// The time after which a host that has sent no drain ack counts as alive, unless it is suspect.
+/// The time after which a replica passes its probation even though its host has sent no drain ack.
+/// If the host had failed, it would be suspect by then.
 const ACK_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time allowed between a container's endpoint record and the report that its `HEALTHCHECK` is
-/// still pending.
+/// The probation of a standby that a container engine runs. The container looks ready as soon as
+/// its endpoint is published, and the report that its `HEALTHCHECK` has not passed yet may arrive
+/// this much later.
 const ENGINE_DELAY: Duration = Duration::from_secs(1);
 
 /// The possible successors of this host's backends.
@@ -189,9 +194,9 @@ fn ready_backends(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
 
 /// Returns whether the readiness that `node` last reported for a replica can be trusted.
 ///
-/// It normally cannot if the node's agent is stopped, because failed checks and exits then go
-/// unreported. A standby on an unencrypted network is trusted anyway, because clients reach it, and
-/// must then never return to the former primary.
+/// If the node's agent is stopped, failed checks and exits go unreported, so the readiness is
+/// normally not trusted. A standby on an unencrypted network is the exception. Clients still reach
+/// it without the agent, and once they have used it, they must never return to the former primary.
 fn is_readiness_trusted(
     cluster: &Cluster,
     network: NetworkId,
@@ -226,6 +231,7 @@ fn ready_listings(cluster: &Cluster, network: NetworkId, now: Duration) -> Vec<(
 
     let mut candidates = Vec::new();
     for (placed, standing, parts) in cluster.listed_containers(network) {
+        // Skip a container whose listing has not arrived, or that is not in regular service.
         let Some(part) = parts.first() else { continue };
         if !placed.alive || standing.tier != Tier::Regular || !standing.state.is_ready() {
             continue;

@@ -1,9 +1,12 @@
 //! Identifies the endpoint records that may date from an earlier boot of their host.
 //!
 //! A host counts as alive again from its first packet, but its new records arrive later. Until
-//! then, the containers that it lost in a reboot still look ready. Records contain no boot ID, so
-//! they count as current once the host publishes a new drain ack: its agent always publishes acks
-//! after its endpoints. A host whose replica takes over sends an ack at once.
+//! then, the containers that it lost in a reboot still look ready.
+//!
+//! Records contain no boot ID, so this module waits until the host publishes a new drain ack (its
+//! acknowledgement that it sends no more connections to a draining endpoint). An agent always
+//! publishes its endpoints before its acks, so the endpoints are then current. The wait is short,
+//! because a host sends an ack as soon as its own replica takes over.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -22,8 +25,9 @@ pub(super) struct ReturningHosts(BTreeMap<NodeId, Outage>);
 struct Outage {
     /// The host's records while it was unreachable.
     records: Arc<Member>,
-    /// The host's records at the last update, used to detect a new drain ack. The records from the
-    /// outage would not do, because undoing and repeating a drain produces the same acks again.
+    /// The host's records at the last update, which are compared with the current ones to detect a
+    /// new drain ack. Comparing with `records` could miss an ack, because undoing and repeating a
+    /// drain produces the same acks as before.
     latest: Arc<Member>,
     /// The uptime at which the host returned.
     ended: Option<Duration>,

@@ -1,4 +1,5 @@
-//! Derives the short names that belong to this host's projects.
+//! Derives the short names, such as `db`, that belong to the Compose projects on this host. The
+//! inputs are each host's project list and the local endpoints.
 
 use std::sync::Arc;
 

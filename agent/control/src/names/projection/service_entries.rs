@@ -59,46 +59,54 @@ impl<'a> DnsBuilder<'a> {
         hidden
     }
 
-    /// Returns the entries of `service`. Each project gets its own, even if it has no ready backend.
+    /// Returns the DNS entries of `service`. Each Compose project of its backends gets separate
+    /// entries, even if none of that project's backends is ready.
     ///
-    /// Entries come in pairs. The main name, such as `web`, resolves to the VIPs or else to
-    /// backends. `tasks.web` always resolves to backends.
+    /// Entries come in pairs. The main name, such as `web`, resolves to the VIPs, or to the
+    /// backends if there is no VIP. `tasks.web` always resolves to the backends.
     pub(super) fn service_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
         let name = service.short_name();
         let mut projects = self.addresses_by_project(service);
         let has_vip = service.definition().is_some_and(|definition| !definition.vips.is_empty());
-        let vips = || service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip)).collect();
+        // A service that is declared without a project spans all projects.
         let is_spanning = service.definition().is_some() && service.scope().is_none();
 
         let mut entries = Vec::new();
-        // If the service spans projects, resolve its bare name across all of them. The entries for
-        // each project then have only the names that include the project.
         if is_spanning {
+            // The bare name resolves across all projects.
             let used = self.answering(service, Replicas::All);
             let all: Vec<_> = used.flat_map(|backend| backend.endpoint.ips()).collect();
-            let named = if has_vip { vips() } else { all.clone() };
+            let named = if has_vip { self.applied_vips(service) } else { all.clone() };
             entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
+
+            // A project that declares a service with the same name gets its entries from that one.
             projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
         } else if projects.is_empty()
             && let Some(scope) = service.scope()
         {
-            // A project's service has no backends, so give it entries without backend addresses.
+            // The service is declared for a project but has no backends. Its names must still
+            // exist, so add the project without addresses.
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
 
+        // Each project gets the names that include it, such as `web.shop`. It also gets the bare
+        // name, unless the entries above have that.
         for (project, Addresses { named, all }) in projects {
             let mut names = qualified(name, project.as_deref());
             if !is_spanning {
                 names.push(name.clone().into());
             }
 
-            let task_names = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
-            let tasks = Entry::new(task_names.collect(), all);
-            let addresses = if has_vip && !is_spanning { vips() } else { named };
-            let main = Entry::new(names, addresses);
-            entries.extend([main, tasks].map(|entry| Entry { project: project.clone(), ..entry }));
+            let addresses =
+                if has_vip && !is_spanning { self.applied_vips(service) } else { named };
+            entries.extend(project_entries(project, names, addresses, all));
         }
         entries
+    }
+
+    /// Returns the VIPs of `service` that the kernel already translates.
+    fn applied_vips(&self, service: ServiceView<'_>) -> Vec<IpAddr> {
+        service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip)).collect()
     }
 
     /// Groups the addresses of the service's usable backends by project. A project whose backends
@@ -132,6 +140,21 @@ impl<'a> DnsBuilder<'a> {
     }
 }
 
+/// Builds the pair of entries for one project: `names` resolve to `addresses`, and the same names
+/// with the prefix `tasks.` resolve to `backends`.
+fn project_entries(
+    project: Option<String>,
+    names: Vec<DnsName>,
+    addresses: Vec<IpAddr>,
+    backends: Vec<IpAddr>,
+) -> [Entry; 2] {
+    let task_names = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
+    let tasks = Entry::new(task_names.collect(), backends);
+    let main = Entry::new(names, addresses);
+    [main, tasks].map(|entry| Entry { project: project.clone(), ..entry })
+}
+
+/// Returns the names of the service `name` that include `project`, such as `web.shop`.
 fn qualified(name: &Label, project: Option<&str>) -> Vec<DnsName> {
     project.map(|project| QualifiedName::dns_names(name, project)).unwrap_or_default()
 }

@@ -16,9 +16,9 @@ use crate::cluster::Cluster;
 #[derive(Clone, Debug, Default)]
 #[doc(hidden)]
 pub struct NameRules<'a> {
-    /// The domain policies that certainly select the endpoint.
+    /// The policies with `--to-domain` that certainly select the endpoint.
     pub admitting: Vec<(&'a Label, &'a PolicyRule)>,
-    /// The lookup policies that certainly select the endpoint.
+    /// The policies with `--resolve` that certainly select the endpoint.
     pub resolving: Vec<(&'a Label, &'a PolicyRule)>,
     /// Whether a domain policy may select the endpoint.
     pub has_domains: bool,
@@ -39,13 +39,10 @@ impl<'a> NameRules<'a> {
             return rules;
         }
 
-        let is_learning = cluster.rules(network.id).any(|(_, policy)| {
-            let selects = |endpoint| policy.from.matches(cluster.identity(endpoint)).is_certain();
-            policy.is_learning() && endpoint.is_some_and(selects)
-        });
-
+        let is_learning = endpoint.is_some_and(|endpoint| is_learning(cluster, network, endpoint));
         let mut ranges = EgressRanges::default();
         for (name, policy) in cluster.rules(network.id) {
+            // A dismissal only records that refusing some names is intended, and denies nothing.
             if !policy.is_egress() || policy.is_dismissal() {
                 continue;
             }
@@ -96,6 +93,14 @@ impl<'a> NameRules<'a> {
         let policy = self.closed_by?;
         if self.allowing(name).is_some() { None } else { Some(policy) }
     }
+}
+
+/// Returns whether a learning policy certainly selects `endpoint`. Such a policy suspends the
+/// default denies for a limited time.
+fn is_learning(cluster: &Cluster, network: &Network, endpoint: &Endpoint) -> bool {
+    cluster.rules(network.id).any(|(_, policy)| {
+        policy.is_learning() && policy.from.matches(cluster.identity(endpoint)).is_certain()
+    })
 }
 
 /// The address ranges in the egress policies that select one endpoint.
@@ -170,7 +175,8 @@ pub fn refusing_name(
     has_domains.then(|| policy.clone())
 }
 
-/// Returns the other endpoints of the container that has `endpoint`, if that is running.
+/// Returns the other endpoints of the container that has `endpoint`, each with its network. The
+/// result is empty if the container is not running.
 fn siblings<'a>(
     cluster: &'a Cluster,
     endpoint: &'a Endpoint,

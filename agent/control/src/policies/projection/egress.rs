@@ -1,10 +1,11 @@
 //! Compiles the verdicts for connections that leave a network.
 //!
-//! They come from egress policies, and from the policies between endpoints if the destination is a
-//! [published port](super::published).
+//! Most verdicts come from egress policies. If the destination is a [published
+//! port](super::published) that leads back into the network, the policies between endpoints apply
+//! too.
 //!
-//! Sources that the policies treat alike form a *group*, and such destinations form a *class*. The
-//! kernel looks up the group, the class and the port of each new connection.
+//! Sources that the policies treat alike form a *group*, and destinations that they treat alike
+//! form a *class*. The kernel looks up the group, the class and the port of each new connection.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -90,7 +91,8 @@ pub(super) fn compile(
 /// Adds the entries of `table` for the connections from `group` to `class`.
 fn add_decisions(result: &mut EgressPolicy, group: u32, class: u32, table: &Table<'_>) {
     for (tag, port, (verdict, name)) in table.entries() {
-        // The tag uses spare bits of the class to encode the size of the port block.
+        // An entry can cover a block of consecutive ports. `tag` encodes the size of that block, in
+        // bits that class numbers do not use.
         let connection = EgressConnection { group, class: class | tag, port };
         result.decisions.insert(connection, Decision { verdict, policy: Some(name.clone()) });
     }
@@ -192,7 +194,8 @@ fn listed_prefixes<'a>(
     for (ip, paths) in &published.by_address {
         listed.entry(IpNet::from(*ip)).or_default().paths.clone_from(paths);
     }
-    // With domain policies, mark the hosts' addresses, so that they get classes of their own.
+    // A domain policy must not open the hosts' own addresses, even if a name resolves to them. Mark
+    // those addresses, so that they get classes of their own.
     if has_domains {
         // Include the loopback address, so that the list of hosts is not empty even before any
         // node's record is known.

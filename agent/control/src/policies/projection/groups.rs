@@ -20,7 +20,8 @@ impl<K: Eq + Hash> Groups<K> {
     /// other groups are added.
     pub(super) fn id(&mut self, key: K) -> u32 {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key) as u32;
-        // Avoid the bits that tag port blocks, and the reserved ids. On a collision, try the next id.
+        // An id must not use the bits that encode the size of a port block, and must lie above the
+        // reserved ids. If another group has the id, try the next one.
         let usable = |id: u32| (id & !PortBlock::TAGS).max(NetworkPolicy::GATEWAY + 1);
         let mut id = usable(hash);
         while self.0.get(&id).is_some_and(|other| *other != key) {

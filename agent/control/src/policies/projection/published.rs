@@ -1,5 +1,6 @@
-//! Applies the policies between endpoints to connections through a published port. The backend's
-//! host cannot check such a connection, because it sees only the address of a host.
+//! Applies the policies between endpoints to the connections that a container makes to a port that
+//! is published on a host. The client's host has to do this. The backend's host cannot, because it
+//! sees a host's address as the source.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -105,7 +106,8 @@ impl<'a> PublishedPorts<'a> {
         self.ports.iter().map(|port| port.restriction(policies, from, source_id)).collect()
     }
 
-    /// Adds a source's `restrictions` to its `table` for an address with the ports at `indexes`.
+    /// Returns `table`, which holds one source's verdicts for one address, with the source's
+    /// `restrictions` added. `indexes` selects the ports that are published on that address.
     pub(super) fn restrict(
         &self,
         mut table: Table<'a>,

@@ -19,8 +19,9 @@ pub(super) struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    /// Combines `policies`. A learning policy has no entries of its own, and instead takes the place of
-    /// each default deny.
+    /// Combines `policies`. A learning policy adds no entries of its own. Instead, it becomes the
+    /// responsible policy for the entries of each default deny, which suspends them until it
+    /// expires.
     pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a PolicyRule)>) -> Self {
         let (learning, others): (Vec<_>, Vec<_>) =
             policies.partition(|(_, policy)| policy.is_learning());
@@ -56,7 +57,9 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Returns the kernel's entries, each with the tag of its [`PortBlock`] and its first port.
+    /// Returns the entries for the kernel, which looks up aligned blocks of ports instead of
+    /// ranges. Each entry has the tag of its [`PortBlock`], which encodes the block's size, its
+    /// first port and its outcome. The entry without a port applies to all other traffic.
     pub(super) fn entries(&self) -> impl Iterator<Item = (u32, Option<PolicyPort>, Outcome<'a>)> {
         let listed = self.ranges.iter().filter(|(_, (_, outcome))| Some(*outcome) != self.rest);
         let listed = listed.flat_map(|(first, (last, outcome))| {
@@ -68,7 +71,8 @@ impl<'a> Table<'a> {
 
     /// Returns the table that has the stricter of the two outcomes for each port.
     pub(super) fn strictest(mut self, other: Self) -> Self {
-        // Add the other table's boundaries first, so that each range has one outcome in both tables.
+        // First split this table's ranges at the boundaries of the other table's, so that each
+        // range has a single outcome in both tables.
         for (first, (last, _)) in &other.ranges {
             self.update((*first, *last), |outcome| outcome.or_else(|| other.get(Some(*first))));
         }

@@ -85,14 +85,16 @@ impl Field {
         matches!(self, Self::Extension(_))
     }
 
-    /// Returns whether the field opens ports or the Docker API. A narrowing extension hides such
-    /// fields from agents that do not know the extension.
+    /// Returns whether the field opens ports or the Docker API. An extension that restricts access
+    /// hides such fields from the agents that do not know the extension, so that those agents grant
+    /// no access.
     pub(super) fn grants_access(&self) -> bool {
         matches!(self, Self::Published(..) | Self::LabelPorts | Self::DockerApi)
     }
 
-    /// Returns whether the field is set exactly while its object exists. Every write sets it, so
-    /// that it conflicts with a concurrent removal.
+    /// Returns whether the field represents the existence of its object, and so is set until the
+    /// object is removed. Every change writes this field, so that the change conflicts with a
+    /// concurrent removal.
     pub(crate) fn is_existence(&self) -> bool {
         matches!(self, Self::Service | Self::Allow | Self::Deny)
     }
@@ -188,6 +190,7 @@ impl Definition for Box<Service> {
             }
         }
 
+        // A network's settings are stored as a service with a reserved name.
         if Settings::is_record(network, name) {
             let lists = NetworkSettings {
                 label_ports: get(fields, &Field::LabelPorts),

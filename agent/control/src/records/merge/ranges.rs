@@ -1,4 +1,6 @@
-//! Merges published port ranges that overlap but start at different ports, and so are different fields.
+//! Merges published port ranges that overlap but start at different ports. A service has one field
+//! for each first port, so such ranges are in different fields, and the merge of single fields does
+//! not see their conflict.
 //!
 //! A write to a range also writes the fields that it overlaps. Overlapping values that remain were
 //! therefore written concurrently, and each restricts the other.
@@ -17,12 +19,13 @@ use super::{
 };
 use crate::services::host_port::clash;
 
-/// The values of each field of published ports. An empty list unsets the field.
+/// For each field of published ports, the publications that each concurrent write (`Dot`) gave it.
+/// An empty list means that the write unset the field.
 type Lists<'a> = BTreeMap<&'a Field, BTreeMap<Dot, Vec<Publication>>>;
 
-/// Extends `written` with each port field that overlaps a written range and is unset or has
-/// conflicting values, so that the write overrides those values too. `new` is the definition after
-/// the write.
+/// Adds further port fields to `written`, the fields that a change writes, so that the change also
+/// resolves the conflicts in the ranges that it overlaps. A field is added if it overlaps a written
+/// range, and is unset or has conflicting values. `new` is the definition after the change.
 pub(super) fn settle(
     written: &mut BTreeSet<Field>,
     values: &BTreeMap<Field, Values>,
@@ -72,6 +75,7 @@ pub(super) fn narrow(resolved: &mut Fields, values: &BTreeMap<Field, Values>) {
         return;
     }
 
+    // The fields are sorted by first port, so `kept` holds the ranges that take precedence.
     let mut kept: Vec<Publication> = Vec::new();
     for &field in lists.keys() {
         let mut ranges = list(resolved.remove(field).as_ref());
@@ -99,12 +103,13 @@ fn restrict_by_field(
 ) {
     let writes = &lists[field];
     let other_writes = &lists[other];
-    // Check whether one write set `field` and unset `other`, and so replaced that range. A
-    // replacement conflicts with every concurrent change to the old range, even a removal or a move
-    // to another host address.
+    // A single write that sets `field` and unsets `other` has replaced one range with another, for
+    // example 8000-8009 with 7990-8009. Such a replacement conflicts with every concurrent change
+    // to the old range, even with its removal or its move to another host address.
     let has_replaced = writes.keys().any(|dot| other_writes.get(dot).is_some_and(Vec::is_empty));
 
-    // A write that touched both fields is not concurrent, so skip it.
+    // Visit the writes to `other` that were concurrent, which are those that did not also write
+    // `field`.
     for (dot, theirs) in other_writes.iter().filter(|(dot, _)| !writes.contains_key(dot)) {
         if !theirs.is_empty() {
             *ranges =

@@ -1,11 +1,15 @@
 //! Restores the extensions that an older agent has erased from a record.
 //!
-//! An agent that unsets an extension records that write in the history. An agent that does not know
-//! the extension leaves no such write, so the copy with the latest write has the true value.
+//! An extension is a field that a later release has added to a service or to a network's settings.
+//! An agent that does not know the extension can drop it when it rewrites the record.
 //!
-//! An agent that does not know a narrowing extension also erases the fields that the extension
-//! hides. It keeps their writes in the history, so the values can be taken from a copy with the
-//! same writes.
+//! That can be told from a deliberate change. An agent that unsets an extension records the write
+//! in the history, whereas an agent that does not know the extension records nothing. The copy with
+//! the latest write of the extension therefore has its true value.
+//!
+//! An extension that restricts access also hides the fields that grant it, such as published ports.
+//! An agent that does not know the extension erases those fields too. It keeps their writes in the
+//! history, so their values can be taken from another copy that has the same writes.
 //!
 //! The result keeps its revision, because a higher one could override the next write by release
 //! 0.2.0. The revision is raised only if the restoration changes access, so that older agents adopt
@@ -34,36 +38,50 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         return None;
     }
 
-    // Copy the erased values into the registers, then derive the definition from them again.
+    // The registers hold the writes to each field. Copy the erased writes into them.
     let mut registers = Registers::of(record);
     let other_registers: Vec<_> = others.map(registers_of).collect();
     let restored_fields = restore_registers(&mut registers, &other_registers);
 
+    // Derive the definition from the registers again.
     let before = fields_of(&record.state);
     let fields = resolve_again(record, &before, &registers, &restored_fields);
     let definition = T::from_fields(network, &record.name, &fields);
-
     let state = definition.map_or(Revision::Removed, Revision::Defined);
     let after = fields_of(&state);
     if restored_fields.is_empty() && after == before {
         return None;
     }
 
+    // A removed service has no extensions, so keep only the writes and not their values.
     if state == Revision::Removed {
-        // Unset the restored values again, because a removed service has no extensions.
-        let unset =
-            registers.values.iter_mut().filter(|(field, _)| restored_fields.contains(field));
-        unset.flat_map(|(_, values)| values.values_mut()).for_each(|value| *value = None);
+        unset_values(&mut registers, &restored_fields);
     }
 
     // Older agents adopt only a higher revision, so raise it if the change affects access.
-    let ports = before.keys().filter(|field| matches!(field, Field::Published(..)));
-    let changes_access = restored_fields
-        .iter()
-        .chain(ports)
-        .any(|field| controls_access(field) && after.get(field) != before.get(field));
-    let revision = if changes_access { record.revision.saturating_add(1) } else { record.revision };
+    let revision = if changes_access(&before, &after, &restored_fields) {
+        record.revision.saturating_add(1)
+    } else {
+        record.revision
+    };
     Some(Revised { state, revision, history: registers.store(&after), ..record.clone() })
+}
+
+/// Makes every write to one of `fields` unset that field.
+fn unset_values(registers: &mut Registers, fields: &[Field]) {
+    for (field, values) in &mut registers.values {
+        if fields.contains(field) {
+            values.values_mut().for_each(|value| *value = None);
+        }
+    }
+}
+
+/// Returns whether a published port, or one of the `restored` fields that controls access, differs
+/// between `before` and `after`.
+fn changes_access(before: &Fields, after: &Fields, restored: &[Field]) -> bool {
+    let ports = before.keys().filter(|field| matches!(field, Field::Published(..)));
+    let mut candidates = restored.iter().chain(ports);
+    candidates.any(|field| controls_access(field) && after.get(field) != before.get(field))
 }
 
 /// Takes the later writes of extensions from `copies`, and then the fields that those extensions hide.
@@ -85,8 +103,8 @@ fn restore_registers(registers: &mut Registers, copies: &[Registers]) -> Vec<Fie
 
 /// Returns the `fields` of `record`, with new values from `registers` for the `restored` ones.
 ///
-/// Known extensions and conflicting ports get new values too, because an older agent may have resolved
-/// them without their rules.
+/// The extensions that this release knows, and the ports in a record with a conflict, also get new
+/// values. An older agent may have merged them without knowing the rules that apply to them.
 fn resolve_again<T>(
     record: &Revised<T>,
     fields: &Fields,

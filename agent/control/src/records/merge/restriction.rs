@@ -36,7 +36,8 @@ pub(super) fn combine(
             Some(encode(&pairs(&earlier?, &later?, |a: &String, b| longer_prefix(a, b))))
         }
         Field::Extension(name) => {
-            // Take the later value of an unknown extension. An agent that knows it corrects the result.
+            // If this release does not know the extension, take the later value. An agent that
+            // knows the extension will correct the result.
             let Some(kind) = ExtensionKind::named(name) else { return later };
             let [earlier, later] = [earlier, later].map(|value| decode::<String>(&value?));
             (kind.merge)(earlier.as_deref(), later.as_deref()).as_ref().map(encode)
@@ -97,23 +98,28 @@ pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<
         return None;
     }
 
+    // Host mode is the more restrictive mode, because it opens the port only on hosts with a
+    // backend.
     let mode = if earlier.mode == PublishMode::Host { earlier.mode } else { later.mode };
-    // If `earlier` serves clients only on hosts with a backend, keep that restriction. Host mode
-    // already implies it. Otherwise it needs `Source::Local`.
-    let is_local = earlier.source == Source::Local && mode != PublishMode::Host;
-    let is_proxied_host_port = mode == PublishMode::Host && later.proxy_protocol;
-    let source = if is_local {
-        Source::Local
-    } else if is_proxied_host_port && later.source == Source::Local {
-        // Use `Preserve`, because validation rejects `Local` on a host-mode port with the PROXY
-        // protocol. Host mode uses only local backends anyway.
-        Source::Preserve
-    } else {
-        later.source
-    };
-
+    let source = common_source(earlier, later, mode);
     let count = earlier.count().min(later.count());
     Some(Publication { host_ip, allow_from, mode, source, ..*later }.with_count(count))
+}
+
+/// Returns the source address mode for the intersection of two publications, which has `mode`.
+fn common_source(earlier: &Publication, later: &Publication, mode: PublishMode) -> Source {
+    // `Source::Local` serves clients only on hosts with a backend. If `earlier` has that
+    // restriction, keep it, unless host mode already implies it.
+    if earlier.source == Source::Local && mode != PublishMode::Host {
+        return Source::Local;
+    }
+
+    // Validation rejects `Local` on a host-mode port with the PROXY protocol. `Preserve` has the
+    // same effect there, because host mode uses only local backends.
+    if mode == PublishMode::Host && later.proxy_protocol && later.source == Source::Local {
+        return Source::Preserve;
+    }
+    later.source
 }
 
 /// Returns the host address on which both `a` and `b` listen, if there is one.

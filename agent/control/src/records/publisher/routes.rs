@@ -11,8 +11,9 @@ use crate::addresses::plan::MIN_ROUTE_PREFIX_LEN;
 /// these routes are summarised separately, and stay precise even beside a large public routing
 /// table.
 const MAX_PRIVATE_ROUTES: usize = 768;
-/// The maximum number of other prefixes in each IP family, and of the site's other ranges. A
-/// summary always fits, because there are only 256 prefixes of the shortest length, /8.
+/// The maximum number of prefixes in each of the remaining categories: public IPv4 routes, IPv6
+/// routes, and policy routes together with the container engines' ranges. A summary can always meet
+/// this limit, because there are only 256 prefixes of the shortest length, /8.
 const MAX_OTHER_ROUTES: usize = 256;
 const MAX_RESOLVERS: usize = 64;
 
@@ -24,6 +25,7 @@ pub(crate) fn bounded(mut node: Node) -> Node {
         return node;
     }
 
+    // Divide the routes into categories, and summarise each category separately.
     node.routes.retain(|route| route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
     let (v4, v6): (Vec<_>, Vec<_>) = node.routes.iter().partition(|route| route.addr().is_ipv4());
     let is_private = |route: &IpNet| matches!(route, IpNet::V4(net) if net.addr().is_private());

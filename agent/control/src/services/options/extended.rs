@@ -1,4 +1,5 @@
-//! Adds the newer service options to the JSON form of a released struct.
+//! Adds service options to the JSON form of a struct that has no fields for them. The API's structs
+//! are public and cannot gain fields, so newer options are carried beside them.
 
 use std::{
     borrow::Cow,
@@ -68,8 +69,8 @@ impl<T: JsonSchema> JsonSchema for Extended<T> {
     }
 }
 
-/// Implemented by hand, because `#[serde(flatten)]` would accept unknown fields, and drop the path
-/// from each error.
+/// This is implemented by hand, because `#[serde(flatten)]` would accept unknown fields, and its
+/// errors would not name the offending field.
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Extended<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_map(ExtendedVisitor(PhantomData))
@@ -92,7 +93,8 @@ impl<'de, T: Deserialize<'de>> Visitor<'de> for ExtendedVisitor<T> {
     }
 }
 
-/// Passes on the entries of `map`, except for the newer options, which it collects.
+/// A map adapter that shows the base type only its own fields. It removes the newer options from
+/// `map`, and collects them in `more`.
 struct BaseFields<A> {
     map: A,
     more: Options,
@@ -108,6 +110,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for BaseFields<A> {
         match self.map.next_key_seed(KeySeed(seed))? {
             None => Ok(None),
             Some(MapKey::Base(key)) => Ok(Some(key)),
+            // Consume the option here, and give the base type the next key instead.
             Some(MapKey::NewerOption { field, unused_seed }) => {
                 let value = self.map.next_value()?;
                 if self.more.0.insert(field, value).is_some() {

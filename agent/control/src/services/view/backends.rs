@@ -8,8 +8,8 @@
 use std::collections::BTreeMap;
 
 use weft_model::{
-    Capability, Check, ClusterView, CollectTree as _, Endpoint, Label, Network, NetworkSettings,
-    Node, PortRange, Prefer, QualifiedName, reserved::OverriddenPorts,
+    Capability, Check, ClusterView, CollectTree as _, Condition, Endpoint, Label, Network,
+    NetworkSettings, Node, PortRange, Prefer, QualifiedName, reserved::OverriddenPorts,
 };
 
 use super::{
@@ -83,9 +83,10 @@ impl Matcher<'_> {
             return;
         }
 
-        // Keep the ports closed that a declared service has overridden, even if the endpoint backs
-        // that service only by an alias. This happens when release 0.3.0 restarts a Compose
-        // container under Podman, because it drops the container's service name.
+        // A declared service overrides the ports in its containers' labels. Keep those ports closed
+        // even if the endpoint backs that service only through an alias. That happens when release
+        // 0.3.0 restarts a Compose container under Podman, because that release drops the
+        // container's service name.
         let by_alias: Vec<_> = served
             .keys()
             .copied()
@@ -162,26 +163,18 @@ impl Matcher<'_> {
         let condition = condition(member, endpoint);
         let definition = definition(self.view, self.network.id, name, service);
 
-        // Treat the backend of a project's service as unchecked if its host was rolled back to a
-        // release without such services, because that host reports no result.
+        // A host that was rolled back to a release without project services reports no check result
+        // for such a service. Treat its backend as unchecked, or it would never become ready.
         let has_check =
             check.is_some() || definition.is_some_and(|definition| definition.check.is_some());
         let lacks_projects = |node: &Node| !node.supports(Capability::Projects);
         let is_unknown_to_host =
             service.scope.is_some() && member.node.as_ref().is_some_and(lacks_projects);
         let is_checked = has_check && !is_unknown_to_host;
+        let result_name = self.check_result_name(name, service, condition);
 
-        // Until a newly declared project service has a check result, use the result of the check
-        // that the container's labels defined.
-        let mut result_name = name;
-        if let Some(scope) = &service.scope
-            && !self.is_declared(&scope.service)
-            && condition.is_some_and(|condition| !condition.verdicts.contains_key(name))
-        {
-            result_name = &scope.service;
-        }
-
-        // A draining backend is a fallback only while it is healthy.
+        // A draining backend can still serve as a fallback if no other backend is ready, but only
+        // while it is healthy.
         let draining_tier = condition.and_then(|condition| Tier::of_draining(self.view, condition));
         let fallback_tier = match draining_tier {
             Some(tier) if health(condition, result_name, is_checked).is_ready() => Some(tier),
@@ -199,6 +192,24 @@ impl Matcher<'_> {
             is_withdrawn: false,
             tier: fallback_tier.unwrap_or_default(),
         }
+    }
+
+    /// Returns the name under which `condition` holds a backend's check result for the service
+    /// `name`. A service that has just been declared for a project has no result yet. Until it has,
+    /// it uses the result of the check that the container's labels defined under the short name.
+    fn check_result_name<'n>(
+        &self,
+        name: &'n Label,
+        service: &'n DerivedService,
+        condition: Option<&Condition>,
+    ) -> &'n Label {
+        if let Some(scope) = &service.scope
+            && !self.is_declared(&scope.service)
+            && condition.is_some_and(|condition| !condition.verdicts.contains_key(name))
+        {
+            return &scope.service;
+        }
+        name
     }
 
     fn is_declared(&self, name: &Label) -> bool {

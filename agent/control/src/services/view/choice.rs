@@ -1,9 +1,10 @@
 //! Chooses the backends that this host uses, for DNS, VIPs, published ports and the Docker API.
 //!
-//! The candidates are the ready backends, on which all hosts agree, and the *kept* ones, which were
-//! ready until their host became suspect a moment ago. This host uses the candidates with the best
-//! [`Precedence`]. The choice changes no backend's state, so it affects no election, withdrawal or
-//! finding.
+//! The candidates are the ready backends, on which all hosts agree, and the *kept* backends, which
+//! were ready until their host became suspect a moment ago. This host uses the candidates with the
+//! best [`Precedence`], which depends on which hosts it can reach. The choice is local and changes
+//! no backend's state, so it does not affect which standby is elected or what `weft status`
+//! reports.
 
 use std::{
     cmp::Reverse,
@@ -116,8 +117,8 @@ impl<'a> ServiceView<'a> {
     }
 
     /// Returns whether `backend` may still be used as a last resort, although its host has just
-    /// become unreachable. That ends if another peer relays that it is draining or has failed its
-    /// check.
+    /// become unreachable. It may not if the host's latest records, which another peer may have
+    /// relayed, show that the backend is draining or has failed its check.
     pub(crate) fn is_kept(&self, backend: &Backend<'_>) -> bool {
         backend.derived.is_kept
             && (backend.derived.is_fallback || self.is_ready_if_reachable(backend))

@@ -1,5 +1,6 @@
-//! Awards a host port that several declared services publish, which happens when hosts accept them
-//! concurrently. The service that admits the fewest clients gets the port.
+//! Decides which service gets a host port that several declared services publish. That happens when
+//! different hosts accept the declarations concurrently. The service that admits the fewest clients
+//! gets the port.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -19,8 +20,8 @@ struct Claim<'a> {
     /// The position among the service's publications.
     position: usize,
     is_network_disabled: bool,
-    /// Whether the network is host-local. Its claims rank lower, because other hosts do not know
-    /// the network and award the port to another service.
+    /// Whether the network is host-local. Its claims lose to those of overlay networks, because the
+    /// other hosts do not know the network, and so give the port to the overlay network's service.
     is_network_local: bool,
 }
 
@@ -87,18 +88,7 @@ impl Cluster {
                 continue;
             }
 
-            competing.sort_by_key(Claim::rank);
-            let mut owners: PortIndex<ServiceKey> = PortIndex::from_iter([]);
-            for Claim { service, publication, position, .. } in &*competing {
-                let key = ServiceKey { network: service.network, name: service.name.clone() };
-                match owners.overlapping(publication).cloned() {
-                    Some(owner) => {
-                        let services = lost.entry(key.network).or_default();
-                        services.entry(key.name).or_default().insert(*position, owner);
-                    }
-                    None => owners.add(publication, &key),
-                }
-            }
+            award(competing, &mut lost);
         }
         lost
     }
@@ -121,6 +111,23 @@ impl Cluster {
             }
         }
         claims
+    }
+}
+
+/// Grants the `competing` claims in the order of their ranks, and adds each claim that overlaps a
+/// granted one to `lost`.
+fn award(competing: &mut [Claim<'_>], lost: &mut BTreeMap<NetworkId, BTreeMap<Label, LostPorts>>) {
+    competing.sort_by_key(Claim::rank);
+    let mut owners: PortIndex<ServiceKey> = PortIndex::from_iter([]);
+    for Claim { service, publication, position, .. } in &*competing {
+        let key = ServiceKey { network: service.network, name: service.name.clone() };
+        match owners.overlapping(publication).cloned() {
+            Some(owner) => {
+                let services = lost.entry(key.network).or_default();
+                services.entry(key.name).or_default().insert(*position, owner);
+            }
+            None => owners.add(publication, &key),
+        }
     }
 }
 

@@ -1,10 +1,10 @@
-//! Backends that are stopping or on drained hosts, which keep serving while their service has no other
-//! ready backend.
+//! Handles fallbacks: backends that are stopping or on a drained host, but keep serving while their
+//! service has no other ready backend.
 //!
-//! Clients would have no other backend to move to, so excluding these would only start the outage
+//! Clients have no other backend to move to, so excluding a fallback would only start the outage
 //! early. Once another backend has taken over from a drained host, that host records a
-//! *withdrawal*, so that clients never return. All hosts must derive the same choice, so this rule
-//! is part of the wire format.
+//! *withdrawal*, so that clients never return. Hosts of all releases must make the same choice, so
+//! these rules cannot change without a capability.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

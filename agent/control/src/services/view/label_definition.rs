@@ -6,8 +6,9 @@ use super::{Backend, Cluster};
 use crate::{refusal::Refusal, request::ServiceKey, services::options::Options};
 
 impl Cluster {
-    /// Returns the ports, check and options that labels give the undeclared service `key`, or `None`
-    /// if there is nothing that a definition could keep.
+    /// Builds a definition from the ports, check and options that container labels give the
+    /// undeclared service `key`. Returns `None` if no labels define the service, or if its
+    /// containers' labels differ but publish no port.
     ///
     /// # Errors
     ///

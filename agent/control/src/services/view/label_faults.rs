@@ -48,8 +48,8 @@ struct Labelled<'a> {
 impl Cluster {
     /// Returns the faults of all containers' service labels.
     ///
-    /// A container has the same labels on each of its networks. It is enough that one of them
-    /// applies a label.
+    /// A container has the same labels on each of its networks. A label is not a fault if at least
+    /// one of those networks applies it.
     pub fn label_faults(&self) -> BTreeSet<LabelFault> {
         let mut faults = BTreeSet::new();
         for mut endpoints in self.labelled_containers() {

@@ -3,9 +3,9 @@
 //! Host ports are shared by all networks. A declared service keeps its ports, and among labels the
 //! oldest container wins, so a new container cannot take a port that is in use.
 //!
-//! Claims that differ only in their network belong to one application that is moving between
-//! networks. They rank together, and the port goes to the oldest of them that is not drained. A
-//! change in health never moves a port.
+//! Claims with the same service name, project and port in different networks belong to one
+//! application that is moving between those networks. They compete with other claims as one, and
+//! among them the oldest that is not drained gets the port. A change in health never moves a port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,8 +38,8 @@ pub(super) struct Claim {
     is_drained: bool,
     /// The service that won the conflict over this port. `None` if this claim has the port.
     pub(super) lost_to: Option<ServiceKey>,
-    /// Whether the same application has the port on another network, so that a drain or its undo
-    /// can move the port here.
+    /// Whether the same application has the port on another network. Starting or undoing a drain
+    /// can then move the port to this network.
     pub(super) is_spare: bool,
 }
 

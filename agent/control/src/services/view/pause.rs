@@ -1,7 +1,8 @@
 //! Paused backends, which get new connections only while no other backend can take them.
 //!
-//! The kernel of a paused container still accepts connections, so they wait for the pause to end.
-//! That is better than a refusal, and worse than any working backend.
+//! The kernel still accepts connections for a paused container, and they wait until the pause ends.
+//! A paused backend is therefore better than refusing the connection, but worse than any working
+//! backend.
 
 use super::{Backend, ServiceView, backend_state::condition};
 use crate::services::{marks::Marks, weight::weight};

@@ -1,7 +1,7 @@
 //! Chooses the active backend of each active/standby service.
 //!
 //! The choice depends only on the backends' records and states, so all hosts agree without
-//! negotiating. It is part of the wire format.
+//! negotiating. Hosts of different releases must agree too, so the rule must not change.
 
 use std::{
     cmp::Reverse,

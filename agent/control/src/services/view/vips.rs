@@ -6,10 +6,13 @@ use weft_model::{AddressGrant, Network, NodeId};
 
 /// Returns whether the VIP `grant` held by node `holder` is valid.
 ///
-/// A service outlives the nodes that allocated its VIP. If the holder was removed from the cluster,
-/// or if both the holder and the block owner are unknown, the service record is trusted unless the
-/// address is delegated to a known node. Block owners do not delegate the address while the service
-/// uses it. If the holder and the block owner return, their allocation tables apply again.
+/// Normally the allocation tables must confirm the grant. A service outlives the nodes that
+/// allocated its VIP, however, so there are two exceptions: the holder was removed from the
+/// cluster, or neither the holder nor the owner of the address block is known. The service record
+/// is then trusted, unless the address is delegated to a known node.
+///
+/// This is safe because block owners do not delegate an address that a service uses. If the holder
+/// and the block owner return, their allocation tables apply again.
 pub(super) fn confirmed(
     view: &ClusterView,
     network: &Network,

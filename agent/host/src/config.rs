@@ -153,7 +153,8 @@ impl TryFrom<String> for DnsServer {
     fn try_from(text: String) -> Result<Self, InvalidDnsServer> {
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         let word = parse::trim(&text);
-        // Reject several words, because the `resolv.conf` parser would silently drop all but one.
+        // Reject text with several words, because the `resolv.conf` parser would silently drop all
+        // but the first.
         if word.contains(is_separator) {
             return Err(InvalidDnsServer(text));
         }

@@ -27,30 +27,36 @@ pub fn start() {
 fn with_current_paths(filter: &str) -> String {
     let filter = filter.replace("weft_agent", "weft_daemon");
 
-    // Split each directive into its target and the rest, such as `=debug`.
-    let mut directives = Vec::from_iter(filter.split(',').map(str::trim).map(|directive| {
-        directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
-    }));
-
-    // For each directive that covered the driver's old path, add one for its new path. If two
-    // directives have the same target, the later one wins. So add them from the least to the most
-    // specific, and end with the user's own filter.
+    // Copy the directives that applied to the Docker driver. If two directives have the same
+    // target, the later one wins. So order the copies from the least to the most specific, and end
+    // with the user's own filter.
+    let mut directives = Vec::from_iter(filter.split(',').map(str::trim).map(split_target));
     directives.sort_by_key(|(target, _)| target.len());
-    let mut added = Vec::new();
-    for (target, rest) in directives {
-        let covers_only_old_path =
-            RELEASED_DRIVER.starts_with(target) && !DRIVER.starts_with(target);
-        if covers_only_old_path {
-            added.push(format!("{DRIVER}{rest},"));
-        } else if let Some(module) = target.strip_prefix(RELEASED_DRIVER) {
-            added.push(format!("{DRIVER}{module}{rest},"));
-        }
-    }
-    String::from_iter(added) + &filter
+    let copies = directives.into_iter().filter_map(|(target, rest)| {
+        let new_target = new_driver_target(target)?;
+        Some(format!("{new_target}{rest},"))
+    });
+    String::from_iter(copies) + &filter
 }
 
-const DRIVER: &str = "weft_docker";
-const RELEASED_DRIVER: &str = "weft_daemon::engines::docker";
+/// Splits a directive into its target and the rest: `weft=debug` gives `weft` and `=debug`.
+fn split_target(directive: &str) -> (&str, &str) {
+    directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()))
+}
+
+/// Returns the target that selects the same modules of the Docker driver as `target` did at the
+/// driver's old path. Returns `None` if `target` needs no translation.
+fn new_driver_target(target: &str) -> Option<String> {
+    // A prefix such as `weft_daemon` included the whole driver, but no longer does.
+    if OLD_DRIVER_PATH.starts_with(target) && !DRIVER_PATH.starts_with(target) {
+        return Some(DRIVER_PATH.to_owned());
+    }
+    let submodule = target.strip_prefix(OLD_DRIVER_PATH)?;
+    Some(format!("{DRIVER_PATH}{submodule}"))
+}
+
+const DRIVER_PATH: &str = "weft_docker";
+const OLD_DRIVER_PATH: &str = "weft_daemon::engines::docker";
 
 #[cfg(test)]
 mod tests {

@@ -103,8 +103,11 @@ impl LastAddress {
     }
 }
 
-/// Returns the agent's local address and its selection: from the configuration, else from
-/// `weft init` or `weft join`, else detected. Records the selection if it is a fallback.
+/// Selects the agent's local address at startup. The choice comes from the configuration, else from
+/// `weft init` or `weft join`, else from detection.
+///
+/// Also returns the stored [`Fallbacks`]. If the selected address replaces one that the host has
+/// lost, that is added to them, so that the agent can return to the old address later.
 #[doc(hidden)]
 pub fn configured(
     config: &AgentConfig,
@@ -123,8 +126,9 @@ pub fn configured(
         file.write_later(fallbacks.clone());
     }
 
-    // If a new node has selected the default route's source address, and the older detection would
-    // select another, record that. Later starts must make the same choice.
+    // A new node selects the default route's source address, whereas an existing node detects its
+    // address with `advertise_address`. If the two differ, store that this node follows the route.
+    // Its address would otherwise change at the next start, when the node is no longer new.
     if is_new(&config.state_dir)
         && route_source(host)? == Some(selection.ip)
         && advertise_address(host)?.ip() != selection.ip

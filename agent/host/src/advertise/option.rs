@@ -31,7 +31,8 @@ impl AdvertiseOption {
         matches!(self.selector, Selector::Address(_))
     }
 
-    /// Stores the option, which stands for `address`, for future starts of the agent.
+    /// Stores the option for future starts of the agent, together with the `address` that it
+    /// currently resolves to.
     #[doc(hidden)]
     pub fn save(self, address: Advertise, state_dir: &Path) -> Result<(), FileError> {
         let selector =
@@ -68,8 +69,8 @@ impl FromStr for AdvertiseOption {
             (text, None)
         };
 
-        // An address that gets this far was rejected above, for example as a loopback address, so
-        // report that reason.
+        // If the text is an IP address, the parser above has rejected it, for example as a loopback
+        // address. Report that parser's reason, which is more precise than a syntax error.
         match name.parse() {
             Ok(Selector::Address(_)) => Err(address_error),
             Ok(selector) => Ok(Self { selector, port: port.map(NonZeroU16::get) }),

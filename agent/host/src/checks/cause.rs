@@ -1,5 +1,5 @@
-//! Describes causes of lost packets for which there is evidence. Findings and diagnostics share
-//! these texts.
+//! Describes the known causes of packet loss, each with its evidence and a remedy. Findings and
+//! diagnostics share these texts.
 
 use weft_desired::{Detour, FirewallRule, HostRoute};
 use weft_model::{Driver, Family, Network, command};
@@ -33,7 +33,8 @@ impl Cause {
         })
     }
 
-    /// Describes a path that carries pings but no TCP. `interface` leads to the `hosts`.
+    /// Describes a path that carries pings but no TCP. `hosts` names the peers at the other end,
+    /// and `interface` is the local interface through which they are reached.
     pub fn lost_tcp(hosts: &str, interface: Option<&str>) -> Self {
         let interface = interface.unwrap_or("INTERFACE");
         Self {

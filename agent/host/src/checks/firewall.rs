@@ -106,8 +106,9 @@ fn check_filter(
         return;
     }
 
-    // Fail only if the agent's port is certainly blocked. The other ports serve either plain or
-    // encrypted networks, and a cluster may not use both kinds.
+    // Fail only if the agent's port is certainly blocked. Each of the other ports serves either
+    // plain or encrypted networks, so blocking it is harmless if the cluster has no network of that
+    // kind.
     let blocks_agent = closed.contains(&ports.agent) && !filter.uncertain.contains(&ports.agent);
     let outcome = if blocks_agent { Outcome::Failed } else { Outcome::Unknown };
 

@@ -1,5 +1,5 @@
-//! The released form of the configuration. Other programs build it with a literal, so it cannot
-//! gain a field. A new key belongs in [`AgentConfig`].
+//! The configuration struct of the public API. Other programs build it with a struct literal, so a
+//! new field would break them. Add new keys to [`AgentConfig`] instead.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +21,8 @@ use super::{
 
 /// The agent's settings. Every key has a default, and an unknown key is an error.
 ///
-/// A key without a field here, such as `fast_path`, is checked and then keeps its default.
+/// Some keys of the file, such as `fast_path`, have no field here. Their values are validated and
+/// then discarded, so their defaults apply.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(from = "AgentConfig")]
 pub struct Config {
@@ -141,7 +142,8 @@ impl Default for Config {
     }
 }
 
-/// Builds `Self` from the fields of `$from` that both types have, and the given ones.
+/// Builds `Self` by moving the fields that `Config` and `AgentConfig` have in common out of
+/// `$from`. `$others` initialises the remaining fields.
 macro_rules! convert {
     ($from:ident, { $($others:tt)* }) => {
         Self {

@@ -1,6 +1,7 @@
 //! Reads the Docker daemon's settings from its command line and configuration file.
 //!
-//! Docker's API does not report its DNS servers, and reports its pools only while it runs.
+//! Docker's API cannot supply these settings: it does not report the daemon's DNS servers, and
+//! reports the address pools only while the daemon runs.
 
 mod process;
 
@@ -41,7 +42,7 @@ struct Pool {
 }
 
 impl DockerConfig {
-    /// Reads the settings. Blocks.
+    /// Reads the settings, with blocking file I/O.
     ///
     /// # Errors
     ///
@@ -57,7 +58,7 @@ impl DockerConfig {
         Self::of(&command, |path| fs::read(path))
     }
 
-    /// Reads the settings with which the daemon `pid` has started. Blocks.
+    /// Reads the settings with which the daemon `pid` has started, with blocking file I/O.
     ///
     /// # Errors
     ///
@@ -74,7 +75,9 @@ impl DockerConfig {
             let base = process.join(if path.starts_with('/') { "root" } else { "cwd" });
             let path = base.join(path.trim_start_matches('/'));
 
-            // Do not trust a missing file behind a symlink: the link may resolve for the daemon.
+            // If the file seems to be missing and its path has a symlink, fail instead of assuming
+            // the defaults. The link may resolve for the daemon although it does not for this
+            // process.
             let mut parts = path.ancestors().take_while(|ancestor| *ancestor != base);
             if !path.exists() && parts.any(Path::is_symlink) {
                 return Err(io::Error::other("a link in its path is unreadable"));
@@ -99,8 +102,9 @@ impl DockerConfig {
         self.pools.iter().map(|pool| pool.base)
     }
 
-    /// Combines the configuration file with `command`, whose arguments end in NUL. Neither needs
-    /// precedence, because Docker refuses to start if both have the same setting.
+    /// Combines the configuration file with the daemon's `command` line, in which each argument
+    /// ends in NUL. Neither source has to override the other, because Docker refuses to start if
+    /// both have the same setting.
     fn of(command: &str, read: impl Fn(&str) -> io::Result<Vec<u8>>) -> Result<Self, String> {
         let path = values(command, "--config-file").last().unwrap_or(DEFAULT_CONFIG);
         let config = match read(path) {

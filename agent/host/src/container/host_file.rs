@@ -26,8 +26,10 @@ pub fn node_variable(node: NodeId) -> String {
     format!("WEFT_NODE_{node}")
 }
 
-/// Returns the variable that is set on each member that has never had another node ID. Such a host
-/// can safely use a placement that does not list it, because it cannot be listed under an old ID.
+/// Returns the variable that is set on each member that has never had another node ID.
+///
+/// A placement assigns Compose services to node IDs. If it does not list such a member, the member
+/// can safely run none of them, because they cannot be assigned to an older ID of the same host.
 pub fn first_id_variable(cluster: ClusterId) -> String {
     format!("WEFT_FIRST_ID_IN_{cluster}")
 }
@@ -53,6 +55,7 @@ pub fn write(directory: &Path, cluster: ClusterId, node: NodeId) -> anyhow::Resu
 
     if !names(directory, node) {
         let mut text = line(node_variable(node));
+        // An existing file names another node, so this is not the host's first node ID.
         if !file.try_exists()? {
             text.push_str(&line(first_id_variable(cluster)));
         }

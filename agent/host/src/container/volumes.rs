@@ -10,7 +10,7 @@ use crate::text_file;
 #[doc(hidden)]
 pub const PLACEHOLDER: &str = "/dev/null/moved-by-weft";
 
-/// The file systems that several hosts can mount, besides those of FUSE.
+/// The types of file systems that several hosts can mount. FUSE types are matched separately.
 const SHARED: [&str; 12] = [
     "9p", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "nfs4", "ocfs2", "smb3",
     "virtiofs",
@@ -23,9 +23,10 @@ pub fn is_shared_file_system(kind: &str) -> bool {
     SHARED.contains(&kind) || is_remote_fuse
 }
 
-/// Returns whether `path` is a directory on this host's own storage. It is resolved in the root of
-/// `process`, a directory in `/proc`. A missing path counts too, because Docker would create a
-/// directory there. Blocks.
+/// Returns whether `path` is a directory on this host's own storage, with blocking file I/O.
+///
+/// `process` is a directory such as `/proc/123`, and `path` is resolved as that process sees it. A
+/// missing path also counts as local, because Docker would create a directory there.
 pub fn is_local_directory(process: &Path, path: &Path) -> bool {
     let inside = process.join("root").join(path.strip_prefix("/").unwrap_or(path));
     // Test the file system first, because a request to an unreachable file server would hang.
@@ -40,8 +41,8 @@ pub fn is_on_shared_storage(process: &Path, path: &Path) -> bool {
     file_system(&table, path).is_some_and(is_shared_file_system)
 }
 
-/// Returns whether `path` is a file or a non-empty directory, or `None` if it is unreadable.
-/// Blocks.
+/// Returns whether `path` is a file or a non-empty directory, or `None` if it is unreadable. Uses
+/// blocking file I/O.
 #[doc(hidden)]
 pub fn has_content(path: &Path) -> Option<bool> {
     match fs::read_dir(path) {
@@ -58,6 +59,7 @@ pub fn has_content(path: &Path) -> Option<bool> {
 /// `proc_pid_mountinfo(5)`.
 fn file_system<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
     let mounts = table.lines().filter_map(|line| {
+        // The fifth field is the mount point, with spaces escaped in octal. The type follows ` - `.
         let point = line.split(' ').nth(4)?.replace("\\040", " ");
         let kind = line.split_once(" - ")?.1.split(' ').next()?;
         path.starts_with(&point).then_some((point.len(), kind))

@@ -1,4 +1,4 @@
-//! Released functions that the agent does not call.
+//! Functions that the agent no longer calls. They remain because they are part of the public API.
 
 use super::{error::SandboxError, private_files::PrivateFile};
 

@@ -65,15 +65,16 @@ impl PrivateFile {
     }
 
     fn mount(target: &Path, content: &[u8]) -> io::Result<Self> {
-        // Mount on a symlink itself, because the file that it names may be missing or replaced.
+        // If `target` is a symlink, mount over the link instead of following it, because the file
+        // that it points to may be missing or be replaced later.
         let mount_point = open_path(target)?;
         let source = PathBuf::from(format!("/run/weft-{:032x}", rand::random::<u128>()));
         let mut file = File::options().write(true).create_new(true).mode(0o600).open(&source)?;
 
         let mut fill_and_mount = || -> io::Result<()> {
             file.write_all(content)?;
-            // Let everyone read it, whatever the umask, because the command may drop its
-            // privileges.
+            // Make the file readable by all users, whatever the umask, because the container's
+            // command may drop its privileges.
             file.set_permissions(Permissions::from_mode(0o644))?;
             let none = None::<&str>;
             let mount_point = path_of(mount_point.as_raw_fd());
@@ -121,8 +122,7 @@ pub fn run_watcher() -> ExitCode {
 fn watch() -> io::Result<()> {
     // The arguments are the PID of a process in the namespace, then one for each private file.
     let mut arguments = env::args().skip(1);
-    let mut occupant =
-        Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
+    let occupant = Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
 
     // Close the inherited descriptors, because the caller of `weft run` may be waiting for the
     // command to close a pipe or release a lock. Reopen the private files before that.
@@ -133,21 +133,32 @@ fn watch() -> io::Result<()> {
     let mounts = File::open("/proc/self/mountinfo")?;
     let namespace = mount_namespace(Path::new("/proc/self")).ok_or(io::ErrorKind::NotFound)?;
     prctl::set_name(c"weft-run-files")?;
-    // Detach, because the command must not find a child process that it did not start.
+    // Detach, because the container's command must not find a child process that it did not start.
     unistd::daemon(false, true)?;
 
+    restore_while_occupied(&mut files, &mounts, namespace, occupant)
+}
+
+/// Restores `files` whenever the mount table `mounts` changes, until the watcher is the only
+/// process in the mount namespace. `occupant` is the `/proc` directory of another process in it.
+fn restore_while_occupied(
+    files: &mut [PrivateFile],
+    mounts: &File,
+    namespace: u64,
+    mut occupant: PathBuf,
+) -> io::Result<()> {
     let watcher = Path::new("/proc").join(std::process::id().to_string());
     let is_occupant =
         |process: &Path| process != watcher && mount_namespace(process) == Some(namespace);
     loop {
         let mut timeout = CHECK_INTERVAL_MS;
-        for file in &mut files {
+        for file in files.iter_mut() {
             if file.restore().is_err() {
                 timeout = RETRY_INTERVAL_MS;
             }
         }
 
-        // The kernel signals `POLLPRI` when the mount table changes.
+        // Wait for the timeout, or for the `POLLPRI` that signals a change of the mount table.
         match poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], timeout) {
             Ok(_) | Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),
@@ -156,15 +167,20 @@ fn watch() -> io::Result<()> {
         // If the watched process has gone, watch another one in the namespace, because the command
         // may have daemonised. Exit if there is none.
         if !is_occupant(&occupant) {
-            let processes = fs::read_dir("/proc")?.flatten().filter(|entry| {
-                entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok())
-            });
-            match processes.map(|entry| entry.path()).find(|process| is_occupant(process)) {
+            match processes()?.find(|process| is_occupant(process)) {
                 Some(other) => occupant = other,
                 None => return Ok(()),
             }
         }
     }
+}
+
+/// Lists the `/proc` directories of all processes.
+fn processes() -> io::Result<impl Iterator<Item = PathBuf>> {
+    let numbered = fs::read_dir("/proc")?
+        .flatten()
+        .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok()));
+    Ok(numbered.map(|entry| entry.path()))
 }
 
 /// Lists this process's file descriptors, except the one that reads the list.

@@ -21,7 +21,9 @@ use crate::advertise::Selector;
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Fallbacks {
     fallbacks: Vec<Fallback>,
-    /// Whether the node began with the default route's source instead of its interface's first address.
+    /// Whether address detection uses the source address that the kernel chooses for the default
+    /// route. If not, it uses the route's explicit `src` or the first address of its interface, as
+    /// releases before 0.6.0 did.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(super) follows_route: bool,
 }
@@ -37,8 +39,9 @@ struct Fallback {
 }
 
 impl Fallback {
-    /// Returns whether `from` is back with its old prefix length. If that is unknown, a /32 does
-    /// not count, because keepalived adds floating addresses in that form.
+    /// Returns whether the lost address `from` is back with its old prefix length. If the old
+    /// length is unknown, any length but a /32 or /128 counts, because keepalived adds floating
+    /// addresses in that form.
     fn is_restored_as(&self, HostAddress { subnet, .. }: &HostAddress) -> bool {
         match self.prefix_len {
             Some(before) => before == subnet.prefix_len(),
@@ -136,7 +139,8 @@ impl Fallbacks {
             Some(selector) => matching(selector, None, std::slice::from_ref(address)).is_some(),
         };
 
-        // Return to the earliest lost address that the host has again.
+        // Return to the earliest lost address that the host has again. The loop visits the newest
+        // fallback first, so the last match wins.
         let mut ip = selection.ip;
         for fallback in self.predecessors(selection.ip, selection.origin) {
             let Some(address) = find(fallback.from, addresses) else { continue };
@@ -167,6 +171,8 @@ impl Fallbacks {
             return false;
         }
 
+        // Drop an older fallback to the same address, and those made under another `advertise`
+        // setting.
         self.fallbacks.retain(|fallback| fallback.to != to && fallback.origin == origin);
         self.fallbacks.push(Fallback {
             from,

@@ -12,9 +12,10 @@ use crate::advertise::Selector;
 
 /// This host's underlay addresses.
 ///
-/// A chosen address is replaced only within its subnet or interface. Otherwise it stays selected
-/// while it is missing, because any other interface may be untrusted. A chosen address that the host
-/// never had is its public address, if the host appears to be behind NAT.
+/// If an address that the operator chose disappears, it is replaced only from its own subnet or
+/// interface, because any other interface may be untrusted. Without such a replacement, it stays
+/// selected while it is missing. If the operator chose an address that the host never had, and the
+/// host appears to be behind NAT, that address is taken as the host's public address.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Selection {
     /// The operator's choice, if any.
@@ -44,26 +45,47 @@ impl Selection {
         addresses: &[HostAddress],
         detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
     ) -> Result<Self, UnderlayError> {
-        let detected = |ip, public| Self { selector, ip, origin: Origin::Detected, public };
-        let Some(choice) = selector else { return Ok(detected(detect()?, None)) };
-
-        let chosen = |ip| Self { selector, ip, origin: Origin::Chosen(choice), public: None };
-        let last_match = last.filter(|last| stood_for(last, choice));
-        if let Some(found) = matching(choice, last_match, addresses) {
-            return Ok(chosen(found.ip));
-        }
-
-        // Nothing matches now. Stay with the address that once did, or with its replacement.
-        let Selector::Address(requested) = choice else {
-            let missing = || UnderlayError::NoMatch(choice.to_string());
-            return last_match.map(|last| chosen(last.ip)).ok_or_else(missing);
+        let Some(choice) = selector else {
+            return Ok(Self { selector, ip: detect()?, origin: Origin::Detected, public: None });
         };
-        if let Some(last) = last_match {
-            return Ok(chosen(replacement(last, addresses).unwrap_or(last.ip)));
+
+        let last_match = last.filter(|last| stood_for(last, choice));
+        if let Some(address) = matching(choice, last_match, addresses) {
+            return Ok(Self::chosen(choice, address.ip));
         }
 
-        // The host never had the requested address, so it may be the public side of a NAT. The
-        // local side is then the previously detected address, or else a newly detected one.
+        // None of the host's addresses matches the choice now.
+        match (choice, last_match) {
+            // The chosen address has disappeared. Use its replacement, or wait for it to return.
+            (Selector::Address(_), Some(last)) => {
+                Ok(Self::chosen(choice, replacement(last, addresses).unwrap_or(last.ip)))
+            }
+            (Selector::Address(requested), None) => {
+                Self::for_foreign_address(requested, last, addresses, detect)
+            }
+            // The interface or subnet has lost its address. Wait for that address to return.
+            (_, Some(last)) => Ok(Self::chosen(choice, last.ip)),
+            (_, None) => Err(UnderlayError::NoMatch(choice.to_string())),
+        }
+    }
+
+    /// Returns the selection of `ip` as the address for the operator's `choice`.
+    fn chosen(choice: Selector, ip: IpAddr) -> Self {
+        Self { selector: Some(choice), ip, origin: Origin::Chosen(choice), public: None }
+    }
+
+    /// Selects an address when the operator has `requested` one that the host never had. That is
+    /// valid if the requested address can be the public side of a NAT.
+    fn for_foreign_address(
+        requested: IpAddr,
+        last: Option<&LastAddress>,
+        addresses: &[HostAddress],
+        detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
+    ) -> Result<Self, UnderlayError> {
+        let choice = Selector::Address(requested);
+
+        // The NAT's local side is the previously detected address if the host still has it, or else
+        // a newly detected one.
         let last_detected = last.filter(|last| {
             let was_chosen = matches!(last.origin, Some(Origin::Chosen(_)));
             !was_chosen && find(last.ip, addresses).is_some()
@@ -71,13 +93,19 @@ impl Selection {
         if let Some(local) = last_detected.map(|last| last.ip).or_else(|| detect().ok())
             && may_translate(requested, local, addresses)
         {
-            return Ok(detected(local, Some(requested)));
+            let public = Some(requested);
+            return Ok(Self {
+                selector: Some(choice),
+                ip: local,
+                origin: Origin::Detected,
+                public,
+            });
         }
 
         match last_detected {
-            // Version 0.1, which stored no origin, had replaced the requested address with this
-            // one. Keep it, so that the host stays reachable.
-            Some(last) if last.origin.is_none() => Ok(chosen(last.ip)),
+            // Only version 0.1 stored no origin. That version used `last` in place of the requested
+            // address, so keep using it, or peers could no longer reach the host.
+            Some(last) if last.origin.is_none() => Ok(Self::chosen(choice, last.ip)),
             _ => Err(UnderlayError::NoSuchAddress { vtep: requested.into() }),
         }
     }
@@ -97,8 +125,8 @@ impl Selection {
     }
 }
 
-/// Returns the address that `selector` matches. Prefers the `previous` address and keeps its family.
-/// Without one, prefers IPv4.
+/// Returns the address that `selector` matches. If there is a `previous` address, only its family
+/// is considered, and that address itself is preferred. Otherwise IPv4 is preferred.
 pub(super) fn matching<'a>(
     selector: Selector,
     previous: Option<&LastAddress>,
@@ -124,8 +152,8 @@ fn stood_for(last: &LastAddress, selector: Selector) -> bool {
 
     match selector {
         Selector::Address(ip) => {
-            // Version 0.1 stored no origin, so take an address in the same subnet as its
-            // replacement.
+            // Version 0.1 stored no origin. If its address is in the same subnet as `ip`, assume
+            // that it was the replacement for `ip`.
             let is_old_replacement = last.origin.is_none() && last.subnet.contains(&ip);
             last.ip == ip || is_old_replacement
         }
@@ -155,9 +183,11 @@ pub(super) fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress
     addresses.iter().find(|address| address.ip == ip)
 }
 
-/// Returns whether `public` could be the NAT address of `local`. It cannot be if it is in a
-/// connected subnet, where it belongs to a neighbour, or in the shared address space, where it
-/// suggests a mesh VPN that is not up yet.
+/// Returns whether a NAT could translate `public` to `local`.
+///
+/// That requires `local` to be a private address of the same family. `public` must not be in a
+/// subnet of the host, where it would belong to a neighbour. Nor may it be a shared (RFC 6598) or
+/// unique local address, which suggests a mesh VPN that is not up yet.
 fn may_translate(public: IpAddr, local: IpAddr, addresses: &[HostAddress]) -> bool {
     let is_plausible = match (public, local) {
         (IpAddr::V4(public), IpAddr::V4(local)) => {

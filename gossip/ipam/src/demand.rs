@@ -1,5 +1,8 @@
 //! Computes this node's free addresses and pending demand, and from them the request record that
 //! it publishes to the block owners.
+//!
+//! A subnet is divided into blocks. Each block has an owner (`lender` in the code), which delegates
+//! it to one node at a time. That node then holds the block, and leases its addresses to endpoints.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -141,8 +144,8 @@ pub(crate) fn free_in(
     let Some((first, last)) = local.layout.ends(family, index) else { return 0 };
     let size = local.layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
 
-    // The block owner may exclude any address from a delegation, so these sets can overlap. Count
-    // each address once.
+    // An address can be unavailable for several of the reasons below at once. Subtract it only for
+    // the first reason that applies.
     let unusable = local.layout.unusable_in(family, index);
     let transferred = hold.transferred.range(first..=last).filter(|ip| !unusable.contains(*ip));
     let is_ours = |ip: &&IpAddr| !unusable.contains(*ip) && !hold.transferred.contains(*ip);
@@ -188,37 +191,40 @@ pub(crate) fn wants(
         let Some(blocks) = local.layout.blocks(family) else { continue };
         let demand = Demand::of(local, own, requests, clock, family);
         let per_block = blocks.size() as usize;
-        let blocks_missing_for =
-            |addresses: usize| addresses.saturating_sub(demand.free).div_ceil(per_block);
-        let needed = blocks_missing_for(demand.pending);
-        let desired = blocks_missing_for(demand.pending + demand.reserve);
+        let needed = demand.pending.saturating_sub(demand.free).div_ceil(per_block);
+        let desired =
+            (demand.pending + demand.reserve).saturating_sub(demand.free).div_ceil(per_block);
 
+        // Endpoints are waiting. In case no block is left for them, also ask for single addresses.
         if needed > 0 {
             wants.urgent.insert(family);
             let requested = requests.singles(own, family);
             let shortfall = demand.pending - demand.free;
-            wants
-                .addresses
-                .extend(singles::wanted(local, own, clock, family, requested, shortfall));
+            let singles = singles::wanted(local, own, clock, family, requested, shortfall);
+            wants.addresses.extend(singles);
         }
 
         // The request states a total for each owner, so count the held blocks, then the new ones.
-        for (index, hold) in own.blocks(family) {
-            let unit = Unit::Block(family, index);
-            // Omit an inherited block if its new owner never learnt of the delegation. That owner
-            // would otherwise keep counting the block as an unmet request.
-            let is_missed = local.layout.is_inherited(unit)
-                && local.loan(unit).is_none_or(|loan| loan.seq < hold.seq);
-            if !is_missed && let Some(owner) = local.layout.lender(unit) {
-                *wants.blocks.entry((owner, family)).or_default() += 1;
-            }
-        }
-
+        count_held_blocks(local, own, family, &mut wants);
         for owner in choose(local, own, family, needed, desired) {
             *wants.blocks.entry((owner, family)).or_default() += 1;
         }
     }
     wants
+}
+
+/// Adds each block that this node holds to the total that `wants` requests from the block's owner.
+fn count_held_blocks(local: &LocalView<'_>, own: &State, family: Family, wants: &mut WantRecord) {
+    for (index, hold) in own.blocks(family) {
+        let unit = Unit::Block(family, index);
+        // Omit a block that has passed to a new owner who never learnt of this delegation. That
+        // owner would otherwise keep counting the block as an unmet request.
+        let is_unknown_to_owner = local.layout.is_inherited(unit)
+            && local.loan(unit).is_none_or(|loan| loan.seq < hold.seq);
+        if !is_unknown_to_owner && let Some(owner) = local.layout.lender(unit) {
+            *wants.blocks.entry((owner, family)).or_default() += 1;
+        }
+    }
 }
 
 /// Chooses a block owner for each additional block, in this node's order of preference. `needed` is
@@ -246,13 +252,7 @@ fn choose(
         .map(|&owner| OwnerSupply::of(local, owner, family))
         .collect();
 
-    // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
-    // blocks for them.
-    let spare: usize = supply.iter().map(|supply| supply.spare).sum();
-    let may_get_reserve = desired > needed && spare > needed;
-    let left_for_peers = if may_get_reserve { local.urgent_shortage(family) } else { 0 };
-    let available = spare.saturating_sub(left_for_peers);
-    let count = desired.min(available.max(needed));
+    let count = blocks_to_request(local, &supply, family, needed, desired);
     let fallback = supply.first().map(|supply| supply.owner).or_else(|| order.first().copied());
 
     let mut chosen = Vec::new();
@@ -263,16 +263,31 @@ fn choose(
             supplier = supply.iter().position(|owner| owner.free > 0);
         }
         match supplier {
-            Some(place) => {
-                supply[place].free -= 1;
-                supply[place].spare = supply[place].spare.saturating_sub(1);
-                chosen.push(supply[place].owner);
-            }
+            Some(place) => chosen.push(supply[place].take_block()),
             None if is_needed => chosen.extend(fallback),
             None => break,
         }
     }
     chosen
+}
+
+/// Returns the number of additional blocks to request: all that are `needed`, and more up to
+/// `desired` as far as the owners can spare them.
+fn blocks_to_request(
+    local: &LocalView<'_>,
+    supply: &[OwnerSupply],
+    family: Family,
+    needed: usize,
+    desired: usize,
+) -> usize {
+    let spare: usize = supply.iter().map(|supply| supply.spare).sum();
+
+    // A peer whose urgent request one owner cannot serve will try the other owners. Do not take the
+    // blocks for those peers as a reserve.
+    let may_get_reserve = desired > needed && spare > needed;
+    let left_for_peers = if may_get_reserve { local.urgent_shortage(family) } else { 0 };
+    let available = spare.saturating_sub(left_for_peers);
+    desired.min(available.max(needed))
 }
 
 /// The blocks that one reachable owner can still delegate.
@@ -288,6 +303,13 @@ impl OwnerSupply {
         let free = local.free_blocks(owner, family);
         let unmet = if free == 0 { 0 } else { local.unmet(owner, family, Need::Any) };
         Self { owner, free, spare: free.saturating_sub(unmet) }
+    }
+
+    /// Deducts one block that this node will request, and returns the owner to request it from.
+    fn take_block(&mut self) -> NodeId {
+        self.free -= 1;
+        self.spare = self.spare.saturating_sub(1);
+        self.owner
     }
 }
 

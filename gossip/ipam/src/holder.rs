@@ -1,5 +1,8 @@
-//! The holder's rules. They compare the view with this node's state and yield the transitions that
-//! accept, transfer and return delegated units.
+//! The rules for a holder, which is a node to which block owners have delegated units. A unit is a
+//! block of addresses or a single address.
+//!
+//! Each function compares the replicated records with this node's state, and returns the
+//! transitions that accept, transfer or return units.
 
 use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr};
 
@@ -117,27 +120,30 @@ fn block_returns(
     family: Family,
 ) -> Vec<Transition> {
     let mut demand = Demand::of(local, own, requests, clock, family);
-    // `shortage` is the number of blocks that peers need urgently. `scarcity` is the number of
-    // additional free blocks needed for every peer to get one. Each returned block reduces both.
-    let shortage = LazyCell::new(|| local.urgent_shortage(family));
+    // The number of blocks that peers' endpoints are waiting for and that no owner can supply.
+    let urgent_shortage = LazyCell::new(|| local.urgent_shortage(family));
+    // The number of additional free blocks that the owners would need to give every peer one.
     let scarcity = LazyCell::new(|| local.scarcity(family));
 
     let mut returns = Vec::new();
     for block in empty_blocks(local, own, clock, family) {
-        let free_without = demand.free - block.free;
+        let free_after_return = demand.free - block.free;
+        let returned = returns.len();
 
-        // Return even a block with quarantined addresses if a peer's endpoint would otherwise get
-        // no address, unless a local endpoint needs the block.
-        let is_needed_here = free_without < demand.pending;
-        let is_needed_elsewhere = !is_needed_here && returns.len() < *shortage;
+        let should_return = if free_after_return >= demand.pending && returned < *urgent_shortage {
+            // A peer needs the block urgently, and the local endpoints can do without it. This
+            // overrides the quarantine and the reserve.
+            true
+        } else if block.is_spare(&demand) {
+            // Keep a block from which a restarted container could get its previous address, unless
+            // the owners are short of blocks.
+            !block.has_predecessor || returned < *scarcity
+        } else {
+            false
+        };
 
-        let is_in_reserve = block.free > 0 && free_without < demand.pending + demand.reserve;
-        let is_spare = block.is_idle && !is_in_reserve;
-
-        // Keep a spare block for its remembered addresses, unless the owners are short of blocks.
-        let is_worth_keeping = || block.has_predecessor && returns.len() >= *scarcity;
-        if is_needed_elsewhere || (is_spare && !is_worth_keeping()) {
-            demand.free = free_without;
+        if should_return {
+            demand.free = free_after_return;
             returns.push(Transition::End { unit: block.unit });
         }
     }
@@ -151,9 +157,20 @@ struct EmptyBlock {
     free: usize,
     /// The latest release of an address that is still quarantined.
     last_release: Option<u64>,
+    /// Whether this node remembers which container last had one of the block's addresses.
     has_predecessor: bool,
     /// Whether the idle timeout and all quarantines have passed.
     is_idle: bool,
+}
+
+impl EmptyBlock {
+    /// Returns whether the block is idle, and the node's other blocks cover its `demand` and
+    /// reserve.
+    fn is_spare(&self, demand: &Demand) -> bool {
+        let free_elsewhere = demand.free - self.free;
+        let is_in_reserve = self.free > 0 && free_elsewhere < demand.pending + demand.reserve;
+        self.is_idle && !is_in_reserve
+    }
 }
 
 /// Lists the held blocks that have no leases, in the order in which to return them to their owners.
@@ -191,8 +208,8 @@ fn empty_blocks(
         });
     }
 
-    // Blocks without a quarantine come first, then those whose quarantine ends soonest. On a tie,
-    // a block with remembered addresses comes last.
+    // Blocks without a quarantine come first, then those whose quarantine ends soonest. On a tie, a
+    // block that contains a container's previous address comes last.
     blocks.sort_by_key(|block| (block.last_release, block.has_predecessor));
     blocks
 }

@@ -65,8 +65,9 @@ impl<'a> Layout<'a> {
         self.first_lender(unit).map(|owner| self.successor(owner))
     }
 
-    /// Returns whether `unit` was inherited from a removed node. If so, callers must also check the
-    /// holders' records, because the new owner may have missed the last delegations.
+    /// Returns whether the owner of `unit` inherited it from a removed node. If so, callers must
+    /// also check the records of the nodes that hold the unit, because the new owner may not know
+    /// the removed node's last delegations.
     pub(crate) fn is_inherited(self, unit: Unit) -> bool {
         self.first_lender(unit).is_some_and(|owner| self.successors.contains_key(&owner))
     }
@@ -80,7 +81,8 @@ impl<'a> Layout<'a> {
     /// been removed.
     fn successor(self, owner: NodeId) -> NodeId {
         let next = |node: &NodeId| self.successors.get(node).copied();
-        // Bound the chain, because issuers may have declared a cycle of successors.
+        // Follow successors of successors, but bound the chain. The statements that remove nodes
+        // can name successors that form a cycle.
         let chain = std::iter::successors(Some(owner), next).take(self.successors.len() + 1);
         chain.last().expect("the chain starts with the original owner")
     }
@@ -163,13 +165,17 @@ impl<'a> Layout<'a> {
         let owners = self.lenders();
         let count = blocks.count as usize;
 
-        // Blocks are assigned to the owners round-robin. Sum over every position of `owner` in that
-        // order, because it also takes the positions of the removed nodes that it succeeds.
-        let places = owners.iter().enumerate().filter(|(_, other)| **other == owner);
-        let owned: usize =
-            places.map(|(place, _)| count.saturating_sub(place).div_ceil(owners.len())).sum();
-        let unusable = self.unusable_blocks(family).into_iter();
-        owned - unusable.filter(|&b| self.lender(Unit::Block(family, b)) == Some(owner)).count()
+        // Blocks are assigned to the owners round-robin, so position `p` in `owners` has the blocks
+        // `p`, `p + len` and so on. `owner` has several positions if it succeeds removed nodes.
+        let mut owned = 0;
+        for (position, node) in owners.iter().enumerate() {
+            if *node == owner {
+                owned += count.saturating_sub(position).div_ceil(owners.len());
+            }
+        }
+
+        let is_owned = |index: &BlockIndex| self.lender(Unit::Block(family, *index)) == Some(owner);
+        owned - self.unusable_blocks(family).into_iter().filter(is_owned).count()
     }
 
     /// Returns the number of addresses in the subnet of `family`, or 0 if there is no such subnet.
@@ -192,6 +198,7 @@ impl<'a> Layout<'a> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
         let blocks = Blocks::of(pool);
         let unusable = unusable(pool).collect_tree::<BTreeSet<_>>();
+        // There are too few unusable addresses to fill a block.
         if blocks.size() as usize > unusable.len() {
             return BTreeSet::new();
         }

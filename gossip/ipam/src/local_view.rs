@@ -1,5 +1,14 @@
 //! Queries over the combination of this node's state and its peers' records, shared by the owner,
 //! holder and observer rules.
+//!
+//! A unit is a block of addresses or a single address. Three kinds of record describe it:
+//!
+//! - A node requests units in its `WantRecord`.
+//! - The unit's owner (`lender`) delegates it to a node with a `Loan`.
+//! - That node, the holder, accepts and later releases the unit in its `HoldRecord`.
+//!
+//! A node's allowance is the number of further units that it may receive. It limits how many
+//! delegated units a node can leave unused.
 
 use std::{
     cell::LazyCell,
@@ -105,8 +114,9 @@ impl<'a> LocalView<'a> {
         let share = self.layout.share_size(owner, family);
         let Some(record) = self.loans(owner) else { return share };
 
-        // Include the blocks of individually delegated addresses, because a block is also taken if
-        // all its addresses are delegated that way.
+        // Only a block that appears in the owner's delegations can be taken, so collect those
+        // blocks. Include the blocks of individually delegated addresses, because a block is also
+        // taken if all its addresses are delegated that way.
         let mut touched = BTreeSet::new();
         for &unit in record.loans.keys() {
             let block = match unit {
@@ -221,7 +231,8 @@ impl<'a> LocalView<'a> {
     }
 
     /// Returns a function that gives the number of further single addresses that a node may
-    /// receive. Its unused ones are limited to an eighth of the subnet or 4, whichever is greater.
+    /// receive. The single addresses that a node holds without using them are limited to an eighth
+    /// of the subnet or 4, whichever is greater.
     fn address_allowance(&self, family: Family) -> impl Fn(NodeId) -> usize {
         self.remainder(move || {
             let lent = self.lent_addresses(family).into_iter();
@@ -236,25 +247,34 @@ impl<'a> LocalView<'a> {
         let allowance = self.allowance(family);
         let address_allowance = self.address_allowance(family);
 
+        // Compute an allowance only for a node with unmet requests, because that reads every
+        // delegation.
         move |node, want| {
-            let requested =
-                want.blocks.iter().filter(|((_, block_family), _)| *block_family == family);
-            let missing_by_owner = requested.map(|(&(owner, _), &wanted)| {
-                let has = self.borrowed(owner, family).get(&node).copied().unwrap_or(0);
-                u64::from(wanted).saturating_sub(has as u64)
-            });
+            let mut refused = 0;
 
-            // Compute the allowance only for unmet requests, which are rare.
-            let refused_blocks = match missing_by_owner.sum::<u64>() {
-                missing if missing > 0 && allowance(node) == 0 => missing,
-                _ => 0,
-            };
-            let refused_singles = match self.missing_addresses(node, want, family).count() as u64 {
-                missing if missing > 0 && address_allowance(node) == 0 => missing,
-                _ => 0,
-            };
-            refused_blocks + refused_singles
+            let blocks = self.count_missing_blocks(node, want, family);
+            if blocks > 0 && allowance(node) == 0 {
+                refused += blocks;
+            }
+
+            let addresses = self.missing_addresses(node, want, family).count() as u64;
+            if addresses > 0 && address_allowance(node) == 0 {
+                refused += addresses;
+            }
+            refused
         }
+    }
+
+    /// Counts the blocks that `node` has requested from any owner but not yet received.
+    fn count_missing_blocks(&self, node: NodeId, want: &WantRecord, family: Family) -> u64 {
+        let mut missing = 0;
+        for (&(owner, block_family), &wanted) in &want.blocks {
+            if block_family == family {
+                let received = self.borrowed(owner, family).get(&node).copied().unwrap_or(0);
+                missing += u64::from(wanted).saturating_sub(received as u64);
+            }
+        }
+        missing
     }
 
     /// Returns the addresses that are individually delegated, each with its holder.
@@ -349,8 +369,10 @@ impl<'a> LocalView<'a> {
         let released = self.holds(loan.to).and_then(|holds| holds.released.get(&unit));
         let Some(&released_seq) = released else { return true };
 
-        // The owner knows its latest `seq` and accepts only a release of exactly that delegation. A
-        // bogus higher `seq` would otherwise make it delegate the unit in an endless loop.
+        // Other nodes may have an outdated `loan`, so they treat a release with a higher `seq` as
+        // ending it. The owner knows its latest `seq` and requires an exact match. Otherwise a
+        // bogus high `seq` would make each new delegation look released, and the owner would
+        // delegate the unit in an endless loop.
         let is_owner = self.me().is_some_and(|me| self.layout.lender(unit) == Some(me));
         if is_owner { released_seq != loan.seq } else { released_seq < loan.seq }
     }

@@ -194,8 +194,8 @@ impl Ipam {
         self.state.grants_of(endpoint).any(|grant| self.state.memory.contains_key(&grant.ip))
     }
 
-    /// Marks the remembered, unleased addresses that `is_named` selects as formerly fixed, so that
-    /// dynamic requests get them last.
+    /// Takes the remembered, unleased addresses for which `is_named` returns `true`, and remembers
+    /// them as fixed addresses instead of for a container. Dynamic requests then get them last.
     #[doc(hidden)]
     pub fn set_aside(&mut self, is_named: impl Fn(IpAddr) -> bool) {
         let State { memory, leases, .. } = &mut self.state;
@@ -301,6 +301,8 @@ impl Ipam {
         refusal::check(&local, &self.state, ask)?;
 
         let key = (endpoint, ask.family());
+        // Register the request first, so that `settle` asks the block owners for an address if
+        // needed.
         self.requests.0.insert(key, (ask, now));
         let mut grant = self.choose(ask, view, now);
         if grant.is_none() {
@@ -318,6 +320,7 @@ impl Ipam {
         self.requests.0.remove(&key);
         self.state.leases.insert(grant.ip, Lease { endpoint, grant });
         self.state.last_used.remove(&grant.ip);
+        // Run the rules again, because the new lease may have used up part of the reserve.
         self.settle(view, now);
         Ok(grant)
     }
@@ -427,8 +430,8 @@ impl Ipam {
     }
 }
 
-/// The hash omits the network definition and timing, because a model checker compares states of a
-/// single network.
+/// The hash omits the network definition and timing. Only the model checker in the tests uses it,
+/// and those two fields are the same in all states that it compares.
 impl Hash for Ipam {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.state.hash(hasher);

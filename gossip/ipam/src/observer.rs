@@ -30,6 +30,7 @@ pub fn accepts(network: &Network, node: NodeId, grant: &AddressGrant, view: &Vie
         return true;
     }
 
+    // Rely on the holders' records only if the owner's record is missing or may be incomplete.
     let has_owner_record = view.loans.contains_key(&owner) && !layout.is_inherited(grant.unit);
     !has_owner_record && local.lent_to(grant.ip).is_none() && is_only_holder(&local, node, grant)
 }

@@ -1,9 +1,13 @@
 //! The block owner's rule. It matches the requests in the view against free units and yields the
 //! next delegation.
+//!
+//! A unit is a block of addresses or a single address. Each unit has one owner (`lender` in the
+//! code), and only that node may delegate the unit to a node that requests addresses. The functions
+//! here run on the owner, whose state is `own`.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{BlockIndex, Family, Unit};
+use weft_model::{BlockIndex, Family, NodeId, Unit};
 
 use crate::{
     local_view::{Claim, LocalView},
@@ -17,9 +21,9 @@ pub(crate) fn next_delegation(local: &LocalView<'_>, own: &State) -> Option<Tran
     if !local.layout.lenders().contains(&own.node) {
         return None;
     }
-    let single = || address_delegation(local, own);
-    let block = |family| block_delegation(local, own, family);
-    single().or_else(|| block(Family::V4)).or_else(|| block(Family::V6))
+    address_delegation(local, own)
+        .or_else(|| block_delegation(local, own, Family::V4))
+        .or_else(|| block_delegation(local, own, Family::V6))
 }
 
 /// Delegates the first requested single address that this node owns and that is still free. Returns
@@ -38,25 +42,56 @@ fn address_delegation(local: &LocalView<'_>, own: &State) -> Option<Transition> 
 /// Delegates one of this node's free blocks to the requester that needs it most. Returns `None` if
 /// there is no request, or no block to spare for it.
 fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Option<Transition> {
-    // Serve urgent requests first, then the node with the fewest blocks.
-    let order = |claim: &Claim| (!claim.urgent, claim.has, claim.node);
-    let Claim { node: to, urgent, .. } = local.claims(own.node, family).min_by_key(order)?;
-
-    // Keep free blocks for urgent requests that are waiting at an exhausted owner. Those nodes
-    // switch to this owner as soon as they see its free blocks.
-    if !urgent && local.free_blocks(own.node, family) <= local.urgent_shortage(family) {
+    let request = most_pressing_request(local, own.node, family)?;
+    if !request.urgent && !has_spare_block(local, own.node, family) {
         return None;
     }
 
-    let free_blocks = || {
-        local
-            .layout
-            .share(own.node, family)
-            .filter_map(|index| Some((index, local.exceptions(family, index)?)))
-    };
-    let preferred = free_blocks().find(|(index, _)| !is_last_resort(local, family, *index));
-    let (index, except) = preferred.or_else(|| free_blocks().next())?;
-    Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
+    let block = choose_free_block(local, own.node, family)?;
+    Some(Transition::Delegate {
+        unit: Unit::Block(family, block.index),
+        to: request.node,
+        except: block.taken_addresses,
+    })
+}
+
+/// Returns the block request that `owner` should serve next.
+///
+/// A request is urgent if a container is waiting for an address, and otherwise only fills a node's
+/// reserve. Urgent requests come first, then the node that has the fewest blocks from `owner`.
+fn most_pressing_request(local: &LocalView<'_>, owner: NodeId, family: Family) -> Option<Claim> {
+    local.claims(owner, family).min_by_key(|claim| (!claim.urgent, claim.has, claim.node))
+}
+
+/// Returns whether `owner` can give a block to a request that is not urgent.
+///
+/// Nodes with urgent requests may be waiting at another owner that has run out of blocks. They will
+/// turn to `owner` once they see its free blocks, so `owner` keeps enough blocks for them.
+fn has_spare_block(local: &LocalView<'_>, owner: NodeId, family: Family) -> bool {
+    local.free_blocks(owner, family) > local.urgent_shortage(family)
+}
+
+/// A block that its owner can delegate.
+struct FreeBlock {
+    index: BlockIndex,
+    /// The block's addresses that are already in use elsewhere, which the delegation must exclude.
+    taken_addresses: BTreeSet<IpAddr>,
+}
+
+/// Returns the lowest free block of `owner`. A block for which [`is_last_resort`] holds is chosen
+/// only if there is no other.
+fn choose_free_block(local: &LocalView<'_>, owner: NodeId, family: Family) -> Option<FreeBlock> {
+    let mut last_resort = None;
+    for index in local.layout.share(owner, family) {
+        // `exceptions` returns `None` for a block that is not free.
+        let Some(taken_addresses) = local.exceptions(family, index) else { continue };
+        let block = FreeBlock { index, taken_addresses };
+        if !is_last_resort(local, family, index) {
+            return Some(block);
+        }
+        last_resort.get_or_insert(block);
+    }
+    last_resort
 }
 
 /// Returns whether a block should be delegated only when no other is free. That applies if it

@@ -15,9 +15,11 @@ pub struct Predecessor {
     /// `PROJECT/SERVICE/NUMBER`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica: Option<String>,
-    /// A digest of the container's description. Only the caller interprets it.
+    /// A hash that the caller computes from the container's description. IPAM only stores it, so
+    /// that the caller can compare it with the hash of a container that wants the address back.
     pub description: u64,
-    /// A digest of how each policy selector matched the container. Only the caller interprets it.
+    /// A hash of the result of each policy selector for the container. Like `description`, it is
+    /// computed and compared only by the caller.
     pub selectors: u64,
 }
 

@@ -1,7 +1,9 @@
 //! The order in which free addresses are allocated dynamically.
 //!
-//! Popular and remembered addresses are free, so they never exhaust a subnet. A node allocates them
-//! last, and enlarges its reserve so that it rarely has to.
+//! A node avoids two kinds of free address. A popular address is one that users often choose as a
+//! fixed address, such as 10.0.0.10. A remembered address is one that an earlier container had and
+//! may want back. The node allocates both kinds last, and enlarges its reserve so that it rarely
+//! has to. They still count as free, so they cannot exhaust a subnet.
 
 use std::net::IpAddr;
 

@@ -218,22 +218,15 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
         return Refusal::Waiting { network, asked };
     }
 
-    // In a large cluster, do not report exhaustion while this node's request for a single address
-    // is pending.
-    let singles = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
-    let mut owners = singles.filter_map(|ip| layout.lender(layout.block_of(*ip)?));
+    // A node in a large cluster can still get a single address from a peer's block. Do not report
+    // exhaustion while such a request is pending.
     if local.view.nodes > MAX_SMALL_CLUSTER
-        && let Some(asked) = owners.next()
+        && let Some(asked) = owner_of_requested_address(local, own, family)
     {
         return Refusal::Waiting { network, asked };
     }
 
-    let mut holders = BTreeMap::new();
-    for (node, count) in lenders.iter().flat_map(|&owner| local.borrowed(owner, family)) {
-        if node != own.node {
-            *holders.entry(node).or_default() += count;
-        }
-    }
+    let holders = count_peer_blocks(local, own.node, &lenders, family);
     let blocks = layout.blocks(family).expect("check verified that the family has a pool");
     Refusal::Exhausted(Box::new(Shortage {
         network,
@@ -244,6 +237,33 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
         holders,
         unreachable,
     }))
+}
+
+/// Returns the block owner of the first single address in the dynamic range that this node has
+/// requested.
+fn owner_of_requested_address(
+    local: &LocalView<'_>,
+    own: &State,
+    family: Family,
+) -> Option<NodeId> {
+    let mut requested = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
+    requested.find_map(|ip| local.layout.lender(local.layout.block_of(*ip)?))
+}
+
+/// Counts the blocks that `owners` have delegated to each node other than `this_node`.
+fn count_peer_blocks(
+    local: &LocalView<'_>,
+    this_node: NodeId,
+    owners: &[NodeId],
+    family: Family,
+) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for (node, count) in owners.iter().flat_map(|&owner| local.borrowed(owner, family)) {
+        if node != this_node {
+            *counts.entry(node).or_default() += count;
+        }
+    }
+    counts
 }
 
 /// Explains why the fixed address `ip` is not available, by naming the owner or holder that this

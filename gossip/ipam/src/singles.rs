@@ -18,8 +18,9 @@ use crate::{
 /// whole blocks for dynamic addresses.
 pub(crate) const MAX_SMALL_CLUSTER: usize = 16;
 
-/// Returns whether `node` cannot get a dynamic address, because it has none to spare and every block
-/// is in use.
+/// Returns whether `node` cannot get a dynamic address, because its own blocks are full and every
+/// other block is in use. This is never so in a large cluster, where the node can request single
+/// addresses.
 #[doc(hidden)]
 pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'_>) -> bool {
     let local = LocalView { layout: Layout::after(network, &view.successors), view, own: None };
@@ -38,8 +39,10 @@ pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'
     view.nodes <= MAX_SMALL_CLUSTER && (0..blocks.count()).all(is_unavailable)
 }
 
-/// Returns the single addresses to request for `count` waiting endpoints. `requested` are those of
-/// the last request. An address stays in the request until an endpoint has it.
+/// Returns the single addresses to request for `count` waiting endpoints.
+///
+/// `requested` lists the addresses in this node's previous request. They are kept where possible,
+/// so that a transfer that is under way is not abandoned.
 pub(crate) fn wanted(
     local: &LocalView<'_>,
     own: &State,
@@ -53,27 +56,20 @@ pub(crate) fn wanted(
         return BTreeSet::new();
     }
 
-    // Keep the addresses that have arrived, and those that only await their owner's delegation.
-    let is_still_wanted = |ip: &IpAddr| match local.borrower_of(*ip) {
-        _ if local.layout.block_of(*ip).is_none() => false,
-        Some(holder) => holder == own.node,
-        None => is_obtainable(local, own, *ip),
-    };
-    let mut wanted: BTreeSet<_> = requested.filter(is_still_wanted).take(count).collect_tree();
-
-    // Request no further addresses if there are enough, or if a whole block is available.
-    let mut owners = local.layout.lenders().into_iter().filter(|owner| local.is_reachable(*owner));
-    if wanted.len() == count || owners.any(|owner| local.free_blocks(owner, family) > 0) {
+    let still_wanted = requested.filter(|ip| is_still_wanted(local, own, *ip));
+    let mut wanted: BTreeSet<_> = still_wanted.take(count).collect_tree();
+    if wanted.len() == count || is_any_block_available(local, family) {
         return wanted;
     }
 
-    // Change the order of the candidates every `RETRY_SECS`. A requested address may never arrive,
-    // because its holder may have an unpublished lease on it.
+    // Change the order of the candidates every `RETRY_SECS`, so that the node tries other
+    // addresses. A holder may never give up an address, because it may have a lease on it that it
+    // has not published.
     let seed = own.node.digest(&(clock.now / RETRY_SECS).to_be_bytes());
     let peers = local.wants().filter(|(node, _)| *node != own.node);
-    let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
+    let wanted_by_peers: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
     for ip in candidates(local, family, blocks.count(), seed) {
-        if !contested.contains(&ip) && is_obtainable(local, own, ip) {
+        if !wanted_by_peers.contains(&ip) && is_obtainable(local, own, ip) {
             wanted.insert(ip);
         }
         if wanted.len() == count {
@@ -81,6 +77,24 @@ pub(crate) fn wanted(
         }
     }
     wanted
+}
+
+/// Returns whether a requested dynamic address should stay in the request. It stays if it has been
+/// delegated to this node, or if no node holds it and only the owner's delegation is missing.
+fn is_still_wanted(local: &LocalView<'_>, own: &State, ip: IpAddr) -> bool {
+    if local.layout.block_of(ip).is_none() {
+        return false;
+    }
+    match local.borrower_of(ip) {
+        Some(holder) => holder == own.node,
+        None => is_obtainable(local, own, ip),
+    }
+}
+
+/// Returns whether a reachable owner has a free block, which makes single addresses unnecessary.
+fn is_any_block_available(local: &LocalView<'_>, family: Family) -> bool {
+    let mut owners = local.layout.lenders().into_iter();
+    owners.any(|owner| local.is_reachable(owner) && local.free_blocks(owner, family) > 0)
 }
 
 /// Lists the addresses to try: those that holders have already transferred back, then all others.

@@ -53,24 +53,15 @@ pub struct Lease {
 /// A change to one of the node's records, produced by an allocation rule.
 #[derive(Clone, Debug)]
 pub(crate) enum Transition {
-    Delegate {
-        unit: Unit,
-        to: NodeId,
-        except: BTreeSet<IpAddr>,
-    },
-    Start {
-        unit: Unit,
-        seq: u64,
-        except: BTreeSet<IpAddr>,
-    },
-    Transfer {
-        block: Unit,
-        ip: IpAddr,
-    },
+    /// Delegates a unit that this node owns to the node `to`, without the addresses in `except`.
+    Delegate { unit: Unit, to: NodeId, except: BTreeSet<IpAddr> },
+    /// Accepts the delegation with the number `seq`, so that this node holds the unit.
+    Start { unit: Unit, seq: u64, except: BTreeSet<IpAddr> },
+    /// Gives one address of a held block back to the block's owner.
+    Transfer { block: Unit, ip: IpAddr },
     /// Ends a hold that this node returns or that the owner has reassigned.
-    End {
-        unit: Unit,
-    },
+    End { unit: Unit },
+    /// Replaces this node's request to the block owners.
     Want(WantRecord),
 }
 
@@ -188,6 +179,8 @@ impl State {
                 // Excluded addresses stay outside this delegation for its whole lifetime. Record
                 // them as transferred, so that the hold does not depend on later views.
                 self.holds.held.insert(unit, Hold { seq, transferred: except });
+                // Quarantine a single address from now. This keeps the node from returning it
+                // before an endpoint has leased it.
                 if let Unit::Address(ip) = unit {
                     self.last_used.insert(ip, now);
                 }

@@ -31,7 +31,8 @@ pub struct View<'a> {
     pub successors: BTreeMap<NodeId, NodeId>,
     /// Addresses that services keep after the removal of the node that held them.
     pub kept: BTreeSet<IpAddr>,
-    /// The node and endpoint of each validated address. Used to compute allowances and to name the
+    /// The node and endpoint that use each address, from the endpoint records that passed
+    /// validation. IPAM uses this to limit the unused addresses of each node, and to name the
     /// conflicting endpoint in errors.
     pub endpoints: BTreeMap<IpAddr, (NodeId, EndpointId)>,
 }

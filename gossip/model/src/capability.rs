@@ -60,8 +60,8 @@ capabilities! {
     Forwarding = "forwarding", "the labels weft.forward and weft.floating";
     /// Treats the identity of an endpoint labelled `weft.pending` or `weft.omitted` as incomplete.
     PartialIdentity = "partial-identity", "policies for containers with late or oversized labels";
-    /// Stores the declarations of the networks that it is a keeper of, and reads tables that are
-    /// split over several records.
+    /// Stores the definition, services and policies of each network for which it is a keeper (one
+    /// of the nodes that persist them), and reads tables that are split over several records.
     DurableRecords = "durable-records", "tables split over several records";
     /// Sets `weft.gateway` on the Docker networks that it creates.
     DockerGateway = "docker-gateway", "`weft docker network create NAME -o weft.gateway=true`";
@@ -90,7 +90,8 @@ capabilities! {
     PeerMetrics = "peer-metrics", "scraping through another agent";
     /// Allows egress to the addresses that DNS returns for a policy's domains.
     DomainPolicies = "domain-policies", "policies with --to-domain";
-    /// Answers the queries that lookup policies allow, and lists domains with `_` labels.
+    /// Answers the DNS queries that a policy with `--resolve` allows, and accepts policy domains
+    /// whose labels start with `_`.
     LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
     /// Resolves a project's short names only within that project, and serves services that are
     /// declared for one project.
@@ -109,7 +110,8 @@ capabilities! {
     RemoteDrain = "remote-drain", "a drain from another host";
     /// Keeps using the backends on drained hosts while their service has no other.
     DrainFallback = "drain-fallback", "serving from a drained host";
-    /// Matches the selector `weft.project=`, and reads the files that release 0.5.0 suggests.
+    /// Matches the selector `weft.project=`, which selects the containers outside any project, and
+    /// reads the policy files that release 0.5.0 suggests.
     ExactSelectors = "exact-selectors", "the selector weft.project=";
     /// Stores network settings so that release 0.3.0 does not open the `weft.publish` ports that a
     /// declared service overrides.
@@ -117,8 +119,8 @@ capabilities! {
     /// Writes the file from which Compose reads this node's ID, and lists this host's part of a
     /// project.
     ComposePlacement = "compose-placement", "`weft compose check --place`";
-    /// Keeps a backend on a drained host withdrawn once it has been replaced, and uses a stopping
-    /// backend if its service has no other.
+    /// Keeps a backend on a drained host out of its service once another backend has replaced it.
+    /// Also sends traffic to a stopping backend if its service has no other backend.
     LastingDrain = "lasting-drain", "lasting drains, and serving from a stopping container";
     /// Reassembles an encrypted frame that arrives in several tunnel packets.
     FramePieces = "frame-pieces", "large datagrams on a narrow encrypted path";
@@ -128,7 +130,8 @@ capabilities! {
     NetworkMetrics = "network-metrics", "--metrics on networks";
 }
 
-/// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.
+/// The capabilities that are assumed for a node that runs the later of the two builds of version
+/// 0.1.0. That build implements them but advertises no capabilities. Never extend this list.
 pub(crate) const IMPLIED: [Capability; 6] = [
     Capability::Policies,
     Capability::Membership,

@@ -79,9 +79,9 @@ pub struct InvalidCidr {
 pub struct AllowFrom {
     len: u8,
     ranges: [Cidr; Self::MAX],
-    /// The number of ports after the first in the publication that holds this list. It is kept here
-    /// because that released struct cannot gain a field. Only [`reserved`](crate::reserved) uses
-    /// it.
+    /// For a published port range, the number of ports that follow the first one. This belongs in
+    /// `Publication`, but a new field in that public struct would break its users. Only
+    /// [`reserved`](crate::reserved) uses it.
     pub(crate) further_ports: u16,
 }
 

@@ -8,9 +8,10 @@ pub trait CollectTree: Iterator + Sized {
     /// Collects the items into a `BTreeMap` or a `BTreeSet`. A later value replaces an earlier one
     /// with the same key.
     ///
-    /// `collect` sorts the items first, and the compiler generates a copy of the sort for each
-    /// call. This inserts them instead, with code that all trees of one type share. `collect` is
-    /// still faster for thousands of items that are already in order.
+    /// `collect` sorts the items first, and the compiler generates a copy of the sort for each call
+    /// site, which enlarges the binary. This method inserts the items one by one instead, with code
+    /// that all trees of one type share. `collect` is still faster for thousands of items that are
+    /// already in order.
     fn collect_tree<T: Tree<Self::Item>>(self) -> T {
         let mut tree = T::default();
         for item in self {

@@ -29,9 +29,10 @@ pub struct Endpoint {
     /// The endpoint's addresses: at least one, at most one per IP family, IPv4 first.
     pub addresses: Vec<AddressGrant>,
     pub sandbox: SandboxId,
-    /// The attach order: Unix seconds, raised to exceed the value of every endpoint that the host
-    /// knew. If endpoints compete for a port published by a label, or for the active role of a
-    /// standby service, the lowest value wins. Version 0.1 agents write 0.
+    /// The endpoint's position in the order of attachment. It is the Unix time of the attach in
+    /// seconds, raised if needed to exceed the `seq` of every endpoint that the host knew then. If
+    /// endpoints compete for a port published by a label, or for the active role of a standby
+    /// service, the lowest value wins. Version 0.1 agents write 0.
     #[serde(default)]
     pub seq: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -133,8 +133,8 @@ impl HoldRecord {
     }
 }
 
-/// One node's address requests to the block owners of a network. Level-triggered: a request stays
-/// in the record until it is satisfied.
+/// One node's address requests to the block owners of a network. The record describes the node's
+/// whole current demand, so a request stays in it until it is satisfied.
 #[derive(Clone, Debug, Default, Deserialize, Eq, Hash, PartialEq, Serialize)]
 pub struct WantRecord {
     /// The total number of blocks that the node wants from each block owner, per IP family.

@@ -7,8 +7,8 @@ use crate::{EndpointId, Label, NetworkId};
 
 /// The key of one gossip record, unique per writing node.
 ///
-/// Keys are encoded as ASCII, because a key that starts with a multi-byte character makes chitchat
-/// panic on every node in the cluster.
+/// Keys are encoded as ASCII, because a key that starts with a multi-byte character makes the
+/// gossip library, chitchat, panic on every node in the cluster.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub enum Key {
     /// The writer's node record.
@@ -27,10 +27,11 @@ pub enum Key {
     Services(NetworkId, Bucket),
     /// One bucket of the drain and health state of the writer's endpoints in a network.
     Conditions(NetworkId, Bucket),
-    /// One bucket of the listings of the writer's containers in a network with a Docker API.
+    /// One bucket of the listings of the writer's containers in a network. A listing is the data
+    /// from which the cluster-wide Docker API describes a container.
     Listings(NetworkId, Bucket),
-    /// The writer's drain acks: draining endpoints on any node that its kernel no longer sends new
-    /// connections to.
+    /// The draining endpoints, on any node, to which the writer's kernel no longer sends new
+    /// connections. This tells the draining node that the writer has applied the drain.
     Drained(NetworkId),
     /// The policy records that the writer replicates for a network.
     Policies(NetworkId),

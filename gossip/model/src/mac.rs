@@ -42,8 +42,8 @@ impl MacAddr {
         Self([0x0e, 0x57, 0x40 | (a & 0x1f), b, c, d])
     }
 
-    /// Returns the variant of this router address used for SNAT connections, where containers see
-    /// the gateway as the client.
+    /// Returns the second MAC address of this router, which it uses for connections that it
+    /// source-NATs. In those connections, containers see the gateway as the client.
     pub fn masking(self) -> Self {
         let mut octets = self.0;
         octets[2] |= 0x20;

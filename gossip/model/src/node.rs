@@ -27,8 +27,8 @@ pub struct Node {
     /// The prefixes in the host's routing table. New networks must not overlap them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub routes: Vec<IpNet>,
-    /// The host addresses on which published ports accept connections. Policies also apply to
-    /// containers that connect to them.
+    /// The host addresses on which published ports accept connections. Peers need them to apply
+    /// policies to a container that connects to a published port through one of these addresses.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<IpAddr>,
     /// The host's DNS resolvers. New networks must not contain their addresses.
@@ -56,8 +56,9 @@ pub struct Node {
     /// for finding an issuer, and grants no rights.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub issuer: Option<bool>,
-    /// The addresses that a NAT translates to `vtep` with unchanged ports: the configured one, then
-    /// the one that peers observe. Read them with [`Self::public_ips`].
+    /// The public addresses that a NAT translates to `vtep` without changing ports. The address
+    /// that the operator configured comes first, then the address that peers observe. Read them
+    /// with [`Self::public_ips`].
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_addresses: Vec<IpAddr>,
     /// The interface that the operator chose for the underlay. VXLAN packets must not be sent
@@ -72,8 +73,8 @@ pub struct Node {
 impl Node {
     /// Returns whether the node's agent implements `capability`.
     ///
-    /// The two builds of 0.1.0 report the same version and advertise nothing. Only the second
-    /// publishes `interface_mtu`, so that field distinguishes them.
+    /// Version 0.1.0 exists in two builds, and neither advertises capabilities. The later build has
+    /// those in `IMPLIED`, and is recognised by publishing `interface_mtu`.
     pub fn supports(&self, capability: Capability) -> bool {
         if self.capabilities.is_empty() {
             self.interface_mtu.is_some() && IMPLIED.contains(&capability)

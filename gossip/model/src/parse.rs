@@ -1,8 +1,8 @@
 //! Parsers for values that users write as text: in flags, labels, driver options and CNI arguments.
 //!
-//! Every parser ignores surrounding whitespace and the letter case of keywords. None truncates a
-//! value or falls back to a default. Records do not use these parsers, because hosts of different
-//! releases must read a record in the same way.
+//! Every parser ignores surrounding whitespace and the letter case of keywords. No parser truncates
+//! a value or falls back to a default. Gossip records are not decoded with these parsers, because
+//! the accepted spellings may change, and all releases must read a record in the same way.
 
 use std::{net::IpAddr, num::NonZeroU16};
 

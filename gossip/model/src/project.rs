@@ -19,8 +19,9 @@ impl Endpoint {
         project_of(&self.labels)
     }
 
-    /// Returns whether the CNI or netavark plugin took the service from a Compose label. The plugins of
-    /// release 0.3.0 attach such a container without a service.
+    /// Returns whether the CNI or netavark plugin attached the container, and took its service name
+    /// from the label `com.docker.compose.service`. This matters after a rollback, because the
+    /// plugins of release 0.3.0 ignore that label and attach the container without a service.
     #[doc(hidden)]
     pub fn has_compose_service_from_plugin(&self) -> bool {
         let service_in = |key| self.labels.get(key)?.parse::<Label>().ok();

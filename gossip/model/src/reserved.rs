@@ -1,8 +1,10 @@
-//! Every reserved name, and every value that a record stores in a field meant for something else.
+//! Stores the data of newer releases under reserved names in existing record fields, such as
+//! labels.
 //!
-//! Older agents drop unknown JSON fields when they republish a record, and released structs cannot
-//! gain fields. Newer data therefore travels in places that all releases preserve. Only this module
-//! knows those places. Other code uses its typed accessors.
+//! The data cannot have fields of its own. Older agents drop unknown JSON fields when they
+//! republish a record, and a new field in a public struct would break its users. The table lists
+//! where each kind of data is stored instead. Other modules reach it only through the typed
+//! accessors here.
 //!
 //! | Data | Stored as | Module |
 //! |---|---|---|

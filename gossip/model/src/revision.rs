@@ -23,15 +23,17 @@ pub struct Revised<T> {
     pub history: Option<Arc<History>>,
 }
 
-/// The writes that a revision includes, which distinguish a concurrent change from a later one.
+/// The earlier writes that a revision was based on. If neither of two revisions includes the other,
+/// they were written concurrently and must be merged.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct History {
-    /// The latest revision that was written without knowledge of any earlier one.
+    /// The number of the latest revision that created the object, that is, whose writer knew no
+    /// earlier revision.
     #[serde(skip_serializing_if = "is_default")]
     pub created: u64,
-    /// The revision up to which the writes of all nodes count as included.
+    /// A lower bound for `seen`: every node's writes up to this revision number count as included.
     #[serde(skip_serializing_if = "is_default")]
     pub floor: u64,
     /// The latest included revision of each writer.

@@ -16,7 +16,8 @@ use crate::{
 
 /// Builds a [`ShellCommand`] from a template, in which each `{}` takes one [`Argument`].
 ///
-/// A test parses every template that starts with `weft` with the real parser.
+/// A test runs every template that starts with `weft` through the CLI's argument parser, so that
+/// messages cannot suggest an invalid command.
 #[macro_export]
 #[doc(hidden)]
 macro_rules! command {
@@ -34,7 +35,8 @@ pub struct ShellCommand(String);
 
 /// A value that a command accepts.
 pub trait Argument {
-    /// Returns the unquoted words. A list has one for each item, and an absent value has none.
+    /// Returns the value as unquoted shell words: one word for each item of a list, and no word for
+    /// `None`.
     fn words(&self) -> Vec<String>;
 }
 
@@ -93,8 +95,8 @@ impl fmt::Display for ShellCommand {
     }
 }
 
-/// Appends a value. One that starts with a hyphen is joined to its option with `=`, or it would be
-/// parsed as another option.
+/// Appends `word`, quoted if necessary. If it starts with a hyphen and follows an option, it is
+/// joined to that option with `=`, because it would otherwise be parsed as another option.
 fn push(line: &mut String, word: &str) {
     let follows_option = line.rsplit(' ').next().is_some_and(|last| last.starts_with("--"));
     line.push(if follows_option && word.starts_with('-') { '=' } else { ' ' });

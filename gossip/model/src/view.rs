@@ -21,8 +21,8 @@ pub struct ClusterView {
     pub removed: Arc<BTreeSet<NodeId>>,
     /// Maps each removed node to the node that inherits its address blocks.
     pub successors: Arc<BTreeMap<NodeId, NodeId>>,
-    /// The nodes on the member list. Such a node may reconnect at any time, even if it is not in
-    /// `members` now.
+    /// The nodes on the cluster's signed member list. A listed node may reconnect at any time, even
+    /// if it is not in `members` now.
     pub listed: Arc<BTreeSet<NodeId>>,
     /// Nodes that are blocked on this host. They are not in `members`, but keep their addresses.
     pub blocked: Arc<BTreeSet<NodeId>>,
@@ -70,7 +70,7 @@ pub struct Member {
     pub conditions: BTreeMap<NetworkId, BTreeMap<EndpointId, Condition>>,
     /// The parts of the member's container listings, by endpoint and index.
     pub listings: BTreeMap<NetworkId, BTreeMap<(EndpointId, u8), Arc<ListingPart>>>,
-    /// The member's drain acks: draining endpoints that it no longer sends new connections to.
+    /// The draining endpoints, on any node, to which this member no longer sends new connections.
     pub drained: BTreeMap<NetworkId, BTreeSet<EndpointId>>,
     pub policies: BTreeMap<NetworkId, BTreeMap<Label, PolicyRecord>>,
     /// The number of records with unrecognised keys, typically written by a newer version.

@@ -35,8 +35,9 @@ const INTERPRETED: [&str; 8] = [
 /// Reduces `labels` to `limit` bytes of keys and values. `selected` holds the labels that policies
 /// select. `limit` must leave room for the digests, which take up to 1,549 bytes.
 ///
-/// Labels that weft interprets or that policies select are kept first, because older agents do not
-/// read digests. Smaller labels are kept before larger ones.
+/// Labels that weft interprets or that policies select have priority, because older agents do not
+/// read digests and so need those labels in full. Among equals, smaller labels are kept before
+/// larger ones.
 pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: usize) -> Labels {
     if labels.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>() <= limit {
         return labels;
@@ -65,7 +66,8 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
         }
     }
 
-    // A selector for a kept key is decided by that label's value, so it needs no digest.
+    // If a selector's key was kept, the kept value shows whether the selector matches. Only the
+    // remaining selectors may need a digest.
     let undecided = selected.iter().filter(|(key, _)| !kept.contains_key(key));
     let list = list(&omitted, undecided, MAX_DIGESTS);
     kept.insert(OMITTED_LABEL.to_owned(), list);

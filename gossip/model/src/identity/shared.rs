@@ -27,6 +27,7 @@ impl SharedIdentity {
     /// Records the identity in an endpoint's labels. `selected` holds the labels that policies
     /// select.
     pub fn mark(&self, selected: &BTreeSet<(String, String)>, labels: &mut Labels) {
+        // The digest list takes key-value pairs, so treat each name as a value of the key `NAMES`.
         let names =
             self.names.iter().map(|name| (NAMES.to_owned(), name.to_string())).collect_tree();
         for (key, list) in [
@@ -41,7 +42,8 @@ impl SharedIdentity {
         }
     }
 
-    /// Returns whether other containers share the endpoint that has these labels.
+    /// Returns whether other containers share the network namespace of the endpoint that has these
+    /// labels.
     pub fn is_marked(labels: &Labels) -> bool {
         labels.contains_key(NAMES)
     }

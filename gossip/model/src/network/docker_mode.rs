@@ -1,7 +1,9 @@
-//! Whether every agent also creates a network in Docker, and whether weft is its gateway there.
+//! The setting that makes every agent also create a weft network in its Docker daemon, optionally
+//! with weft as the containers' gateway.
 //!
-//! A new network states this in its labels, which release 0.2.0 also applies. Labels are immutable,
-//! so an existing network gets a setting instead. The API reports the setting as the same labels.
+//! A network that is created with this mode stores it in its labels, where release 0.2.0 also reads
+//! it. Labels are immutable, so a mode that is added later is stored in the network's settings
+//! instead. The API reports the mode as labels in both cases.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

@@ -40,8 +40,8 @@ impl PortRange {
     /// Returns whether every port of this range is in one of `ranges`.
     #[doc(hidden)]
     pub fn is_within(&self, ranges: &[Self]) -> bool {
-        // Find a range that has the lowest unchecked port, then continue after the end of that
-        // range.
+        // Walk upwards through this range. At each step, find an entry of `ranges` that contains
+        // the lowest port not yet covered, and continue after that entry's last port.
         let mut next = Some(self.first);
         while let Some(port) = next.filter(|port| *port <= self.last) {
             let has_port = |range: &&Self| {

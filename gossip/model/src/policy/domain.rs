@@ -24,8 +24,8 @@ impl Domain {
         if name.contains('*') { None } else { name.parse().ok() }
     }
 
-    /// Returns whether any DNS label of the domain starts with `_`. Such a domain needs a release
-    /// after 0.3.0, which omits it from a policy's list.
+    /// Returns whether any DNS label of the domain starts with `_`. Release 0.3.0 cannot parse such
+    /// a domain and skips it in a policy's list, so the domain needs a later release.
     pub fn is_underscored(&self) -> bool {
         self.0.split('.').any(|label| label.starts_with('_'))
     }
@@ -44,8 +44,8 @@ impl FromStr for Domain {
         let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
         let rest = rest.to_ascii_lowercase();
 
-        // Validate `_` as if it were a letter. Unlike a host name, the name of a record may have
-        // labels that start with one (RFC 8552).
+        // `DnsName` rejects a label that starts with `_`, but DNS names such as `_sip._tcp` are
+        // valid here (RFC 8552). So replace each `_` with a letter for the validation.
         let why = match rest.replace('_', "x").parse::<DnsName>() {
             Ok(name) if name.labels().next_back().is_some_and(is_number) => {
                 "it is an address; use --to-cidr".to_owned()
@@ -138,7 +138,8 @@ fn matches(pattern: &str, name: &str) -> bool {
     }
 }
 
-/// Returns whether a domain policy may admit `ip`, judging by the address alone.
+/// Returns whether `ip` is an address that a domain policy may open to a container when DNS returns
+/// it.
 ///
 /// The owner of a domain chooses its addresses, and must not be able to direct a container to the
 /// host, its link or a cloud's metadata service.

@@ -26,14 +26,16 @@ pub struct PolicyRule {
 pub enum PolicyTarget {
     /// Endpoints of the same network.
     Containers(Selector),
-    /// Destinations outside the network. Only a newer release may combine several kinds.
+    /// Destinations outside the network. This release creates policies with one kind of
+    /// destination, but a policy from a newer release may have several.
     Outside(Vec<Egress>),
     /// Temporarily allows connections among the source endpoints, and all their egress, until the
     /// Unix time `until`. This overrides only default deny policies.
     Learning { until: u64 },
 }
 
-/// One kind of destination outside the network. Only an allow policy has other kinds than ranges.
+/// One kind of destination outside the network. A policy that denies connections can have only
+/// `Ranges`.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[doc(hidden)]
 pub enum Egress {
@@ -150,15 +152,17 @@ impl PolicyRule {
         self.ports == PolicyPorts::All && covers_all_endpoints && covers_whole_families
     }
 
-    /// Returns whether adding the rule can make DNS refuse the names that no policy lists.
+    /// Returns whether adding the rule can make DNS start to refuse a container's queries for names
+    /// that no policy lists. That can happen with a domain policy or an enforced egress deny.
     pub fn may_start_refusal(&self) -> bool {
         let denies_egress =
             self.action == PolicyAction::Deny && !self.audit && !self.ranges().is_empty();
         self.has_domains() || denies_egress
     }
 
-    /// Returns whether removing the rule can make DNS refuse the names that no policy lists. A
-    /// learning policy does not count, because its end only restores the earlier behaviour.
+    /// Returns whether the rule allows egress in a way that can keep DNS from refusing the names
+    /// that no policy lists, so that removing the rule can start such refusals. A learning policy
+    /// does not count, because its end only restores the earlier behaviour.
     pub fn may_prevent_refusal(&self) -> bool {
         self.action == PolicyAction::Allow && !self.egress().is_empty() && !self.has_domains()
     }

@@ -1,9 +1,10 @@
 //! The text form of a selector, such as `db,env=prod`.
 //!
-//! Conditions are separated by commas. Other punctuation in a label is percent-encoded, because
-//! that survives a shell and keeps a table cell in one word.
+//! Conditions are separated by commas. Special characters in a label are percent-encoded, so that
+//! the text needs no quoting in a shell and has no spaces in a table cell.
 //!
-//! `app.shop` is short for `app,com.docker.compose.project=shop`, which every release enforces.
+//! `app.shop` is short for `app,com.docker.compose.project=shop`. Only the long form is stored, so
+//! older releases enforce it too.
 
 use std::{
     fmt::{self, Write as _},

@@ -39,7 +39,8 @@ impl QualifiedName {
         }
     }
 
-    /// Returns the values of [`Endpoint::project`] that the name stands for, ignoring case.
+    /// Returns the values of [`Endpoint::project`] that this name matches, in lower case. For
+    /// example, `web.shop` matches the Compose project `shop` and the Nomad job `default/shop`.
     pub fn projects(&self) -> impl Iterator<Item = String> {
         let namespace = self.namespace.as_ref().map_or(DEFAULT_NAMESPACE, Label::as_str);
         let plain = self.namespace.is_none().then(|| self.project.to_string());
@@ -72,8 +73,9 @@ impl QualifiedName {
     /// Returns the name of the service's record, or `None` if it would be too long. For example,
     /// `web.shop` becomes `web-shop-0304` followed by four checksum digits.
     ///
-    /// Every release requires a record's name to be one label. The dots therefore become hyphens,
-    /// followed by the lengths of the first two parts and a checksum. This is wire format.
+    /// A record's name must be a single DNS label, so the dots become hyphens. The suffix holds the
+    /// lengths of the service and the project, from which the dots can be restored, and a checksum
+    /// that tells the result from an ordinary name. This encoding is part of the wire format.
     pub fn record_name(&self) -> Option<Label> {
         let text = self.to_string();
         let lengths = [&self.service, &self.project].map(|part| part.as_str().len());

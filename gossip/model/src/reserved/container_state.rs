@@ -8,16 +8,19 @@ use sha2::{Digest as _, Sha256};
 
 use crate::{CheckResult, Condition, EndpointId, Label};
 
-/// Present while Docker's own health check has not passed. The result is `Warming` while the
-/// container is starting.
+/// The name of the result that is present while Docker's own health check has not passed. The
+/// result is `Warming` while the container is starting.
 const ENGINE: &str = "weft_engine_";
-/// Present while the endpoint drains because its container has received a stop signal.
+/// The name of the result that is present while the endpoint drains because its container has
+/// received a stop signal.
 const STOPPING: &str = "weft_stopping_";
-/// Present while the container is paused.
+/// The name of the result that is present while the container is paused.
 const PAUSED: &str = "weft_paused_";
-/// Present while the endpoint drains only because its host does.
+/// The name of the result that is present while the endpoint drains only because its whole host is
+/// draining.
 const HOST_DRAIN: &str = "weft_host_drain_";
-/// Present while a stopping endpoint has not also been drained explicitly.
+/// The name of the result that is present while the container is stopping, unless a user has also
+/// drained the endpoint explicitly.
 const GRACEFUL_STOP: &str = "weft_graceful_stop_";
 /// The key prefix of the entries which record that another backend has replaced this endpoint
 /// during the host's drain. Each entry's text is the ID of that backend.

@@ -1,4 +1,5 @@
-//! Typed settings that a service or a network can gain without a new field.
+//! Extensions: typed settings of a service or a network that are stored in reserved labels, so that
+//! a release can add a setting without adding a field to the record.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +15,9 @@ use crate::{Capability, CollectTree as _, Labels};
 /// Agents since 0.4.0 preserve a label that they do not know. Release 0.3.0 erases it when it merges
 /// the record or edits a network's settings, and refuses to edit a service that has one.
 pub trait Extension: DeserializeOwned + JsonSchema + Serialize {
-    /// The label key, `weft=NAME`. `NAME` is the field in histories and findings.
+    /// The label key, `weft=NAME`. Edit histories and findings refer to the setting as `NAME`.
     const KEY: &str;
-    /// The capability that every node needs before a request may set it.
+    /// The capability that every node must have before an API request may set this extension.
     const CAPABILITY: Capability;
     const OLDER_AGENTS: OlderAgents;
     /// The value to assume if a newer release wrote the label and this release cannot decode it.
@@ -31,8 +32,9 @@ pub trait Extension: DeserializeOwned + JsonSchema + Serialize {
 pub enum OlderAgents {
     /// Ignoring the extension grants no extra access, so such an agent may use the record as it is.
     MayIgnore,
-    /// The extension narrows access. The record then hides everything that grants access from such
-    /// an agent: a service's published ports, and a network's label ports and Docker API.
+    /// The extension restricts access, so such an agent would allow too much. The stored record
+    /// therefore hides from it every setting that grants access: a service's published ports, and a
+    /// network's label ports and Docker API.
     MustClose,
 }
 
@@ -42,7 +44,8 @@ pub struct ExtensionKind {
     key: &'static str,
     pub capability: Capability,
     pub older_agents: OlderAgents,
-    /// [`Extension::merge`] on the text of two labels.
+    /// Decodes the text of two labels, combines them with [`Extension::merge`] and encodes the
+    /// result.
     pub merge: fn(Option<&str>, Option<&str>) -> Option<String>,
     pub schema: fn(&mut SchemaGenerator) -> Schema,
     pub(super) to_json: fn(&str) -> Option<Value>,
@@ -67,7 +70,8 @@ impl ExtensionKind {
     }
 }
 
-/// The extensions of one record, including those of newer releases, as label text by name.
+/// The extensions of one record, including those of newer releases. Maps each extension's name to
+/// the text of its label.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Extensions(pub BTreeMap<String, String>);
 

@@ -32,7 +32,8 @@ impl Extensions {
 impl Extension for DockerMode {
     const KEY: &str = "weft=docker";
     const CAPABILITY: Capability = Capability::DockerSetting;
-    /// Keep the plain encoding, because release 0.3.0 applies this setting and reads no other.
+    /// Release 0.3.0 already applies this setting, and needs to see the record as it is.
+    /// `MustClose` would hide parts of the record from that release.
     const OLDER_AGENTS: OlderAgents = OlderAgents::MayIgnore;
     /// Treat an unknown mode as `Gateway`, so that it cannot bypass egress policies.
     const UNREADABLE: Option<Self> = Some(Self::Gateway);
@@ -43,12 +44,12 @@ impl Extension for DockerMode {
     }
 }
 
-/// The reason to keep a transient network while it is unused. It only makes the settings record
-/// exist, which is enough for every release that removes such networks.
+/// The reason to keep a transient network while it is unused. Agents do not remove a network that
+/// has a settings record, so this extension exists only to create that record.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kept {
-    /// The container engine would create it again without encryption.
+    /// The network is encrypted, and the container engine would create it again without encryption.
     Encrypted,
 }
 

@@ -1,9 +1,13 @@
-//! The label ports that a declared service overrides, but that release 0.3.0 would open.
+//! Keeps release 0.3.0 from opening ports that a declared service has overridden.
 //!
-//! That release does not recognise a project's containers as backends of `SERVICE.PROJECT`, nor a
-//! Compose container under Podman as a backend of any service. The settings record therefore lists
-//! their ports, and its encoding removes them from the label ports that 0.3.0 reads. Later releases
-//! read the whole list.
+//! A container can publish host ports with the label `weft.publish`, within the network's allowed
+//! `label_ports`. If the container is a backend of a service that a user has declared, the
+//! service's definition overrides that label, and the label's ports stay closed.
+//!
+//! Release 0.3.0 would open those ports in two cases, because it does not see the container as a
+//! backend: if the service is named `SERVICE.PROJECT`, and if Podman runs the container for
+//! Compose. The network's settings record therefore lists the affected ports, and its encoding
+//! removes them from the `label_ports` that 0.3.0 reads. Later releases read all `label_ports`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +28,8 @@ const OVERFLOW: &str = "weft-other-services";
 pub struct OverriddenPorts(pub BTreeMap<Label, BTreeSet<PortRange>>);
 
 impl OverriddenPorts {
-    /// The name of the extension. Agents derive its value, so it needs no capability or merge rule.
+    /// The name under which the ports are stored among the record's extensions. Unlike other
+    /// extensions, this one has no capability or merge rule, because agents compute its value.
     pub const NAME: &str = "overridden-ports";
 
     /// Returns whether release 0.3.0 would miss that the declared `service` overrides the labels of
@@ -50,12 +55,14 @@ impl OverriddenPorts {
         }
     }
 
-    /// Replaces the entries that do not fit in the record with one range for each protocol.
+    /// Limits the size of the record. Keeps the first services, up to `MAX_LISTED` port ranges in
+    /// all, and replaces the ports of the remaining services with one covering range per protocol.
     #[must_use]
     pub fn bounded(mut self) -> Self {
-        let key: Label = OVERFLOW.parse().expect("the key is a label");
-        let mut overflow = self.0.remove(&key).unwrap_or_default();
+        let overflow_key: Label = OVERFLOW.parse().expect("the key is a label");
+        let mut overflow = self.0.remove(&overflow_key).unwrap_or_default();
 
+        // Move the ports of every service past the limit into `overflow`.
         let mut count = 0;
         for ports in self.0.values_mut() {
             count += ports.len();
@@ -65,15 +72,16 @@ impl OverriddenPorts {
         }
         self.0.retain(|_, ports| !ports.is_empty());
 
-        // Merge each protocol's ranges into one span. Only the end needs updating, because the
-        // ranges are sorted.
+        // Merge each protocol's ranges into one span. The ranges are sorted, so the first one has
+        // the lowest start, and later ones can only raise the end.
         let mut spans = BTreeMap::new();
         for range in overflow {
             let span = spans.entry(range.protocol()).or_insert_with(|| range.span());
             span.last = span.last.max(range.span().last);
         }
         for (protocol, span) in spans {
-            self.0.entry(key.clone()).or_default().insert(PortRange::new(protocol, span));
+            let range = PortRange::new(protocol, span);
+            self.0.entry(overflow_key.clone()).or_default().insert(range);
         }
         self
     }

@@ -1,28 +1,33 @@
 //! The encoding of a policy in gossip records and on disk.
 //!
-//! Release 0.1.0 drops unknown fields when it replicates a record, and would enforce what is left
-//! of an egress or audit policy between containers. These settings are therefore stored as reserved
-//! labels of the `to` selector. That release preserves them, and finds no matching destination.
+//! Release 0.1.0 drops unknown fields when it replicates a record. If egress destinations or the
+//! audit mode were fields, it would lose them and enforce the rest of the policy between
+//! containers. Newer settings are therefore stored as reserved labels of the `to` selector. An
+//! older release preserves those labels, and finds no container that matches them.
 //!
-//! Release 0.2.0 preserves the label with a policy's domains in the same way. Such a policy also gets
-//! an unroutable range, so that release reads it as an egress policy that allows nothing. Otherwise
-//! a container could carry the label and become its destination.
+//! | Label | Setting |
+//! |---|---|
+//! | `weft=egress` | The destination address ranges |
+//! | `weft=audit` | The audit mode |
+//! | `weft=domains` | The destination domains |
+//! | `weft=resolve` | The names that may be looked up in DNS |
+//! | `weft=host` | The source's own host as the destination |
+//! | `weft=learn` | The expiry of a learning policy |
+//! | `weft=ports` | The port ranges of an allow policy |
 //!
-//! The names of a lookup policy are stored like domains, under their own label. Release 0.3.0 thus
-//! reads an egress policy that allows nothing, and refuses the names if it refused them before.
+//! A policy with domains, lookup names, the host or an expiry also gets an unroutable address
+//! range. A release that knows egress but not that label then reads an egress policy that allows
+//! nothing. Without the range, a container could carry the label and so become the destination.
 //!
-//! The source's host as a destination and the expiry of a learning policy are stored in the same
-//! way.
+//! A deny policy with lookup names only records that refusing those names is intended. It denies no
+//! address in any release.
 //!
-//! A deny policy with lookup names only marks their refusal as intended. It denies no address in
-//! any release.
-//!
-//! An allow policy with many ports has its ranges in a label, and only their first ports in `ports`.
-//! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
-//! lists every port.
+//! An allow policy with many ports stores its ranges in `weft=ports`, and only the first port of
+//! each range in `ports`. Older releases thus allow less than intended, which is safe. Denying less
+//! would not be safe, so a deny policy lists every port in `ports`.
 //!
 //! Other programs build [`Policy`] with a struct literal, so it cannot gain a field. It therefore
-//! keeps these labels in memory too, and [`Policy::rule`] parses them.
+//! keeps most of these labels in memory too, and [`Policy::rule`] parses them.
 
 #[cfg(test)]
 mod tests;
@@ -50,8 +55,8 @@ const NOWHERE: &str = "0.0.0.0/32";
 /// The settings of a [`Policy`] as they were written, which may contradict each other.
 #[derive(Clone, Debug)]
 pub struct DecodedPolicy {
-    /// The policy without the settings below. A label that is entirely unreadable stays in `to`,
-    /// because an empty selector would match all containers.
+    /// The policy without the labels that the other fields were decoded from. A label that is
+    /// entirely unreadable stays in `to`, because an empty selector would match all containers.
     pub plain: Policy,
     pub port_ranges: Vec<PortRange>,
     pub domains: Vec<Domain>,
@@ -88,6 +93,8 @@ impl Policy {
         if !to_cidr.is_empty() {
             destinations.push(Egress::Ranges(to_cidr));
         }
+        // Test for the labels rather than the decoded lists. A policy keeps its kind of destination
+        // even if none of its names is readable.
         if self.to.labels.contains_key(DOMAINS) {
             destinations.push(Egress::Domains(domains));
         }
@@ -113,28 +120,36 @@ impl Policy {
         self.to_cidr.is_empty() && self.to.labels.keys().eq([RESOLVE])
     }
 
-    /// Builds the rule of a deny policy. Deserialisation has removed the reserved labels that this
-    /// release writes, so any that remains is unreadable, and its part is widened to match
-    /// everything.
+    /// Builds the rule of a deny policy.
+    ///
+    /// Deserialisation has already decoded and removed the reserved labels that this release writes
+    /// in a deny policy. Any reserved label that remains is from a newer release. To fail closed,
+    /// the part of the rule that it describes is widened to match everything.
     fn deny_rule(&self) -> PolicyRule {
         let Self { action, mut from, mut to, ports, to_cidr, audit } = self.clone();
         let is_unreadable =
             |selector: &Selector| selector.labels.keys().any(|key| is_reserved_label(key));
         let is_widened = is_unreadable(&from) || is_unreadable(&to);
 
+        // Ignore an unreadable condition on the source, and enforce an unreadable audit mode.
         from.labels.retain(|key, _| !is_reserved_label(key));
         to.labels.remove(AUDIT);
+
+        // Deny all ports if the policy has port ranges in a label.
         let ports = match to.labels.remove(PORTS) {
             Some(_) => PolicyPorts::All,
             None => PolicyPorts::new(ports, []),
         };
 
+        // A reserved label that is still left describes the destination, so deny all addresses or
+        // all containers.
         let is_egress = self.is_egress() || to.labels.contains_key(EGRESS);
-        let target = match (is_egress, is_unreadable(&to)) {
-            (true, true) => Egress::everywhere().into(),
-            (true, false) => Egress::Ranges(to_cidr).into(),
-            (false, true) => Selector::default().into(),
-            (false, false) => to.into(),
+        let target = if is_unreadable(&to) {
+            if is_egress { Egress::everywhere().into() } else { Selector::default().into() }
+        } else if is_egress {
+            Egress::Ranges(to_cidr).into()
+        } else {
+            to.into()
         };
         PolicyRule { action, audit, from, target, ports, is_widened }
     }
@@ -271,7 +286,8 @@ impl Selector {
         self.labels.iter().filter(|(key, _)| *key != PORTS)
     }
 
-    /// Returns whether this stands for a destination outside the network that is not an address range.
+    /// Returns whether this `to` selector has a reserved label for domains, lookup names, the host
+    /// or learning. Each of those makes its policy an egress policy.
     pub(crate) fn is_outside(&self) -> bool {
         self.labels.keys().any(|key| [DOMAINS, RESOLVE, HOST, LEARN].contains(&key.as_str()))
     }

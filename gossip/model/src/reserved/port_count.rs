@@ -1,5 +1,5 @@
-//! The number of ports in a [`Publication`]. That struct cannot gain a field, so the number is kept
-//! inside its `allow_from` list.
+//! Accessors for the number of ports in a [`Publication`]. A new field in that public struct would
+//! break its users, so the number is stored in a private field of its `allow_from` list.
 
 use crate::Publication;
 

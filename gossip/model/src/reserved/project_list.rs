@@ -1,7 +1,8 @@
 //! The reserved ids under which a host publishes the list of its projects.
 //!
-//! It is the listing of an endpoint that does not exist, in a network that does not exist. Older
-//! agents therefore forward it without reading it.
+//! The list is published as a container listing, the record that the cluster-wide Docker API reads,
+//! for an endpoint and a network that do not exist. Older agents therefore forward the record
+//! without reading it.
 
 use crate::{EndpointId, NetworkId};
 

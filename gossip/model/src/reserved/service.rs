@@ -69,35 +69,43 @@ struct Closed {
 }
 
 impl Closed {
-    /// Hides the published ports, the label ports and the Docker API from older agents if an
-    /// extension narrows access.
+    /// Hides the settings that grant access from older agents, if the record has a restriction that
+    /// those agents would ignore.
     ///
-    /// If only [`OverriddenPorts`] narrow it, older agents still see the network settings, without
-    /// the overridden ports.
+    /// There are two kinds of restriction:
+    ///
+    /// - An extension marked `MustClose`. It hides the published ports, the ports that container
+    ///   labels may publish, and the Docker API.
+    /// - [`OverriddenPorts`] in the record of a network's settings. Older agents still see those
+    ///   settings, but without the overridden ports.
     fn hide(service: &mut Service) {
         let extensions = service.extensions();
-        let narrowing =
-            extensions.kinds().filter(|kind| kind.older_agents == OlderAgents::MustClose);
-        let needs: Vec<_> = narrowing.map(|kind| kind.name().to_owned()).collect();
+        let needs = restricting_extensions(&extensions);
         let overridden = OverriddenPorts::read(&extensions);
-        let is_narrowed = !needs.is_empty() || !overridden.0.is_empty();
-        if !is_narrowed || service.is_closed() {
+        let is_restricted = !needs.is_empty() || !overridden.0.is_empty();
+        if !is_restricted || service.is_closed() {
             return;
         }
 
-        let mut visible = NetworkSettings::from_record(service);
-        let removed = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
-        let labels = removed.into_iter().flatten().collect_tree();
-        if needs.is_empty() {
-            // Only overridden ports narrow access, so restore the settings without those ports.
-            visible.label_ports = overridden.remove_from(visible.label_ports);
+        let settings = NetworkSettings::from_record(service);
+        let closed = Self::take_from(service, needs);
+        if closed.needs.is_empty() {
+            // The overridden ports are the only restriction, so put back all other settings.
+            let label_ports = overridden.remove_from(settings.label_ports);
+            let visible = NetworkSettings { label_ports, ..settings };
             service.labels.extend(visible.to_record(service.network).labels);
         }
 
         // Store the hidden settings as JSON in one label, from which newer agents restore them.
-        let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
         let text = serde_json::to_string(&closed).expect("labels have string keys");
         service.labels.insert(CLOSED.into(), text);
+    }
+
+    /// Moves all settings that grant access out of `service`.
+    fn take_from(service: &mut Service, needs: Vec<String>) -> Self {
+        let removed = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
+        let labels = removed.into_iter().flatten().collect_tree();
+        Self { needs, published: std::mem::take(&mut service.published), labels }
     }
 
     /// Reverses [`Self::hide`] if this release can apply every extension in `needs`.
@@ -112,6 +120,12 @@ impl Closed {
             service.published = published;
         }
     }
+}
+
+/// Returns the names of the extensions that restrict access, which older agents must not ignore.
+fn restricting_extensions(extensions: &Extensions) -> Vec<String> {
+    let restricting = extensions.kinds().filter(|kind| kind.older_agents == OlderAgents::MustClose);
+    restricting.map(|kind| kind.name().to_owned()).collect()
 }
 
 #[derive(Deserialize, Serialize)]
@@ -196,7 +210,8 @@ fn restore_ports_from_labels(service: &mut Service) {
         }
     }
 
-    // An older agent may have published the same port again. Drop its copy, which is unrestricted.
+    // An older agent does not see the ports in labels, so it may have added the same port to
+    // `published`. Drop that entry, because it lacks the restriction.
     service.published.retain(|open| !restored.iter().any(|(_, port)| open.listens_like(port)));
 
     // Positions may repeat or lie past the end, because 0.2.0 renumbers the restricted ports but

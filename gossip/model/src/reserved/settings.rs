@@ -1,8 +1,8 @@
 //! The encoding of a network's settings.
 //!
-//! They are replicated as a service record with a reserved name, so revisions, keepers and
-//! tombstones apply to them unchanged. Release 0.1.0 preserves that record as a service without
-//! addresses, ports or backends.
+//! The settings are stored as a service record with a reserved name, so they are replicated,
+//! persisted, edited and deleted in the same way as services. Release 0.1.0 preserves that record
+//! as a service without addresses, ports or backends.
 
 use super::extension::Extensions;
 use crate::{CollectTree as _, Label, Labels, NetworkId, NetworkSettings, Service};

@@ -26,7 +26,8 @@ impl SiteRange {
         Self::embedded_in(route).unwrap_or(Self::Route(route))
     }
 
-    /// Returns the IPv4 range in the last 32 bits of `route`, if that has a reserved prefix.
+    /// Returns the IPv4 range in the last 32 bits of `route`, if the first 96 bits are one of the
+    /// reserved prefixes.
     fn embedded_in(route: IpNet) -> Option<Self> {
         let IpNet::V6(route) = route else { return None };
         let bits = route.network().to_bits();

@@ -25,7 +25,8 @@ pub struct Publication {
     pub source: Source,
     /// Whether connections are proxied with PROXY protocol v2.
     pub proxy_protocol: bool,
-    /// The clients that may connect. Assigning a new list shortens a range to its first port.
+    /// The clients that may connect. This field also stores the length of a port range, so
+    /// assigning a new list shortens the range to its first port. `with_clients` keeps the range.
     pub allow_from: AllowFrom,
 }
 

@@ -18,7 +18,8 @@ pub struct Config {
     /// a later generation, the state directory is a stale copy. See
     /// [`Counters::forgotten_lives`](crate::Counters).
     pub previous_generation: Option<u32>,
-    /// Last state marker persisted by the caller. See
+    /// The last state marker that the caller has persisted. The marker is a counter that the node
+    /// publishes, so that peers can reveal a state directory restored from an old backup. See
     /// [`Replicator::set_mark`](crate::Replicator::set_mark).
     pub mark: u64,
     /// Last known addresses of other agents.

@@ -19,7 +19,8 @@ pub struct Counters {
     pub pushes: u64,
     /// Pushes of all local records to a new or returning member.
     pub full_pushes: u64,
-    /// Extra exchanges started to reconnect to suspect members.
+    /// Extra anti-entropy exchanges that this node has started in order to reconnect to suspect
+    /// members.
     pub searches: u64,
     /// Transitions of a peer from alive to suspect.
     pub suspicions: u64,

@@ -12,10 +12,13 @@ use weft_model::NodeId;
 /// Failure detector that classifies each peer's host as alive or suspect, and its agent as running
 /// or not.
 ///
-/// A packet from the agent, or increasing heartbeats reported by several members, are evidence for
-/// both. A probe response from the kernel is evidence only for the host. With [`MIN_QUORUM_PEERS`]
-/// or more running peers, a single member can neither keep a dead node alive nor get a live node
-/// marked suspect. Time during which the local agent was stalled does not count against peers.
+/// A packet from a peer's agent shows that both the agent and its host are alive. So does an
+/// increasing heartbeat that other members report. A probe response from the peer's kernel shows
+/// only that the host is alive.
+///
+/// With [`MIN_QUORUM_PEERS`] or more running peers, a single member can neither keep a dead node
+/// alive nor get a live node marked suspect. Time during which the local agent was stalled does not
+/// count against peers.
 #[derive(Debug)]
 pub(crate) struct Detector {
     timing: DetectorTiming,
@@ -108,7 +111,8 @@ impl Peer {
 
     /// Postpones the timeout of a running peer whose heartbeat has advanced from `old` to `new`.
     ///
-    /// Reports can arrive late, so this estimates when the heartbeat was generated.
+    /// A report can arrive long after the heartbeat was generated. So the time of the last sign of
+    /// life does not jump to `now`, but advances by the time that the new beats took.
     fn credit_beats(&mut self, old: Beat, new: Beat, interval: Duration, now: Instant) {
         let (old_incarnation, old_count) = old;
         let (new_incarnation, new_count) = new;
@@ -130,6 +134,7 @@ impl Peer {
     fn revive_if_beating(&mut self, beat: Beat, now: Instant) -> bool {
         let (incarnation, count) = beat;
         let (baseline_incarnation, baseline_count) = *self.baseline.get_or_insert(beat);
+        // The agent has restarted, so count its beats from this report on.
         if incarnation > baseline_incarnation {
             self.baseline = Some(beat);
         }
@@ -240,8 +245,10 @@ impl Detector {
     }
 
     /// Returns the confirmed heartbeat of `node` if its agent is running and the heartbeat advanced
-    /// recently, otherwise zero. Recent heartbeats on two members differ by less than 128, so a
-    /// digest hash needs to carry only their low byte.
+    /// recently, otherwise zero.
+    ///
+    /// A digest hash carries only the low byte of each heartbeat. The receiver can restore the rest
+    /// only from a recent heartbeat, which differs from the sender's by less than 128.
     pub(crate) fn recent_beat(&self, node: NodeId, number: u64, now: Instant) -> u64 {
         let is_recent = |peer: &Peer| {
             let renewed =

@@ -1,4 +1,5 @@
-//! Fixed vectors for the hashes that replicas compare. Changing one changes the wire format.
+//! Tests that pin the hashes which nodes compare during replication. If an expected value has to
+//! change, the wire format has changed.
 
 use weft_model::NodeId;
 

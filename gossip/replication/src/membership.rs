@@ -92,7 +92,8 @@ impl Rules {
         matches!(self.admit(known, peer), Ok(_) | Err(Denial::Expired))
     }
 
-    /// Returns the entries that an issuer must sign now.
+    /// Returns the member list entries that an issuer must sign now, so that the list covers every
+    /// admitted member and every replacement of the CA.
     ///
     /// `seen` holds the published certificate and name of each member. `is_outgoing` selects the
     /// signers whose entries are about to be dropped: replaced CAs, and an issuer that is being
@@ -103,38 +104,36 @@ impl Rules {
         seen: impl IntoIterator<Item = (Credential, Label)>,
         is_outgoing: impl Fn(Option<NodeId>) -> bool,
     ) -> Vec<Entry> {
-        // Start with all members and CA replacements. The loop removes those that are listed.
+        // Start with all members and CA replacements. The loop below removes each one that the
+        // member list already has.
         let admitted = seen.into_iter().filter(|(peer, _)| self.admit(known, peer).is_ok());
         let mut unlisted_members: BTreeMap<_, _> =
             admitted.map(|(peer, name)| (peer.node, name)).collect_tree();
-
         let mut unlisted_replacements: Vec<_> = known
             .iter()
             .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })))
             .collect();
 
-        // Sign a listed entry again if its node was renamed, or if all of its signers are outgoing.
         let mut due = Vec::new();
         for (entry, mut signers) in known.list().current() {
+            let mut published_name = None;
             match entry {
-                Entry::Member { node, name, revision } => {
-                    if let Some(published_name) = unlisted_members.remove(node)
-                        && published_name != *name
-                    {
-                        let revision = revision.saturating_add(1);
-                        due.push(Entry::Member { node: *node, name: published_name, revision });
-                        continue;
-                    }
-                }
+                Entry::Member { node, .. } => published_name = unlisted_members.remove(node),
                 Entry::Succession { replace } => {
-                    unlisted_replacements.retain(|other| *other != replace)
+                    unlisted_replacements.retain(|other| *other != replace);
                 }
             }
-            if signers.all(&is_outgoing) {
+
+            // Sign a listed entry again if its node has a new name, or if the entry would be
+            // dropped together with its signers.
+            if let Some(renamed) = published_name.and_then(|name| renamed_entry(entry, name)) {
+                due.push(renamed);
+            } else if signers.all(&is_outgoing) {
                 due.push(entry.clone());
             }
         }
 
+        // Sign a first entry for everything that is not listed yet.
         for (node, name) in unlisted_members {
             due.push(Entry::Member { node, name, revision: 0 });
         }
@@ -142,6 +141,17 @@ impl Rules {
             due.push(Entry::Succession { replace: replace.clone() });
         }
         due
+    }
+}
+
+/// Returns the next revision of a member's `entry`, if the member now publishes a different name.
+fn renamed_entry(entry: &Entry, published_name: Label) -> Option<Entry> {
+    match entry {
+        Entry::Member { node, name, revision } if *name != published_name => {
+            let revision = revision.saturating_add(1);
+            Some(Entry::Member { node: *node, name: published_name, revision })
+        }
+        Entry::Member { .. } | Entry::Succession { .. } => None,
     }
 }
 

@@ -1,5 +1,9 @@
 //! The local node's records. Numbers, encodes and signs each change before the replicator stores it
 //! and pushes it to peers.
+//!
+//! Each write has an increasing write number (`ver`). It also carries a `Total`, which is a
+//! checksum over the write numbers of all live records, so that a peer can tell whether it has them
+//! all. An incarnation is one run of write numbers, normally one run of the agent.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -24,7 +28,8 @@ pub(crate) struct OwnRecords {
     total: Total,
 }
 
-/// The last persisted state marker and the write that published it.
+/// The last persisted state marker and the write that published it. The marker is a counter that
+/// reveals a state directory restored from an old backup, because peers then hold a higher one.
 #[derive(Debug)]
 struct Mark {
     number: u64,
@@ -54,7 +59,8 @@ pub(crate) struct Outcome {
 }
 
 impl OwnRecords {
-    /// Starts an incarnation with `records`. Also returns an error for each one that fails to encode.
+    /// Starts an incarnation with `records`. Also returns an error for each record that cannot be
+    /// encoded.
     pub(crate) fn new(
         generation: u32,
         mark: u64,
@@ -86,6 +92,7 @@ impl OwnRecords {
 
         let mut encoded = Vec::new();
         let mut refused = Vec::new();
+        // Go in reverse key order so that the node record comes last, as older agents expect.
         for (key, record) in records.into_iter().rev() {
             match encode(key, &record, self.clock.next()) {
                 Ok(value) => encoded.push((key, record, self.count_write(), value)),

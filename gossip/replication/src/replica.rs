@@ -105,7 +105,8 @@ impl Replica {
         from: NodeId,
         limit: usize,
     ) -> Vec<NodeDelta> {
-        // Older agents list several incarnations of a node, so keep the last, which is the newest.
+        // An older agent's digest can list several incarnations of one node, oldest first.
+        // Collecting into a map keeps the newest.
         let theirs: BTreeMap<_, _> =
             digest.iter().map(|summary| (summary.incarnation.node, summary)).collect();
 
@@ -121,8 +122,9 @@ impl Replica {
         delta
     }
 
-    /// Postpones the expiry of a forgotten node if `summary` shows that a peer still holds its
-    /// records.
+    /// Takes note of an entry in a peer's digest. If this replica has [forgotten](Self::forget)
+    /// that node while the peer still holds its records, the replica keeps rejecting those records
+    /// for another grace period.
     pub(crate) fn note_summary(&mut self, summary: &Summary, now: Instant) {
         if let Some(records) = self.nodes.get_mut(&summary.incarnation.node)
             && summary.dropped_to < summary.version

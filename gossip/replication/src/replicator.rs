@@ -10,7 +10,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::SocketAddr,
     sync::Arc,
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -46,7 +46,8 @@ pub struct Replicator {
     detector: Detector,
     /// Last known address of each member.
     addresses: BTreeMap<NodeId, SocketAddr>,
-    /// The agent address of each peer whose data plane answers path probes.
+    /// The peers whose host still forwards overlay traffic, as shown by VXLAN path probes, each
+    /// with the address of its agent.
     forwarding: BTreeMap<NodeId, SocketAddr>,
     outbox: Outbox,
     leaving: Option<LeaveAnnouncement>,
@@ -114,8 +115,33 @@ struct Schedule {
     last_round: Instant,
     round: Instant,
     expiry: Instant,
-    /// Time from which rounds may slow down. Every change postpones it.
+    /// Time from which anti-entropy rounds may slow down. Every change to the cluster view
+    /// postpones it.
     idle_from: Instant,
+}
+
+impl Schedule {
+    /// Returns the first deadlines of an agent that starts `now` and gossips every `interval`.
+    fn new(interval: Duration, rng: &mut StdRng, now: Instant) -> Self {
+        Self {
+            tick: now,
+            last_round: now,
+            // Add jitter so that agents started together do not gossip in lockstep.
+            round: now + interval.mul_f64(rng.random()),
+            expiry: now + EXPIRY_ROUNDS * interval,
+            idle_from: now + schedule::IDLE_AFTER * interval,
+        }
+    }
+}
+
+fn detector_timing(timing: &Timing) -> DetectorTiming {
+    let interval = timing.gossip_interval;
+    DetectorTiming {
+        beat: interval,
+        slack: interval / TICKS_PER_INTERVAL,
+        stall: 2 * interval,
+        suspect_after: timing.suspect_after,
+    }
 }
 
 #[derive(Debug, Default)]
@@ -148,15 +174,7 @@ impl Replicator {
         } = config;
         seeds.retain(|seed| *seed != address);
 
-        let interval = timing.gossip_interval;
-        let detector_timing = DetectorTiming {
-            beat: interval,
-            slack: interval / TICKS_PER_INTERVAL,
-            stall: 2 * interval,
-            suspect_after: timing.suspect_after,
-        };
-        // Add jitter so that agents started together do not gossip in lockstep.
-        let round = now + interval.mul_f64(rng.random());
+        let schedule = Schedule::new(timing.gossip_interval, &mut rng, now);
 
         let records = records.into_iter().collect_tree();
         let (own, refused) = OwnRecords::new(generation, mark, Arc::clone(&signer), records);
@@ -170,7 +188,7 @@ impl Replicator {
             config: Settings { node, cluster: cluster.to_string(), seeds, timing, signer },
             stale_check: previous_generation.map(|last| StaleCheck { last, mark, is_stale: false }),
             statements: Arc::default(),
-            detector: Detector::new(detector_timing, now),
+            detector: Detector::new(detector_timing(&timing), now),
             addresses: BTreeMap::new(),
             forwarding: BTreeMap::new(),
             outbox: Outbox::new(push_slice),
@@ -178,13 +196,7 @@ impl Replicator {
             heartbeat: 1,
             syn_sent: BTreeSet::new(),
             inbound_syncs: BTreeSet::new(),
-            schedule: Schedule {
-                tick: now,
-                last_round: now,
-                round,
-                expiry: now + EXPIRY_ROUNDS * interval,
-                idle_from: now + schedule::IDLE_AFTER * interval,
-            },
+            schedule,
             view: View::default(),
             effects: VecDeque::new(),
             counters: Counters::default(),
@@ -194,16 +206,18 @@ impl Replicator {
         replicator.restore_statements(statements);
         replicator.apply_local(&replicator.own.all(), now);
         replicator.refresh_view(now);
-
-        // Contact several seeds at once. Each exchange opens a new connection, which replaces the
-        // connection that the peer still holds from before a restart.
-        let seeds = &replicator.config.seeds;
-        let first: Vec<_> =
-            seeds.choose_multiple(&mut replicator.rng, SEEDS_AT_START).copied().collect();
-        for seed in first {
-            replicator.start_sync(None, seed);
-        }
+        replicator.contact_first_seeds();
         replicator
+    }
+
+    /// Starts an exchange with several seeds at once. Each exchange opens a new connection, which
+    /// replaces the connection that the peer still holds from before this agent's restart.
+    fn contact_first_seeds(&mut self) {
+        let seeds: Vec<_> =
+            self.config.seeds.choose_multiple(&mut self.rng, SEEDS_AT_START).copied().collect();
+        for seed in seeds {
+            self.start_sync(None, seed);
+        }
     }
 
     /// Sets local records, or deletes those given as `None`. Peers receive the batch in one message
@@ -440,7 +454,8 @@ impl Replicator {
         Counters { generation: self.own.generation(), ..self.counters }
     }
 
-    /// Updates the dirty members in the view, which is copied only if the caller shares it.
+    /// Rebuilds the members that are marked dirty. The view is updated in place, unless the caller
+    /// still holds a clone of it.
     fn refresh_view(&mut self, now: Instant) {
         let View { current, removed, successors, listed, blocked, .. } = &self.view;
         let has_same_lists = *removed == current.removed
@@ -486,8 +501,8 @@ impl Replicator {
             replace_member(Arc::make_mut(current), &mut self.counters, node, member);
         }
 
-        // It is enough to update `stopped` here, because a peer is marked dirty whenever it enters
-        // or leaves that state.
+        // Update the set of peers whose host is up while their agent is not. No other place has to,
+        // because a peer is marked dirty whenever it enters or leaves that state.
         let is_stopped = is_alive && !self.detector.is_running(node);
         if is_stopped == current.stopped.contains(&node) {
             return differs;

@@ -1,6 +1,10 @@
 //! Signed statements: permanent cluster-wide decisions such as node removals, issuer appointments
 //! and CA rotations.
 //!
+//! A statement contains either such a [`Decision`], or an [`Entry`] of the member list, which names
+//! the keys of the cluster's members. It is signed by the cluster CA or by an issuer, a node that
+//! the CA has appointed to admit and remove nodes.
+//!
 //! Every member stores all statements and exchanges them with its peers until the sets match.
 
 mod removals;
@@ -134,19 +138,30 @@ impl Statements {
             return self.add_void(statement, signer);
         }
 
-        let list_entry = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
-        if list_entry.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
+        match statement.entry() {
+            Some(entry) => self.add_entry(Signed::new(entry, statement), signer),
+            None => self.add_decision(id, statement, signer),
+        }
+    }
+
+    /// Adds an entry of the member list. The result is as for [`Self::add`].
+    fn add_entry(&mut self, signed: Signed, signer: &dyn Signer) -> Option<bool> {
+        if self.is_obsolete(&signed) {
             return Some(false);
         }
-
-        if !self.has_valid_signature(&statement, signer) {
+        if !self.has_valid_signature(&signed.statement, signer) {
             return None;
         }
 
-        if let Some(signed) = list_entry {
-            self.list.insert(signed);
-            self.forget_confirmed();
-            return Some(true);
+        self.list.insert(signed);
+        self.forget_confirmed();
+        Some(true)
+    }
+
+    /// Applies and stores a decision whose ID is `id`. The result is as for [`Self::add`].
+    fn add_decision(&mut self, id: u64, statement: Statement, signer: &dyn Signer) -> Option<bool> {
+        if !self.has_valid_signature(&statement, signer) {
+            return None;
         }
 
         let decision = statement.decision();
@@ -232,8 +247,8 @@ impl Statements {
                 Some(true) => learnt.new.push(statement.clone()),
                 Some(false) => {}
                 None => {
-                    // Do not count an entry as forged. It may have arrived before its signer's
-                    // appointment, and is then fetched again.
+                    // Do not count a member list entry as forged. It may have arrived before its
+                    // signer's appointment, in which case a later exchange fetches it again.
                     learnt.forged += u64::from(statement.entry().is_none());
                     failed += 1;
                     if failed == MAX_FAILURES {
@@ -245,17 +260,17 @@ impl Statements {
         learnt
     }
 
-    /// Applies the CA replacements preserved in `statements` and in the stored entries, and returns
-    /// those that are new. Each one is verified independently of the entry that contains it.
+    /// Lets a node catch up on the CA replacements that it missed. Applies the replacements that
+    /// `Succession` entries preserve, both in `statements` and in the member list, and returns
+    /// those that are new.
+    ///
+    /// Each replacement is verified by its own signature, because the entry around it may be signed
+    /// by a CA that this node does not trust yet.
     fn follow_successions(
         &mut self,
         statements: &[Statement],
         signer: &dyn Signer,
     ) -> Vec<Statement> {
-        let replacement_in = |entry| match entry {
-            Entry::Succession { replace } => Some(replace),
-            Entry::Member { .. } => None,
-        };
         let received = statements.iter().filter_map(Statement::entry).filter_map(replacement_in);
         let mut waiting: Vec<_> = received.take(MAX_SUCCESSIONS).collect();
         let mut new = Vec::new();
@@ -307,8 +322,8 @@ impl Statements {
     /// Returns all decisions in dependency order, so that a receiver learns each signer before it
     /// verifies that signer's statements.
     pub fn iter(&self) -> impl Iterator<Item = &Statement> {
-        // CA replacements come first, oldest first, then the CAs' other decisions, then the
-        // issuers'.
+        // The CA replacements come first, oldest first. The other decisions of the CAs follow, and
+        // the decisions of issuers come last.
         let place = |statement: &&Statement| {
             let by_issuer = statement.by.is_some_and(|node| self.issuers.contains_key(&node));
             let replaces = matches!(statement.decision(), Some(Decision::Replace { .. }));
@@ -426,6 +441,14 @@ impl Statements {
 
     fn known(&self) -> Exchange {
         Exchange::Known(self.by_id.keys().copied().collect())
+    }
+}
+
+/// Returns the statement of the CA replacement that `entry` preserves, if it is such an entry.
+fn replacement_in(entry: Entry) -> Option<Statement> {
+    match entry {
+        Entry::Succession { replace } => Some(replace),
+        Entry::Member { .. } => None,
     }
 }
 

@@ -302,37 +302,35 @@ impl<'a> Reader<'a> {
         let mut delta: Vec<NodeDelta> = Vec::new();
 
         while !operations.0.is_empty() {
-            let operation = operations.byte()?;
-            if operation == NODE {
-                delta.push(NodeDelta {
+            match operations.byte()? {
+                NODE => delta.push(NodeDelta {
                     incarnation: operations.incarnation()?,
                     dropped_to: operations.version()?,
                     from: operations.version()?,
                     to: 0,
                     values: Vec::new(),
-                });
-                continue;
-            }
-
-            let node = delta.last_mut().ok_or(SyncError::Malformed)?;
-            let version = match operation {
+                }),
+                // A record, whose version must be higher than that of the previous record.
                 VALUE => {
+                    let node = delta.last_mut().ok_or(SyncError::Malformed)?;
                     let value = operations.value()?;
-                    let version = value.version;
+                    if value.version <= node.to {
+                        return Err(SyncError::Version(value.version));
+                    }
+                    node.to = value.version;
                     node.values.push(value);
-                    version
                 }
-                LAST_VERSION => operations.version()?,
+                // The end of the version range, which may equal the version of the last record.
+                LAST_VERSION => {
+                    let node = delta.last_mut().ok_or(SyncError::Malformed)?;
+                    let version = operations.version()?;
+                    if version < node.to {
+                        return Err(SyncError::Version(version));
+                    }
+                    node.to = version;
+                }
                 _ => return Err(SyncError::Malformed),
-            };
-
-            // The versions of values must increase. `LAST_VERSION` may repeat the last of them.
-            let is_in_order =
-                if operation == VALUE { version > node.to } else { version >= node.to };
-            if !is_in_order {
-                return Err(SyncError::Version(version));
             }
-            node.to = version;
         }
 
         delta.retain(|node| node.incarnation.node != invalid_node_id());

@@ -1,4 +1,15 @@
 //! Merges the values of one node, and selects those that a peer lacks.
+//!
+//! Three numbers describe a write:
+//!
+//! - The incarnation (`number`) identifies one run of the writer.
+//! - The `version` counts the writes within an incarnation. Anti-entropy compares versions: a peer
+//!   states the version up to which it has every write, and receives the later ones as a delta.
+//! - The write number (`ver`) combines both, and decides which of two values for a key is newer.
+//!
+//! When a new incarnation starts, the stored entries become unconfirmed. They stay visible until
+//! the new set of records is complete, and are then dropped unless they were sent again.
+
 use std::{
     collections::{BTreeMap, btree_map},
     net::{Ipv4Addr, SocketAddr},
@@ -26,14 +37,15 @@ use crate::{
 /// signed by its writer, has a version that increases within the incarnation, and carries a
 /// [`Total`] of all live records that reveals omissions.
 ///
-/// The first 0.1.0 build does not sign. Its records are accepted only over a direct connection from
-/// the writer.
+/// The earlier of the two builds of version 0.1.0 does not sign its records. They are accepted only
+/// over a direct connection from the writer.
 #[derive(Debug)]
 pub(super) struct NodeRecords {
     node: NodeId,
     /// Incarnation number that the versions belong to. Zero until the first value arrives.
     number: u64,
-    /// Highest version up to which peers claim to have sent every write.
+    /// The version up to which this replica has received every write, according to the peers that
+    /// sent them.
     version: u64,
     entries: BTreeMap<Arc<str>, Entry>,
     /// Advertised address from the node record, cached because every digest needs it.
@@ -157,23 +169,39 @@ impl NodeRecords {
             };
         }
 
-        let mut applied = ApplyResult::default();
         if delta.from > self.version {
-            return applied;
+            return ApplyResult::default();
         }
 
         if self.key.is_none() {
-            // Look ahead for the key, because older agents send a renewed certificate after the
-            // records that were written before it.
+            // Find the writer's public key first, because an older agent sends a renewed
+            // certificate after the records that were written before it.
             let certificate = delta.values.iter().find(|value| &*value.key == CERTIFICATE_KEY);
             self.key = certificate.and_then(|value| self.verify(value, signer).ok());
         }
 
-        // Stop advancing the version at the first value that cannot be verified yet, so that peers
-        // send it again.
+        let mut applied = self.apply_signed_values(delta.values, signer, now);
+        if self.unsigned.address.is_none() {
+            self.unsigned.address = Some(delta.incarnation.address);
+        }
+        applied.changed |= self.drop_missing();
+        applied
+    }
+
+    /// Verifies and stores the values of a delta, and advances the known version.
+    ///
+    /// The version stops before the first value that cannot be verified yet, so that peers send
+    /// that value again.
+    fn apply_signed_values(
+        &mut self,
+        values: Vec<Value>,
+        signer: &dyn Signer,
+        now: Instant,
+    ) -> ApplyResult {
+        let mut applied = ApplyResult::default();
         let mut last_contiguous = 0;
         let mut has_gap = false;
-        for value in delta.values {
+        for value in values {
             match self.apply_signed(value, Some(signer), now) {
                 Ok((ver, changed)) => {
                     if !has_gap {
@@ -189,10 +217,6 @@ impl NodeRecords {
         if incarnation_of(last_contiguous) == self.number {
             self.version = self.version.max(version_of(last_contiguous));
         }
-        if self.unsigned.address.is_none() {
-            self.unsigned.address = Some(delta.incarnation.address);
-        }
-        applied.changed |= self.drop_missing();
         applied
     }
 
@@ -358,8 +382,13 @@ impl NodeRecords {
         if !self.charge_quota(&key, &entry) {
             return false;
         }
+        self.insert(key, entry)
+    }
 
-        let is_node_record = parsed_key == Some(Key::Node);
+    /// Stores `entry` in place of any older entry for `key`. Returns whether the visible records
+    /// changed.
+    fn insert(&mut self, key: Arc<str>, entry: Entry) -> bool {
+        let is_node_record = entry.key == Some(Key::Node);
         let changed = match self.entries.entry(key) {
             btree_map::Entry::Vacant(vacant) => {
                 let visible = entry.content != Content::Tombstone;
@@ -399,8 +428,9 @@ impl NodeRecords {
     /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
     /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
-        // Release 0.1.0 signs running totals at startup, so any prefix of its first writes looks
-        // complete. Wait for the node record too, which it writes last.
+        // A matching total is not enough for a writer that runs release 0.1.0. Each of its first
+        // writes carries only the total so far, so any prefix of them looks complete. Also wait for
+        // the node record, which it writes last.
         if !self.is_complete() || self.entries.get(NODE_KEY).is_some_and(|node| node.version == 0) {
             return false;
         }
@@ -479,34 +509,13 @@ impl NodeRecords {
     /// Returns the values that a peer with the summary `theirs` is missing. Subtracts their size
     /// from the byte budget `left`, and zeroes the budget if a value did not fit.
     pub(super) fn delta(&self, theirs: Option<&Summary>, left: &mut usize) -> Option<NodeDelta> {
-        let ours = self.summary()?;
-        let their_version = match theirs {
-            Some(theirs) if theirs.incarnation.number > self.number => return None,
-            Some(theirs) if theirs.incarnation.number == self.number => theirs.version,
-            Some(_) | None => 0,
-        };
-        if self.forgotten.is_some() || their_version >= self.version {
-            return None;
-        }
-
-        let dropped_to = self.unsigned.dropped_to;
-        // Send everything from version zero if the peer has missed tombstones that have since been
-        // garbage-collected.
-        let missed_tombstones = their_version < dropped_to
-            && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
-        let from = if missed_tombstones { 0 } else { their_version };
+        let incarnation = self.summary()?.incarnation;
+        let from = self.delta_start(theirs)?;
         let missing = self.entries_after(from);
 
-        // A peer that starts from zero needs the certificate before it can verify other values.
-        // Prepend it, unless the delta already starts with it or with the node's first write.
-        let needs_certificate = from == 0
-            && missing
-                .first()
-                .is_some_and(|&(key, entry)| &**key != CERTIFICATE_KEY && entry.version > 1);
-        let certificate = if needs_certificate { self.leading_certificate() } else { None };
-        *left = left.saturating_sub(
-            NODE_DELTA_BYTES + certificate.as_ref().map_or(0, Value::encoded_bytes),
-        );
+        let certificate = if from == 0 { self.certificate_to_prepend(&missing) } else { None };
+        let overhead = NODE_DELTA_BYTES + certificate.as_ref().map_or(0, Value::encoded_bytes);
+        *left = left.saturating_sub(overhead);
 
         let mut values: Vec<Value> = Vec::with_capacity(missing.len() + 1);
         let mut to = self.version;
@@ -524,7 +533,27 @@ impl NodeRecords {
         }
 
         values.splice(..0, certificate);
-        Some(NodeDelta { incarnation: ours.incarnation, dropped_to, from, to, values })
+        Some(NodeDelta { incarnation, dropped_to: self.unsigned.dropped_to, from, to, values })
+    }
+
+    /// Returns the version after which a peer with the summary `theirs` needs values, or `None` if
+    /// this replica has nothing newer for it.
+    fn delta_start(&self, theirs: Option<&Summary>) -> Option<u64> {
+        let their_version = match theirs {
+            Some(theirs) if theirs.incarnation.number > self.number => return None,
+            Some(theirs) if theirs.incarnation.number == self.number => theirs.version,
+            Some(_) | None => 0,
+        };
+        if self.forgotten.is_some() || their_version >= self.version {
+            return None;
+        }
+
+        // Send everything from version zero if the peer has missed tombstones that have since been
+        // garbage-collected.
+        let dropped_to = self.unsigned.dropped_to;
+        let missed_tombstones = their_version < dropped_to
+            && theirs.is_none_or(|theirs| theirs.dropped_to < dropped_to);
+        Some(if missed_tombstones { 0 } else { their_version })
     }
 
     /// Returns the entries after version `from`, in version order. Stops at `self.version`, because
@@ -540,9 +569,18 @@ impl NodeRecords {
         entries
     }
 
-    /// Returns a copy of the certificate to send ahead of the values that were written before its
-    /// renewal. The copy takes version 1, which belonged to the incarnation's first certificate.
-    fn leading_certificate(&self) -> Option<Value> {
+    /// Returns a copy of the certificate to send ahead of `entries`, to a peer that has none of the
+    /// node's values and so cannot verify them yet.
+    ///
+    /// The certificate is normally the first write. After a renewal it comes later, so the copy
+    /// takes version 1, which the first certificate had. Returns `None` if `entries` already starts
+    /// with the certificate or with version 1.
+    fn certificate_to_prepend(&self, entries: &[(&Arc<str>, &Entry)]) -> Option<Value> {
+        let &(first_key, first_entry) = entries.first()?;
+        if &**first_key == CERTIFICATE_KEY || first_entry.version <= 1 {
+            return None;
+        }
+
         let (key, entry) = self.entries.get_key_value(CERTIFICATE_KEY)?;
         is_signed(self.number).then(|| Value { version: 1, ..entry.value(key) })
     }

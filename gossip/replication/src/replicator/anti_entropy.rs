@@ -1,4 +1,14 @@
 //! Anti-entropy: periodic digest exchanges that bring two replicas into sync.
+//!
+//! A digest lists, for each node, the version up to which the sender has its records. An exchange
+//! has three messages: a SYN with one peer's digest, a SYN-ACK with the other's digest and the
+//! records that the first lacks, and an ACK with the records that the second lacks. In a large
+//! cluster, a node sends only a hash of its digest, and the receiver starts an exchange if its own
+//! hash differs.
+//!
+//! After a restart, a node first runs the stale-state check. It withholds its own records until a
+//! peer has shown that it holds no newer ones, which would mean that the node's state directory is
+//! an old copy.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Instant};
 
@@ -36,7 +46,8 @@ impl Replicator {
         }
     }
 
-    /// Starts an exchange for the groups whose hashes differ, within this round's limit.
+    /// Starts an exchange for the groups of nodes whose hashes differ. Each round allows at most
+    /// `EXCHANGES` of these, and only one with each peer.
     fn on_digest_hash(&mut self, from: NodeId, digest_hash: &DigestHash, now: Instant) {
         let (summaries, differing) = digest_hash.compare(&self.recent_digest(now));
         self.note_digest(from, &summaries, now);
@@ -64,7 +75,8 @@ impl Replicator {
         let answer = Sync::SynAck { groups, digest: ours, delta };
         self.send(from, Kind::Gossip, &answer.encode());
 
-        // The sender may be the only reachable peer, so run the stale-state check with it.
+        // If this node is still running its own stale-state check, also start an exchange with the
+        // sender, which may be the only reachable peer.
         if is_first && self.stale_check.is_some() {
             self.send(from, Kind::Gossip, &self.syn(Groups::ALL).encode());
         }
@@ -90,8 +102,9 @@ impl Replicator {
 
         self.note_digest(from, digest, now);
         self.apply(from, delta, now);
-        // End the stale-state check only if the peer sent this node's records or has none.
-        // A response to a SYN from the previous run omits the records and proves nothing.
+        // End the stale-state check only if the peer has sent this node's records, or holds none.
+        // Otherwise this SYN-ACK may answer a SYN from before the restart, which did not ask for
+        // those records, and so says nothing about their age.
         if has_sent_own_records || !may_hold_own_records {
             self.finish_stale_check();
         }
@@ -295,43 +308,52 @@ impl Replicator {
     /// Chooses this round's partners among the `running` peers, and sends each a digest or its
     /// hash.
     fn sync_with_random_peers(&mut self, running: &[NodeId], is_idle: bool, now: Instant) {
+        let is_large_cluster = running.len() >= MIN_DIGEST_HASH_PEERS;
+        let exchanges = if is_idle {
+            running.len()
+        } else if is_large_cluster {
+            EXCHANGES
+        } else {
+            SMALL_CLUSTER_EXCHANGES
+        };
+
+        // Choose twice as many peers as there are exchanges. The extra peers get only a digest
+        // hash, which is cheap because a matching hash gets no response.
+        let candidates = self.sync_candidates(running, is_idle, now);
+        let partners: Vec<_> =
+            candidates.choose_multiple(&mut self.rng, 2 * exchanges).copied().collect();
+
+        // The stale-state check needs a full exchange, so send no hashes while it runs.
+        let use_hashes = is_large_cluster && self.stale_check.is_none();
+        let digest = if use_hashes { self.recent_digest(now) } else { Vec::new() };
+
+        for (place, node) in partners.into_iter().enumerate() {
+            let is_extra = place >= exchanges;
+            if use_hashes && self.replica.supports_digest_hash(node) {
+                let digest_hash = DigestHash::of(&digest, self.rng.random());
+                self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
+            } else if !is_extra && let Some(&address) = self.addresses.get(&node) {
+                self.start_sync(Some(node), address);
+            }
+            if !is_extra {
+                self.offer_statements(node);
+            }
+        }
+    }
+
+    /// Returns the `running` peers that this round may sync with, and resets `inbound_syncs` for
+    /// the next round.
+    fn sync_candidates(&mut self, running: &[NodeId], is_idle: bool, now: Instant) -> Vec<NodeId> {
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
         let silence = self.config.timing.ping_after();
         let silent: BTreeSet<_> = self.detector.silent(silence, now).collect_tree();
 
         // An idle round also skips the peers that have started an exchange since the last round.
-        let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
-        if !is_idle {
-            inbound_syncs.clear();
-        }
-        let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
-        let responsive: Vec<_> = running.iter().filter(|node| !is_left_out(node)).collect();
-
-        let count = match running.len() {
-            peers if is_idle => peers,
-            peers if peers < MIN_DIGEST_HASH_PEERS => 2,
-            _ => EXCHANGES,
-        };
-        let use_hashes = running.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
-        // A matching digest hash gets no response, so send hashes to twice as many peers. Only the
-        // first `count` partners get a full digest or an offer of statements.
-        let partners: Vec<_> =
-            responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
-
-        let digest = if use_hashes { self.recent_digest(now) } else { Vec::new() };
-        for (place, node) in partners.into_iter().enumerate() {
-            let is_full_partner = place < count;
-            if use_hashes && self.replica.supports_digest_hash(node) {
-                let digest_hash = DigestHash::of(&digest, self.rng.random());
-                self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
-            } else if is_full_partner && let Some(&address) = self.addresses.get(&node) {
-                self.start_sync(Some(node), address);
-            }
-            if is_full_partner {
-                self.offer_statements(node);
-            }
-        }
+        let inbound_syncs = std::mem::take(&mut self.inbound_syncs);
+        let is_skipped =
+            |node: &NodeId| silent.contains(node) || (is_idle && inbound_syncs.contains(node));
+        running.iter().copied().filter(|node| !is_skipped(node)).collect()
     }
 
     /// Occasionally contacts one lost peer and one unreached seed, so that a partition heals.
@@ -388,6 +410,7 @@ impl Replicator {
 /// include the heartbeats of suspects.
 const MIN_DIGEST_HASH_PEERS: usize = 16;
 const EXCHANGES: usize = 3;
+const SMALL_CLUSTER_EXCHANGES: usize = 2;
 const TRIES_PER_ROUND: f64 = 4.0;
 /// Byte budget for the values in one message.
 const DELTA_BYTES: usize = 64 * 1024;

@@ -26,8 +26,8 @@ impl Replicator {
         self.view.dirty.insert(self.config.node);
     }
 
-    /// Returns the live members. If they span several batches, members of the networks affected by
-    /// `written` come first.
+    /// Returns the live members in the order in which to push `written` to them. If they need more
+    /// than one batch, the members of the networks that `written` affects come first.
     pub(super) fn receivers(&mut self, written: &[Written]) -> Vec<NodeId> {
         let mut receivers: Vec<_> = self.detector.alive().collect();
         if receivers.len() > self.outbox.slice() {
@@ -67,8 +67,8 @@ impl Replicator {
     /// Pushes all local records to `node`. Does nothing during the stale-state check, or if the
     /// address of `node` is unknown.
     pub(super) fn push_all(&mut self, node: NodeId) {
-        // In a large cluster, only nodes that share a network push, so that the receiver is not
-        // flooded.
+        // In a large cluster, push only if this node shares a network with `node`. Otherwise every
+        // member would send all its records to `node` at once.
         let batch_size = self.outbox.slice();
         let is_small_cluster = self.detector.alive().nth(batch_size).is_none();
         let is_push_enabled = batch_size > 0;

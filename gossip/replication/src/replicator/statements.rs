@@ -15,7 +15,7 @@ use crate::{
     statement::{Decision, Exchange, Learnt, Statement, Statements, removed_peers},
 };
 
-/// Number of rounds between offers of an unchanged member list.
+/// Number of rounds between two digests of an unchanged member list.
 const QUIET_ROUNDS: u64 = 16;
 
 impl Replicator {
@@ -50,8 +50,9 @@ impl Replicator {
         true
     }
 
-    /// Verifies and applies statements without pushing them: those that a peer sent before it was
-    /// admitted, and the entries that this node has signed. Anti-entropy distributes them.
+    /// Verifies and applies statements without pushing them, so that only anti-entropy distributes
+    /// them. This is used for statements that a peer sent before it was admitted, and for the
+    /// member list entries that this node has signed.
     pub fn learn(&mut self, now: Instant, statements: &[Statement]) {
         if self.apply_statements(statements) {
             self.refresh_view(now);
@@ -95,9 +96,9 @@ impl Replicator {
     /// Sends the digest of the local statement set to `node`.
     pub(super) fn offer_statements(&mut self, node: NodeId) {
         if let Some(summary) = self.statements.summary() {
-            // Skip most offers if nothing has changed and the digest covers only the member list.
-            // Every cluster has such a list, so idle clusters would otherwise send offers in every
-            // round.
+            // If the cluster is idle and the only statements are member list entries, send the
+            // digest only every `QUIET_ROUNDS` rounds. Every cluster has such entries, so an idle
+            // cluster would otherwise send digests in every round.
             let is_quiet = self.schedule.idle_from <= self.schedule.last_round
                 && !self.view.dirty.contains(&node);
             let is_list_only = matches!(summary, Exchange::Digest { count: 0, .. });

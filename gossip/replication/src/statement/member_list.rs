@@ -30,8 +30,9 @@ impl Statement {
     }
 }
 
-/// The verified entries. Each signer has at most one entry for each subject, so that dropping a
-/// signer gives the same result on every node.
+/// The verified entries, by subject and then by signer. A subject is a member or a CA replacement.
+/// Each signer's latest entry is kept separately, so that every node is left with the same entries
+/// when a signer is revoked.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MemberList {
     by_subject: BTreeMap<Subject, BTreeMap<Option<NodeId>, Signed>>,

@@ -1,8 +1,9 @@
-//! Node removals, and those that a dismissal or a CA retirement undoes.
+//! Applies node removals, and undoes them when their signer is revoked: an issuer that is
+//! dismissed, or a CA that is retired.
 //!
-//! A revoked key may have been stolen, so its removals survive only if the CA signed them again.
-//! Its other removals are undone. A node keeps each undone removal as evidence, until an issuer
-//! removes the member again or confirms it.
+//! A revoked key may have been stolen, so its removals stay in force only if the CA has signed them
+//! again. Every node remembers the removals that were undone, so that the operator can review them.
+//! It forgets one when an issuer removes the member again, or confirms that the member should stay.
 
 use weft_model::{Label, NodeId};
 
@@ -43,8 +44,9 @@ impl Statements {
 
     /// Returns the statements to push for a new `statement`.
     ///
-    /// A dismissal or a retirement is preceded by the removals that its signer has signed. A peer
-    /// that missed those would otherwise readmit the removed nodes.
+    /// Before the CA revokes a signer, it signs again the removals that should stay in force. So if
+    /// `statement` is such a revocation, the CA's removals are sent ahead of it. A peer that had
+    /// missed them would otherwise readmit the removed nodes.
     pub(crate) fn with_upheld_removals(&self, statement: Statement) -> Vec<Statement> {
         let revokes = matches!(
             statement.decision(),

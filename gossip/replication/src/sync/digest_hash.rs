@@ -55,8 +55,11 @@ impl DigestHash {
         Self { salt, groups }
     }
 
-    /// Compares the received hashes with the local `digest`. Returns the sender's summaries of live
-    /// members, reconstructed for the matching groups, and the set of groups that differ.
+    /// Compares the received hashes with the local `digest`.
+    ///
+    /// Returns the sender's summaries of its live members, and the set of groups that differ. The
+    /// summaries cover only the matching groups, where they equal the local ones except for the
+    /// heartbeat.
     pub(crate) fn compare(&self, digest: &[Summary]) -> (Vec<Summary>, Groups) {
         let ours = Self::of(digest, self.salt);
         let mut differing = Groups::NONE;

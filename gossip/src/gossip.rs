@@ -143,8 +143,8 @@ impl Gossip {
         self.call(|replicator, _| replicator.set_forwarding(peers)).await
     }
 
-    /// Subscribes to the nodes whose host is probed because their agent does not respond. Each node
-    /// is reported again every gossip interval, until there is a sign of life.
+    /// Subscribes to the nodes whose agent does not respond, so that the caller can probe their
+    /// hosts too. Each node is reported again every gossip interval, until there is a sign of life.
     #[doc(hidden)]
     pub fn probed_hosts(&self) -> broadcast::Receiver<NodeId> {
         self.probed_hosts.subscribe()
@@ -323,7 +323,7 @@ struct Probes {
 }
 
 impl Probes {
-    /// Starts a probe, unless one for `node` is already pending or `MAX_PROBES` are.
+    /// Starts a probe, unless `node` is already being probed or `MAX_PROBES` probes are in flight.
     fn start(&mut self, node: NodeId, address: SocketAddr) {
         if self.pending.len() < MAX_PROBES && self.pending.insert(node) {
             self.results.push(Box::pin(async move { (node, host_probe::is_up(address).await) }));
@@ -374,7 +374,8 @@ impl<C: Carrier> Task<C> {
                 }
             }
 
-            // Once the shutdown has been announced, reply to the callers that are waiting for that.
+            // Reply to the callers of `Gossip::leave` once all members have acked the announcement,
+            // or it has timed out.
             if !self.leavers.is_empty()
                 && let Some(unconfirmed) = self.replicator.left(now)
             {

@@ -5,9 +5,9 @@
 //! port. Neither probe needs privileges or a running agent. The result feeds the failure detector,
 //! so that an agent restart does not mark its node as suspect.
 //!
-//! Behind such a firewall, the UDP probe fails if the kernel limits its ICMP errors or a stalled agent
-//! keeps the port open. The agent therefore sends a VXLAN path probe too, or a ping if no failover
-//! depends on the result.
+//! Behind such a firewall only the UDP probe can work, and it fails if the kernel rate-limits its
+//! ICMP errors or a stalled agent keeps the port open. Other parts of the agent therefore probe the
+//! host as well, with a VXLAN path probe or a ping.
 
 use std::{
     io::{self, ErrorKind},

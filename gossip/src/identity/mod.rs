@@ -94,21 +94,10 @@ impl Identity {
     /// file.
     pub fn load(state_dir: &Path) -> Result<Self, IdentityError> {
         let directory = directory_in(state_dir);
-        let (path, json) = match required(&directory, METADATA) {
-            Err(IdentityError::Absent { .. }) if !directory.exists() => {
-                return Err(IdentityError::NotInitialised { state_dir: state_dir.to_owned() });
-            }
-            other => other?,
-        };
-        let metadata: Metadata =
-            serde_json::from_slice(&json).map_err(|error| IdentityError::content(path, &error))?;
-        if metadata.version != VERSION {
-            let what =
-                format!("unsupported format version {}, expected {VERSION}", metadata.version);
-            return Err(IdentityError::content(directory.join(METADATA), &what));
-        }
-
+        let metadata = Metadata::load(state_dir)?;
         let key = read_key(&directory, NODE_KEY)?;
+
+        // The file has the current CA first, then the previous CAs that are still trusted.
         let (path, pem) = required(&directory, CA_CERTIFICATE)?;
         let mut authorities = Certificate::all_from_pem(&pem)
             .map_err(|error| IdentityError::content(path, &error))?
@@ -117,6 +106,7 @@ impl Identity {
         let former: Vec<_> = authorities.collect();
         let certificate = read_certificate(&directory, NODE_CERTIFICATE)?;
 
+        // The certificate must name this cluster and belong to the node's key.
         let expected =
             Subject::Node { cluster: metadata.cluster, node: key.public_key().node_id() };
         if *certificate.subject() != expected || certificate.public_key() != key.public_key() {
@@ -282,48 +272,61 @@ impl Issuer {
         former: &[Certificate],
         node_key: &Arc<PrivateKey>,
     ) -> Result<Option<Self>, IdentityError> {
-        let is_former =
-            |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
-        let key = match read_key(directory, CA_KEY) {
-            // `ca.key` belongs to a previous CA, so switch to `ca-next.key` if that holds the new
-            // CA's key.
-            Ok(key) if is_former(&key) => ca_rotation::promote_next_key(directory, ca),
-            other => other,
-        };
-
-        let authority = match key {
-            Ok(key) if key.public_key() == ca.public_key() => {
-                Authority::new(cluster, key, ca.clone())
-            }
-            Ok(_) => {
-                return Err(IdentityError::Mismatch {
-                    one: directory.join(CA_CERTIFICATE),
-                    other: directory.join(CA_KEY),
-                });
-            }
-            // Without the CA key, this node may still be an appointed issuer.
-            Err(IdentityError::Absent { .. }) => {
-                match read_certificate(directory, ISSUER_CERTIFICATE) {
-                    Ok(issuer) if issuer.public_key() == node_key.public_key() => {
-                        Authority::appointed(cluster, node_key.clone(), issuer, ca.clone())
-                    }
-                    Ok(_) => {
-                        return Err(IdentityError::Mismatch {
-                            one: directory.join(ISSUER_CERTIFICATE),
-                            other: directory.join(NODE_KEY),
-                        });
-                    }
-                    Err(IdentityError::Absent { .. }) => return Ok(None),
-                    Err(error) => return Err(error),
-                }
-            }
-            Err(error) => return Err(error),
+        let authority = if let Some(key) = read_ca_key(directory, ca, former)? {
+            Authority::new(cluster, key, ca.clone())
+        } else if let Some(certificate) = read_issuer_certificate(directory, node_key)? {
+            Authority::appointed(cluster, node_key.clone(), certificate, ca.clone())
+        } else {
+            return Ok(None);
         };
 
         Ok(Some(Self {
             authority: Arc::new(authority),
             tokens: Arc::new(TokenStore::open(token_store::path_in(directory))?),
         }))
+    }
+}
+
+/// Reads the private key of the current `ca`. Returns `None` if this host does not have it.
+fn read_ca_key(
+    directory: &Path,
+    ca: &Certificate,
+    former: &[Certificate],
+) -> Result<Option<PrivateKey>, IdentityError> {
+    let is_former =
+        |key: &PrivateKey| former.iter().any(|former| former.public_key() == key.public_key());
+    let key = match read_key(directory, CA_KEY) {
+        // `ca.key` belongs to a previous CA, so switch to `ca-next.key` if that holds the new CA's
+        // key.
+        Ok(key) if is_former(&key) => ca_rotation::promote_next_key(directory, ca),
+        other => other,
+    };
+
+    match key {
+        Ok(key) if key.public_key() == ca.public_key() => Ok(Some(key)),
+        Ok(_) => Err(IdentityError::Mismatch {
+            one: directory.join(CA_CERTIFICATE),
+            other: directory.join(CA_KEY),
+        }),
+        Err(IdentityError::Absent { .. }) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Reads the intermediate CA certificate for `node_key`. Returns `None` if this node has not been
+/// appointed as an issuer.
+fn read_issuer_certificate(
+    directory: &Path,
+    node_key: &PrivateKey,
+) -> Result<Option<Certificate>, IdentityError> {
+    match read_certificate(directory, ISSUER_CERTIFICATE) {
+        Ok(issuer) if issuer.public_key() == node_key.public_key() => Ok(Some(issuer)),
+        Ok(_) => Err(IdentityError::Mismatch {
+            one: directory.join(ISSUER_CERTIFICATE),
+            other: directory.join(NODE_KEY),
+        }),
+        Err(IdentityError::Absent { .. }) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -485,6 +488,26 @@ struct Metadata {
 }
 
 impl Metadata {
+    /// Reads `identity.json`, and checks its format version.
+    fn load(state_dir: &Path) -> Result<Self, IdentityError> {
+        let directory = directory_in(state_dir);
+        let (path, json) = match required(&directory, METADATA) {
+            Err(IdentityError::Absent { .. }) if !directory.exists() => {
+                return Err(IdentityError::NotInitialised { state_dir: state_dir.to_owned() });
+            }
+            other => other?,
+        };
+
+        let metadata: Self =
+            serde_json::from_slice(&json).map_err(|error| IdentityError::content(path, &error))?;
+        if metadata.version != VERSION {
+            let what =
+                format!("unsupported format version {}, expected {VERSION}", metadata.version);
+            return Err(IdentityError::content(directory.join(METADATA), &what));
+        }
+        Ok(metadata)
+    }
+
     fn to_json(&self) -> Vec<u8> {
         serde_json::to_vec_pretty(self).expect("the identity metadata serialises to JSON")
     }

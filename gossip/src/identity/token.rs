@@ -110,6 +110,7 @@ impl FromStr for Token {
             return Err(InvalidToken::Truncated { length: text.len() });
         };
 
+        // On a checksum mismatch, use the length to tell a cut-off token from a mistyped one.
         if checksum(body) == *sum {
             Self::from_body(body).ok_or(InvalidToken::Checksum)
         } else if bytes.len() < expected_bytes(&bytes) {

@@ -62,8 +62,8 @@ impl Context {
             None => &self.client,
         };
 
-        // Read the validity before the handshake. A concurrent renewal then makes the recorded
-        // expiry too early, never too late.
+        // Read the validity of this node's certificate before the handshake. If the certificate is
+        // renewed meanwhile, the connection then records the old, earlier expiry, which is safe.
         let own_validity = self.own_validity();
         let connecting = self
             .endpoint
@@ -82,9 +82,9 @@ impl Context {
         }
     }
 
-    /// Checks the peer against the membership rules, and returns `link` if it is admitted. A
-    /// transport without a gate skips the check, because its TLS handshake has already verified the
-    /// peer.
+    /// Checks the peer against the membership rules through the `Gate`, and returns `link` if the
+    /// peer is admitted. A transport that has no gate skips the check, because its TLS handshake
+    /// has already verified the peer's certificate.
     pub(super) async fn pass(&self, link: Link) -> Result<Link, Failure> {
         match &self.gate {
             Some(gate) => Box::pin(gate.admit(link, &self.tracker)).await,
@@ -151,8 +151,8 @@ async fn serve_incoming(context: Context, incoming: Incoming, permit: OwnedSemap
     }
 }
 
-/// Completes an incoming handshake. Hands a member's connection to the transport once the gate has
-/// admitted it, or serves a join request. The certificate must match the negotiated protocol.
+/// Completes an incoming handshake, and then serves the peer as a member or as a joining node. The
+/// kind of its certificate must match the protocol that it negotiated.
 async fn admit(
     context: &Context,
     incoming: Incoming,
@@ -160,6 +160,33 @@ async fn admit(
     permit: OwnedSemaphorePermit,
 ) -> Result<(), Failure> {
     let own_validity = context.own_validity();
+    let connection = complete_handshake(context, incoming, address).await?;
+
+    let certificate = presented(&connection).map_err(|refusal| refuse(&connection, &refusal))?;
+    let is_join_protocol = protocol(&connection).is_some_and(|alpn| alpn == ALPN_JOIN);
+    match certificate.subject() {
+        Subject::Node { .. } if !is_join_protocol => {
+            admit_member(context, &connection, own_validity, permit).await
+        }
+        Subject::Joiner { token, .. } if is_join_protocol => {
+            drop(permit);
+            enrolment::serve(context, &connection, *token, certificate.public_key(), address).await;
+            Ok(())
+        }
+        Subject::Node { .. }
+        | Subject::Joiner { .. }
+        | Subject::Issuer { .. }
+        | Subject::Authority => Err(refuse(&connection, &PeerRefusal::NotOfThisKind)),
+    }
+}
+
+/// Runs the TLS handshake with the peer at `address`. A connection that arrives through a relay
+/// gets the transport settings for relayed paths.
+async fn complete_handshake(
+    context: &Context,
+    incoming: Incoming,
+    address: SocketAddr,
+) -> Result<Connection, Failure> {
     let handshake = async {
         let connecting = match node_behind(address) {
             Some(_) => incoming.accept_with(context.relayed_server.clone())?,
@@ -170,39 +197,29 @@ async fn admit(
     let connection = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
         .await
         .map_err(|_| Failure::timeout(HANDSHAKE_TIMEOUT))??;
+    Ok(connection)
+}
 
-    let certificate = presented(&connection).map_err(|refusal| refuse(&connection, &refusal))?;
-    let joining = protocol(&connection).is_some_and(|alpn| alpn == ALPN_JOIN);
-    match (certificate.subject(), joining) {
-        (Subject::Node { .. }, false) => {
-            let link = Link::new(connection.clone(), own_validity, context.clock.now())
-                .map_err(|refusal| refuse(&connection, &refusal))?;
-            let limit = gate_timeout(&link);
-            let link = tokio::time::timeout(limit, context.pass(link))
-                .await
-                .map_err(|_| Failure::timeout(limit))??;
-            drop(permit);
+/// Checks that the peer is a member, confirms that to the peer, and passes the connection to the
+/// router. `permit` limits the concurrent handshakes, and is held until the check has finished.
+async fn admit_member(
+    context: &Context,
+    connection: &Connection,
+    own_validity: Validity,
+    permit: OwnedSemaphorePermit,
+) -> Result<(), Failure> {
+    let link = Link::new(connection.clone(), own_validity, context.clock.now())
+        .map_err(|refusal| refuse(connection, &refusal))?;
+    let limit = gate_timeout(&link);
+    let link = tokio::time::timeout(limit, context.pass(link))
+        .await
+        .map_err(|_| Failure::timeout(limit))??;
+    drop(permit);
 
-            link.send_hello().await?;
-            // Pass the connection to the router. Ignore a send error, which only means that the
-            // transport is shutting down.
-            let connected = Event::Connected { link, waiting: Vec::new() };
-            let _ = context.events.send(connected).await;
-            Ok(())
-        }
-        (Subject::Joiner { token, .. }, true) => {
-            drop(permit);
-            enrolment::serve(context, &connection, *token, certificate.public_key(), address).await;
-            Ok(())
-        }
-        (
-            Subject::Node { .. }
-            | Subject::Joiner { .. }
-            | Subject::Issuer { .. }
-            | Subject::Authority,
-            _,
-        ) => Err(refuse(&connection, &PeerRefusal::NotOfThisKind)),
-    }
+    link.send_hello().await?;
+    // Ignore a send error, which only means that the transport is shutting down.
+    let _ = context.events.send(Event::Connected { link, waiting: Vec::new() }).await;
+    Ok(())
 }
 
 pub(super) fn refuse(connection: &Connection, refusal: &PeerRefusal) -> Failure {

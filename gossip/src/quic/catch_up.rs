@@ -39,7 +39,8 @@ pub(super) struct Received {
     pub(super) statements: Vec<Statement>,
 }
 
-/// Runs the exchange. Sends the content of `known` only if the peer `may_read` it.
+/// Runs the exchange. Sends statements from `known` only if `may_read` is set, which means that the
+/// peer is allowed to read them.
 pub(super) async fn exchange(
     connection: &Connection,
     known: &Statements,

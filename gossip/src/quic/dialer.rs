@@ -80,19 +80,21 @@ impl Dialer {
                 dial.await
             };
             tokio::select! {
-                (attempt, rest) = current => {
+                (attempt, continuation) = current => {
                     self.dial = None;
+                    // If the attempt timed out, let its handshake continue in the background,
+                    // unless an earlier handshake with the same address is still doing so.
                     let (address, _) = attempt;
-                    // `rest` continues a slow dial in the background. Keep one for each address.
-                    if let Some(rest) = rest
+                    if let Some(continuation) = continuation
                         && self.slow_addresses.insert(address)
                     {
-                        self.slow.push(rest);
+                        self.slow.push(continuation);
                     }
                     return attempt;
                 }
                 Some((address, outcome)) = self.slow.next() => {
                     self.slow_addresses.remove(&address);
+                    // Do not report a second timeout for a background handshake.
                     if let Some(outcome) = outcome {
                         return (address, outcome);
                     }

@@ -145,13 +145,16 @@ impl Enrolment {
             member.node.as_ref().map(|record| record.name.clone())
         };
 
-        // A reservation ends when it expires, or its holder is removed or publishes another name.
+        // Drop the reservations that have ended: those that have expired, and those whose holder
+        // has since been removed or has changed its published name.
         reserved.retain(|_, reservation| {
             at.duration_since(reservation.at) < RESERVATION
                 && !self.revoked.borrow().contains(&reservation.holder)
                 && published_name(reservation.holder) == reservation.published
         });
 
+        // Let the agent check the name against the cluster's members. If the node already publishes
+        // the name, that check protects it, so it needs no reservation.
         (self.admission.admit)(name, node)?;
         if published_name(node).as_ref() == Some(name) {
             return Ok(());
@@ -197,7 +200,7 @@ pub(super) struct Request {
 #[serde(rename_all = "lowercase")]
 pub(super) enum Response {
     Admitted(Box<Admitted>),
-    /// The result of a remote read.
+    /// The result of a remote read, in which a member queries this agent's local state.
     Told(String),
     Refused(String),
 }

@@ -25,7 +25,7 @@ struct Minute {
     lines: u32,
 }
 
-/// The log treatment of one connection failure.
+/// The way in which one connection failure is logged.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 enum Line {
     Full,

@@ -1,11 +1,13 @@
 //! Applies the membership rules to connections.
 //!
-//! With a gate, the TLS handshake proves only that the peer holds the key of its node ID. The gate
-//! then exchanges statements with the peer, and decides with the knowledge of both sides. No
-//! message is read and no key is exported before that.
+//! On a transport with a [`Gate`], the TLS handshake proves only that the peer holds the key of its
+//! node ID. The two nodes then exchange signed statements, such as node removals and member list
+//! entries, so that the gate can decide on the peer with everything that either node knows. Until
+//! then, no message is read from the connection and no traffic key is derived from it.
 
 use std::{sync::Arc, time::Duration};
 
+use quinn::Connection;
 use time::OffsetDateTime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_util::task::TaskTracker;
@@ -51,6 +53,13 @@ pub(super) struct Pass {
     pub(super) instance: Option<Instance>,
 }
 
+/// The values for a [`Pass`] that the peer reports during the exchange of statements.
+#[derive(Default)]
+struct PeerGreeting {
+    clock_offset: Option<time::Duration>,
+    instance: Option<Instance>,
+}
+
 impl Gate {
     pub(super) fn new(
         roster: Roster,
@@ -76,35 +85,22 @@ impl Gate {
             credential(&self.identity.borrow(), known, &certificate, self.clock.now())
         };
 
+        // The roster has no statements until the gossip task is attached to it.
         self.roster.attached().await;
         let known_at_start = self.roster.statements();
         let mut peer = verify(&known_at_start);
 
-        // Exchange signed statements first, because they may admit or remove either side.
-        let mut clock_offset = None;
-        let mut instance = None;
-        if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
-            let may_read = self.roster.rules().may_read_statements(&known_at_start, &peer);
-            // Limit the exchanges with peers that this node does not trust yet.
-            let permit =
-                if may_read { None } else { Some(self.stranger_permit(tracker).map_err(refused)?) };
+        // Exchange signed statements first, because they may admit or remove either side. A
+        // `weft/1` peer does not support that.
+        let greeting = if protocol(connection).is_some_and(|alpn| alpn == ALPN_CATCH_UP) {
+            self.exchange_statements(connection, &known_at_start, &peer, tracker).await?
+        } else {
+            PeerGreeting::default()
+        };
+        let PeerGreeting { clock_offset, instance } = greeting;
 
-            let now = self.clock.now().unix_timestamp();
-            let received =
-                catch_up::exchange(connection, &known_at_start, may_read, now, self.instance)
-                    .await?;
-            instance = received.instance;
-            clock_offset = Some(time::Duration::seconds(received.clock.saturating_sub(now)));
-            if !received.statements.is_empty() {
-                self.roster
-                    .learn(received.statements)
-                    .await
-                    .map_err(|_| refused(PeerRefusal::Busy))?;
-            }
-            drop(permit);
-        }
-
-        // Decide with the statements known now, which may include a new CA.
+        // Wait for the admission delay after this agent's start. Then decide with the statements
+        // known now, which may include a new CA.
         self.roster.opened().await;
         let known = self.roster.statements();
         if !Arc::ptr_eq(&known, &known_at_start) {
@@ -117,6 +113,31 @@ impl Gate {
             Err(denial) => return Err(refused(self.refusal(denial, &link, clock_offset))),
         };
         Ok(link.with_pass(Pass { signers: peer.signers, expires, clock_offset, instance }))
+    }
+
+    /// Exchanges statements with `peer`, and applies those that it sends. The peer receives this
+    /// node's `known` statements only if the rules allow it to read them.
+    async fn exchange_statements(
+        &self,
+        connection: &Connection,
+        known: &Statements,
+        peer: &Credential,
+        tracker: &TaskTracker,
+    ) -> Result<PeerGreeting, Failure> {
+        let refused = |refusal| refuse(connection, &refusal);
+        let may_read = self.roster.rules().may_read_statements(known, peer);
+        // Limit the exchanges with peers that this node does not trust yet.
+        let permit =
+            if may_read { None } else { Some(self.stranger_permit(tracker).map_err(refused)?) };
+
+        let now = self.clock.now().unix_timestamp();
+        let received = catch_up::exchange(connection, known, may_read, now, self.instance).await?;
+        let clock_offset = time::Duration::seconds(received.clock.saturating_sub(now));
+        if !received.statements.is_empty() {
+            self.roster.learn(received.statements).await.map_err(|_| refused(PeerRefusal::Busy))?;
+        }
+        drop(permit);
+        Ok(PeerGreeting { clock_offset: Some(clock_offset), instance: received.instance })
     }
 
     /// Takes a permit for an exchange with a peer that this node cannot verify yet. Refuses the

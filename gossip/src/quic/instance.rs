@@ -1,7 +1,8 @@
-//! Distinguishes a running agent from a clone with the same certificate.
+//! Gives each run of the transport a random number, which tells one agent from a second agent that
+//! was cloned from it and has the same certificate.
 //!
-//! Addresses cannot do that. Behind NAT, one agent has several addresses, and another node's address
-//! may lead back to the local agent.
+//! Addresses cannot tell the two apart. Behind NAT, one agent has several addresses, and another
+//! node's address may lead back to the local agent.
 
 use std::sync::Arc;
 

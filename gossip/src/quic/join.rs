@@ -42,8 +42,8 @@ impl Join {
     /// Requests a certificate from each of the token's seeds in turn, and persists the identity
     /// after the first success. An unresponsive seed delays the next one by at most a second.
     ///
-    /// Dropping the future leaves no partial identity. If the token was already consumed, it still
-    /// works from the same state directory until it expires.
+    /// Dropping the future leaves no partial identity. If the interrupted join had already consumed
+    /// the token, the join can be repeated from the same state directory until the token expires.
     ///
     /// # Errors
     /// Fails if the state directory already holds an identity, or no seed admits this node. In the
@@ -51,32 +51,50 @@ impl Join {
     pub async fn run(self) -> Result<Identity, JoinError> {
         refuse_existing(&self.state_dir)?;
         let pending = PendingKey::obtain(&self.state_dir, self.token.id)?;
-        let end = Instant::now() + self.limit;
-        let mut attempts = Vec::new();
 
-        // Try the next seed whenever an attempt fails, or has been running for `stagger`.
+        match self.try_seeds(&pending).await {
+            Ok(membership) => {
+                let identity = membership.store(&self.state_dir, None)?;
+                pending.discard()?;
+                Ok(identity)
+            }
+            Err(NotAdmitted { attempts, all_finished }) => {
+                // Keep the key unless every seed gave a definite rejection. A lost response may
+                // have consumed the token, and only the same key can retry.
+                let is_rejected = |attempt: &Attempt| is_rejection(attempt.failure.reason);
+                if all_finished && attempts.iter().all(is_rejected) {
+                    pending.discard()?;
+                }
+                let attempts = Attempts(attempts);
+                Err(JoinError::Refused { token: Box::new(self.token), attempts })
+            }
+        }
+    }
+
+    /// Tries the token's seeds until one admits this node or gives a final rejection.
+    ///
+    /// The attempts overlap: the next seed is tried as soon as an attempt fails, or after `stagger`
+    /// without a result.
+    async fn try_seeds(&self, pending: &PendingKey) -> Result<Membership, NotAdmitted> {
+        let end = Instant::now() + self.limit;
         let mut seeds = self.token.seeds.iter().copied();
         let stagger = SEED_STAGGER.min(self.limit / seeds.len().max(1) as u32);
+
         let mut running = FuturesUnordered::new();
+        let mut attempts = Vec::new();
         loop {
             if let Some(seed) = seeds.next() {
                 let left = end.saturating_duration_since(Instant::now());
-                running.push(self.try_seed(seed, &pending, left).map(move |result| (seed, result)));
+                running.push(self.try_seed(seed, pending, left).map(move |result| (seed, result)));
             }
-            let Ok(finished) = tokio::time::timeout(stagger, running.next()).await else {
-                continue;
-            };
 
-            match finished {
+            match tokio::time::timeout(stagger, running.next()).await {
+                // No attempt has finished within `stagger`.
+                Err(_) => {}
                 // Every seed has been tried, and has failed.
-                None => break,
-                Some((_, Ok(membership))) => {
-                    drop(running);
-                    let identity = membership.store(&self.state_dir, None)?;
-                    pending.discard()?;
-                    return Ok(identity);
-                }
-                Some((seed, Err(failure))) => {
+                Ok(None) => break,
+                Ok(Some((_, Ok(membership)))) => return Ok(membership),
+                Ok(Some((seed, Err(failure)))) => {
                     let should_stop = is_final(failure.reason);
                     attempts.push(Attempt { seed, failure });
                     if should_stop {
@@ -85,15 +103,7 @@ impl Join {
                 }
             }
         }
-
-        let all_finished = running.is_empty();
-        drop(running);
-        // Keep the key unless every seed gave a definite rejection. A lost response may have
-        // consumed the token, and only the same key can retry.
-        if all_finished && attempts.iter().all(|attempt| is_rejection(attempt.failure.reason)) {
-            pending.discard()?;
-        }
-        Err(JoinError::Refused { token: Box::new(self.token), attempts: Attempts(attempts) })
+        Err(NotAdmitted { attempts, all_finished: running.is_empty() })
     }
 
     async fn try_seed(
@@ -217,6 +227,13 @@ impl Join {
         };
         open_endpoint(endpoint_config(&pending.key), None, socket?, None)
     }
+}
+
+/// The outcome of a join in which no seed admitted this node.
+struct NotAdmitted {
+    attempts: Vec<Attempt>,
+    /// Whether every attempt that was started has ended, so that `attempts` lists them all.
+    all_finished: bool,
 }
 
 /// A failed join attempt against one seed.

@@ -38,7 +38,8 @@ pub(super) struct Link {
     /// Validity of the local certificate used in the handshake, or of its predecessor if a renewal
     /// raced with the handshake.
     own: Validity,
-    /// Set once the gate has admitted the peer. `None` on a transport without a gate.
+    /// The result of the membership check, set once the peer has been admitted. `None` on a
+    /// transport that relies on the TLS handshake alone.
     pub(super) pass: Option<Pass>,
 }
 

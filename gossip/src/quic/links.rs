@@ -79,8 +79,8 @@ impl Links {
     pub(super) fn close_surplus(&mut self, now: Instant) {
         for held in self.held.iter_mut().filter(|held| held.close_at.is_some_and(|at| at <= now)) {
             held.link.close("closed: superseded by another connection");
-            // Move the deadline so that the timer does not spin. The connection is removed long
-            // before then.
+            // Postpone the deadline, or the timer would fire again at once. The closed connection
+            // is removed from this set long before the new deadline.
             held.close_at = Some(now + ACCEPTOR_CLOSE_DELAY);
         }
     }

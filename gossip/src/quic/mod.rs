@@ -45,7 +45,10 @@ use std::{
 };
 
 use bytes::Bytes;
-use quinn::{Endpoint, EndpointConfig, Runtime, ServerConfig, TokioRuntime, VarInt};
+use quinn::{
+    ClientConfig, Endpoint, EndpointConfig, Runtime, ServerConfig, TokioRuntime, TransportConfig,
+    VarInt,
+};
 use time::OffsetDateTime;
 use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -59,7 +62,7 @@ use gate::Gate;
 use instance::Instance;
 use relay::RelaySocket;
 use rename::Own;
-use router::{Receiver, Router, View};
+use router::{Event, Receiver, Router, View};
 use traffic::Counters;
 use trust::Trust;
 pub(crate) use trust::{Anchor, refuse_dismissed};
@@ -151,130 +154,53 @@ impl QuicCarrier {
         roster: Option<Roster>,
         socket: Option<UdpSocket>,
     ) -> Result<Self, BindError> {
-        let QuicConfig {
-            identity,
-            bind,
-            advertise,
-            clock,
-            revoked,
-            dismissed,
-            admission,
-            relay,
-            read,
-            timing,
-        } = config;
+        let bind = config.bind;
+        let advertise = config.advertise;
+        let revoked = config.revoked.clone();
+        let bind_error = |source| BindError { bind, source };
 
-        let identity_sender = watch::Sender::new(identity.clone());
-        let trust = Trust::new(
-            identity_sender.subscribe(),
-            clock.clone(),
-            revoked.clone(),
-            dismissed,
-            roster.clone(),
-        );
-        let presented = watch::Sender::new(tls::member_key(&identity));
-        let present = || tls::Presented(presented.subscribe());
+        // All tasks report events to the router, and deliver received messages to the carrier.
+        let (events, events_rx) = mpsc::channel(QUEUED_EVENTS);
+        let (inbound, inbound_rx) = mpsc::channel(QUEUED_INBOUND);
+        let context =
+            open_context(config, roster.clone(), socket, events, inbound).map_err(bind_error)?;
+        let local = context.endpoint.local_addr().map_err(bind_error)?;
 
-        // Offer the protocol with the statement exchange only if there is a roster, which provides
-        // the statements.
-        let protocols: &[&[u8]] = match roster {
-            Some(_) => &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER],
-            None => &[tls::ALPN_MEMBER],
-        };
-        let server_config =
-            |transport| tls::server_config(trust.clone(), present(), protocols, transport);
-        let verifier = Arc::new(trust.clone());
-        let instance = Instance::random();
-        let client_config = |transport| {
-            instance.mark(tls::client_config(verifier.clone(), present(), protocols, transport))
-        };
-
-        let has_relay = relay.is_some();
-        let direct_server = server_config(tls::direct(&timing));
-        let endpoint_config = tls::endpoint_config(identity.key());
-        let endpoint = socket
-            .map_or_else(|| UdpSocket::bind(bind), Ok)
-            .and_then(|socket| open_endpoint(endpoint_config, Some(direct_server), socket, relay))
-            .map_err(|source| BindError { bind, source })?;
-        let local = endpoint.local_addr().map_err(|source| BindError { bind, source })?;
-
-        let (sends, to_send) = mpsc::channel(QUEUED_SENDS);
-        let (events, to_route) = mpsc::channel(QUEUED_EVENTS);
-        let (inbound, received) = mpsc::channel(QUEUED_INBOUND);
+        // The carrier passes messages and addresses to the router, which publishes its view.
+        let (sends, sends_rx) = mpsc::channel(QUEUED_SENDS);
         let (published, view) = watch::channel(Arc::default());
-        let (introduced, introductions) = watch::channel(BTreeMap::new());
-        let (public, public_updates) = watch::channel(BTreeMap::new());
-        let (kept, to_keep) = watch::channel(BTreeSet::new());
-
-        let gate = roster
-            .clone()
-            .map(|roster| Gate::new(roster, identity_sender.subscribe(), clock.clone(), instance));
-        let enrolment = admission.map(|admission| {
-            let updates = identity_sender.subscribe();
-            Arc::new(Enrolment::new(updates, revoked.clone(), roster.clone(), admission))
-        });
-
-        // The tasks share `context`, and the carrier and the router hold opposite ends of the
-        // channels.
-        let context = Context {
-            own: identity.node(),
-            instance,
-            client: client_config(tls::direct(&timing)),
-            relayed_client: client_config(tls::relayed(&timing)),
-            relayed_server: Arc::new(server_config(tls::relayed(&timing))),
-            has_relay,
-            redials: Arc::new(Semaphore::new(dialer::MAX_CONCURRENT_REDIALS)),
-            endpoint: endpoint.clone(),
-            events,
-            inbound,
-            totals: Arc::default(),
-            timing,
-            clock: clock.clone(),
-            identity: identity_sender.subscribe(),
-            local: Own {
-                identity: identity_sender.clone(),
-                presented: presented.clone(),
-                changing: Arc::default(),
-            },
-            gate,
-            read,
-            enrolment,
-            tracker: TaskTracker::new(),
-            stop: CancellationToken::new(),
-        };
-
         let carrier = Self {
             address: canonical(advertise.unwrap_or(local)),
-            endpoint,
+            endpoint: context.endpoint.clone(),
             sends,
-            inbound: Mutex::new(received),
+            inbound: Mutex::new(inbound_rx),
             view,
             totals: context.totals.clone(),
-            introduced,
-            public,
-            kept,
+            introduced: watch::Sender::new(BTreeMap::new()),
+            public: watch::Sender::new(BTreeMap::new()),
+            kept: watch::Sender::new(BTreeSet::new()),
             own: context.local.clone(),
             enrolment: context.enrolment.clone(),
             roster,
             revoked: revoked.clone(),
-            clock,
+            clock: context.clock.clone(),
             tracker: context.tracker.clone(),
             stop: context.stop.clone(),
         };
-
         let router = Router {
             context: context.clone(),
-            sends: to_send,
-            events: to_route,
+            sends: sends_rx,
+            events: events_rx,
             revoked,
-            introductions,
-            public: public_updates,
-            to_keep,
+            introductions: carrier.introduced.subscribe(),
+            public: carrier.public.subscribe(),
+            to_keep: carrier.kept.subscribe(),
             published,
             peers: BTreeMap::new(),
             directory: Directory::default(),
             log: FailureLog::default(),
         };
+
         context.tracker.spawn(router.run());
         context.tracker.clone().spawn(acceptor::accept(context));
         Ok(carrier)
@@ -422,8 +348,9 @@ impl QuicCarrier {
         self.own.identity.subscribe()
     }
 
-    /// Obtains a certificate for this node with the name `name`. An issuer signs its own. Any other
-    /// node sends a request over an existing connection to the node `issuer`.
+    /// Obtains a certificate for this node with the name `name`. If this node is an issuer, it
+    /// signs the certificate itself. Otherwise it sends a request over an existing connection to
+    /// the node `issuer`.
     ///
     /// # Errors
     /// Fails if there is no connection to `issuer`, the request is rejected or times out, or the
@@ -568,6 +495,102 @@ pub struct BindError {
     bind: SocketAddr,
     #[source]
     source: io::Error,
+}
+
+/// Opens the QUIC endpoint, and builds the state that all tasks of the transport share.
+fn open_context(
+    config: QuicConfig,
+    roster: Option<Roster>,
+    socket: Option<UdpSocket>,
+    events: mpsc::Sender<Event>,
+    inbound: mpsc::Sender<Received>,
+) -> io::Result<Context> {
+    let QuicConfig {
+        identity,
+        bind,
+        advertise: _,
+        clock,
+        revoked,
+        dismissed,
+        admission,
+        relay,
+        read,
+        timing,
+    } = config;
+    let local = Own::new(&identity);
+    let instance = Instance::random();
+
+    // TLS verifies each peer's certificate during the handshake.
+    let identities = local.identity.subscribe();
+    let trust =
+        Trust::new(identities.clone(), clock.clone(), revoked.clone(), dismissed, roster.clone());
+    let member_tls = MemberTls { trust, own: &local, instance, has_roster: roster.is_some() };
+
+    let has_relay = relay.is_some();
+    let socket = socket.map_or_else(|| UdpSocket::bind(bind), Ok)?;
+    let server = member_tls.server(tls::direct(&timing));
+    let endpoint =
+        open_endpoint(tls::endpoint_config(identity.key()), Some(server), socket, relay)?;
+
+    // After the handshake, the gate applies the membership rules, and the enrolment issues
+    // certificates to joining nodes and members.
+    let gate =
+        roster.clone().map(|roster| Gate::new(roster, identities.clone(), clock.clone(), instance));
+    let enrolment = admission
+        .map(|admission| Arc::new(Enrolment::new(identities.clone(), revoked, roster, admission)));
+
+    Ok(Context {
+        own: identity.node(),
+        instance,
+        client: member_tls.client(tls::direct(&timing)),
+        relayed_client: member_tls.client(tls::relayed(&timing)),
+        relayed_server: Arc::new(member_tls.server(tls::relayed(&timing))),
+        has_relay,
+        redials: Arc::new(Semaphore::new(dialer::MAX_CONCURRENT_REDIALS)),
+        endpoint,
+        events,
+        inbound,
+        totals: Arc::default(),
+        timing,
+        clock,
+        identity: identities,
+        local,
+        gate,
+        read,
+        enrolment,
+        tracker: TaskTracker::new(),
+        stop: CancellationToken::new(),
+    })
+}
+
+/// Builds the TLS configurations with which a member accepts and dials connections.
+struct MemberTls<'a> {
+    trust: Trust,
+    own: &'a Own,
+    instance: Instance,
+    has_roster: bool,
+}
+
+impl MemberTls<'_> {
+    fn server(&self, transport: TransportConfig) -> ServerConfig {
+        tls::server_config(self.trust.clone(), self.presented(), self.protocols(), transport)
+    }
+
+    fn client(&self, transport: TransportConfig) -> ClientConfig {
+        let verifier = Arc::new(self.trust.clone());
+        let config = tls::client_config(verifier, self.presented(), self.protocols(), transport);
+        self.instance.mark(config)
+    }
+
+    fn presented(&self) -> tls::Presented {
+        tls::Presented(self.own.presented.subscribe())
+    }
+
+    /// Returns the ALPN protocols to offer. The protocol that starts with an exchange of statements
+    /// needs a roster, which provides the statements.
+    fn protocols(&self) -> &'static [&'static [u8]] {
+        if self.has_roster { &[tls::ALPN_CATCH_UP, tls::ALPN_MEMBER] } else { &[tls::ALPN_MEMBER] }
+    }
 }
 
 fn open_endpoint(

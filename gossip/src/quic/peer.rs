@@ -172,8 +172,8 @@ impl Peer {
                 self.queue.push_back(message);
                 self.trim();
             }
-            // Do not cancel a dial in progress, because the peer may already be using that
-            // connection.
+            // Leave any dial in progress running, because the peer may already be using the
+            // connection that it creates.
             Command::Adopt(link) => match self.at_other_host(&link) {
                 // The node is already connected from another host. Probe that connection to learn
                 // whether the node has moved or was cloned.
@@ -198,8 +198,9 @@ impl Peer {
         }
     }
 
-    /// Returns an existing direct connection to the same node that may lead to another host: it has
-    /// a different IP address, and is not known to reach the same running agent.
+    /// Returns an existing direct connection to the same node that may lead to a different host
+    /// than the new `link`. Such a connection has another IP address, and is not known to reach the
+    /// same running agent.
     ///
     /// If that connection still responds, two hosts share one identity, because a host that moved
     /// would have left its old address.
@@ -217,7 +218,9 @@ impl Peer {
         direct.filter(is_other).last().cloned()
     }
 
-    /// Adopts `link`, or rejects it as a cloned identity if the node still responded at `other`.
+    /// Decides on a new `link` after the node's older connection has been probed. `other` is the
+    /// address of that connection if it still responded, in which case `link` is from a clone and
+    /// is rejected. Otherwise `link` is adopted.
     async fn settle(&mut self, link: Link, other: Option<SocketAddr>) {
         let Some(other) = other else { return self.adopt(link).await };
         let refusal = PeerRefusal::Copied { node: link.peer.node, other };
@@ -387,8 +390,9 @@ impl Peer {
         self.meter.not_sent(excess);
     }
 
-    /// Handles the result of a direct dial. A connection to the expected node is adopted, and any
-    /// other goes to the router. After a failure, backs off and moves on to the next address.
+    /// Handles the result of a direct dial. A connection to the expected node is adopted. A
+    /// connection to any other node, or to an address whose node was unknown, goes to the router.
+    /// After a failure, backs off and moves on to the next address.
     async fn dialled(&mut self, address: SocketAddr, outcome: Result<Link, Failure>) {
         let failure = match (outcome, self.target) {
             (Ok(link), Target::Node(node)) if link.peer.node == node => {
@@ -407,8 +411,9 @@ impl Peer {
             (Err(failure), _) => failure,
         };
 
-        // Count a response from another cluster as no response, because an unrelated host on the
-        // local network may have the peer's private address.
+        // Count the attempts that did not reach the peer, which decides when to try a relay. That
+        // includes a response from another cluster, because an unrelated host on the local network
+        // may have the peer's private address.
         if matches!(
             failure.reason,
             FailureReason::Timeout | FailureReason::Unreachable | FailureReason::WrongCluster

@@ -1,4 +1,5 @@
-//! Renames a node. The proof of a new name is a certificate for it, so only an issuer can grant one.
+//! Renames a node. A node accepts a new name only together with a certificate that contains the
+//! name, so only an issuer can rename it.
 
 use std::{
     net::SocketAddr,
@@ -31,11 +32,20 @@ use crate::{
 pub(super) struct Own {
     pub(super) identity: watch::Sender<Identity>,
     pub(super) presented: watch::Sender<Arc<CertifiedKey>>,
-    /// Serialises changes. Readers of `identity` do not wait for it.
+    /// Held during a change of the identity, so that two changes cannot overlap. Readers of
+    /// `identity` do not take this lock.
     pub(super) changing: Arc<Mutex<()>>,
 }
 
 impl Own {
+    pub(super) fn new(identity: &Identity) -> Self {
+        Self {
+            identity: watch::Sender::new(identity.clone()),
+            presented: watch::Sender::new(tls::member_key(identity)),
+            changing: Arc::default(),
+        }
+    }
+
     /// Replaces the identity with the one that `persist` writes to disk. Blocks on disk I/O.
     pub(super) fn change(
         &self,

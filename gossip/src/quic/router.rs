@@ -167,24 +167,7 @@ impl Router {
                 }
             }
             Event::LinksChanged { node, links, addresses } => {
-                // Close the connections if the node was removed while its handshake was in
-                // progress.
-                if self.revoked.borrow().contains(&node) {
-                    let refusal = PeerRefusal::Revoked(node).to_string();
-                    links.iter().for_each(|link| link.close(&refusal));
-                }
-
-                self.edit(|view| {
-                    // A direct connection clears the failures of all the peer's addresses.
-                    if links.iter().any(|link| !link.relayed) {
-                        addresses.iter().for_each(|address| drop(view.last.remove(address)));
-                    }
-                    if let Some(known) = view.peers.get_mut(&node) {
-                        known.links = links;
-                        known.addresses = addresses;
-                    }
-                });
-                self.stop_unknown_dial(node);
+                self.update_links(node, links, addresses);
             }
             Event::Failed { address, failure, connected } => {
                 self.log.log(address, &failure, connected);
@@ -206,6 +189,27 @@ impl Router {
                 }
             }
         }
+    }
+
+    /// Publishes the connections and the addresses that the task for `node` has reported.
+    fn update_links(&mut self, node: NodeId, links: Vec<Link>, addresses: Vec<SocketAddr>) {
+        // Close the connections if the node was removed while its handshake was in progress.
+        if self.revoked.borrow().contains(&node) {
+            let refusal = PeerRefusal::Revoked(node).to_string();
+            links.iter().for_each(|link| link.close(&refusal));
+        }
+
+        self.edit(|view| {
+            // A direct connection clears the failures of all the peer's addresses.
+            if links.iter().any(|link| !link.relayed) {
+                addresses.iter().for_each(|address| drop(view.last.remove(address)));
+            }
+            if let Some(known) = view.peers.get_mut(&node) {
+                known.links = links;
+                known.addresses = addresses;
+            }
+        });
+        self.stop_unknown_dial(node);
     }
 
     /// Forwards `message` to the task for `node`. If the node is not given, resolves the node from
@@ -274,8 +278,8 @@ impl Router {
         self.maintain();
     }
 
-    /// Stops the tasks that dial an advertised address of `node` as an unknown peer, if `node` is
-    /// already connected. Their queued messages then use the existing connection.
+    /// If `node` is connected, stops any task that is still dialling one of its addresses without
+    /// knowing which node is there. That task's queued messages then use the existing connection.
     fn stop_unknown_dial(&mut self, node: NodeId) {
         if self.published.borrow().links(node).is_empty() {
             return;

@@ -43,8 +43,8 @@ impl Session {
         &self.peer
     }
 
-    /// Returns whether the local node dialled. This is true at exactly one end, so it can assign
-    /// roles.
+    /// Returns whether the local node dialled the connection. This is true at exactly one end, so
+    /// the two ends can use it to choose distinct roles.
     pub fn dialled(&self) -> bool {
         self.dialled
     }
@@ -60,7 +60,8 @@ impl Session {
     }
 
     /// Returns the time at which the session closes, after which keys exported from it must not be
-    /// used. It depends on the certificates only if the peer is not on the member list.
+    /// used. If the peer is on the member list, this time does not depend on the expiry of any
+    /// certificate.
     pub fn expires(&self) -> OffsetDateTime {
         self.expires
     }

@@ -61,9 +61,11 @@ impl Timing {
         4 * self.keep_alive
     }
 
-    /// Returns the age at which to replace a connection whose certificates expire in `remaining`.
-    /// `jitter` is uniform jitter from 0 to 1. The result leaves time for another attempt before
-    /// expiry, by which point the certificate may have been renewed.
+    /// Returns the age at which to replace a connection that expires in `remaining`. `jitter` is a
+    /// random number from 0 to 1.
+    ///
+    /// The age is at most two thirds of `remaining`. If the replacement still has the old
+    /// certificate, that leaves time to replace it again after a renewal.
     pub(super) fn replace_after(&self, remaining: time::Duration, jitter: f64) -> Duration {
         let remaining = Duration::try_from(remaining).unwrap_or_default();
         let longest = self.session_age.min(remaining * 2 / 3).max(MIN_SESSION_AGE);
@@ -79,7 +81,7 @@ pub(super) struct BackOff {
 }
 
 impl BackOff {
-    /// Returns the next delay. `jitter` is uniform jitter from 0 to 1.
+    /// Returns the next delay. `jitter` is a random number from 0 to 1.
     pub(super) fn next(&mut self, limit: Duration, jitter: f64) -> Duration {
         let full = INITIAL_BACKOFF.saturating_mul(1 << self.attempts.min(16)).min(limit);
         self.attempts = self.attempts.saturating_add(1);
@@ -91,7 +93,8 @@ impl BackOff {
     }
 }
 
-/// The longest round-trip time that timeouts allow for: the supported 2 s, and a margin.
+/// The longest round-trip time that timeouts allow for. weft supports paths of up to 2 s, and the
+/// rest is a margin.
 pub(super) const MAX_RTT: Duration = Duration::from_secs(3);
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MIN_SESSION_AGE: Duration = Duration::from_millis(100);

@@ -100,8 +100,9 @@ impl Trust {
     /// certificate, so that a suspected clone must first prove in the handshake that it holds the
     /// key.
     fn verify_node(&self, certificate: &Certificate) -> Result<NodeId, PeerRefusal> {
-        // With a roster, leave the signature and the expiry to the gate, which first exchanges
-        // statements with the peer.
+        // With a roster, do not check the certificate's signature and expiry here. The `Gate`
+        // checks them after the handshake, once it has exchanged statements with the peer, because
+        // those may introduce a new CA or list the peer as a member.
         if let Some(roster) = &self.roster {
             let node = claimed_node(self.cluster, certificate)?;
             self.refuse_revoked(node)?;
@@ -276,7 +277,8 @@ pub fn credential(
     let successors = std::iter::successors(successor(identity.ca()), successor);
     let mut authorities = identity.authorities().cloned().chain(successors.take(MAX_SUCCESSORS));
 
-    // Verify as of the certificate's start, so that an expired one still shows its signer.
+    // Verify the certificate as of the start of its validity, so that the signer of an expired
+    // certificate is found too.
     let validity = certificate.validity();
     let signer = authorities.find(|ca| {
         Anchor::new([ca]).verify(identity.cluster(), certificate, validity.from).is_ok()

@@ -35,6 +35,7 @@ pub fn verify_checksum(json: &[u8]) -> Result<(), serde_json::Error> {
         return Ok(());
     }
 
+    // The file does not end in the right checksum. That is valid only if it has no checksum at all.
     match serde_json::from_slice::<Object>(json)?.checksum {
         None => Ok(()),
         Some(_) => Err(serde_json::Error::custom("its content does not match its checksum")),

@@ -3,11 +3,11 @@
 //! The agent has one async worker, and an fsync on it would stop the API, DNS and failure detection.
 //! A task therefore writes in one of three ways:
 //!
-//! | The task | Method |
+//! | Need | Method |
 //! |---|---|
-//! | Continues at once | [`StateFile::write_later`] |
-//! | Changes a value that others may see only once it is on disk | [`Persisted::change`] |
-//! | Waits for any other write | [`off_worker`] |
+//! | Continue at once, without waiting for the write | [`StateFile::write_later`] |
+//! | Let other tasks see a change only once it is on disk | [`Persisted::change`] |
+//! | Wait for any other kind of write | [`off_worker`] |
 
 use std::{
     mem,
@@ -132,8 +132,9 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
 }
 
 impl<T: Storable> StateFile<T> {
-    /// Queues a write unless `value` was the last one queued. A newer value replaces one that is
-    /// still waiting. A failed write is logged, and the next call repeats it.
+    /// Queues a write of `value`, unless it equals the value that was last queued. It replaces any
+    /// value that is still waiting to be written. A failed write is logged, and is tried again only
+    /// at the next call.
     pub fn write_later(&self, value: T) {
         let mut queue = lock(&self.queue);
         if queue.latest.as_deref() == Some(&value) {
@@ -185,7 +186,7 @@ pub struct Persisted<T> {
 }
 
 impl<T: Storable> Persisted<T> {
-    /// Takes the `value` that was loaded from `file`.
+    /// Wraps `value`, which must be the content that was loaded from `file`.
     pub fn new(file: StateFile<T>, value: T) -> Self {
         Self { value: watch::Sender::new(Arc::new(value)), file: Arc::new(file.into()) }
     }

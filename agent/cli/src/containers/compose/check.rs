@@ -43,6 +43,7 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        // If weft has generated files for this project, review only the user's original files.
         let mut program = Program::find(self.sources.clone())?;
         let files = self.files(&program)?;
         if let Some(files) = &files {
@@ -53,6 +54,8 @@ impl Check {
         let mut state = HostState::read(agent, &program, &project).await;
         state.complete(&mut project);
 
+        // Check an existing placement, or write the files that spread the project. There are two
+        // kinds: an override file that places services on hosts, and a file that uses profiles.
         let mut outcome = match &files {
             None => Outcome { project, ..Outcome::default() },
             Some(files) => {
@@ -60,8 +63,8 @@ impl Check {
                 if self.write.is_none() {
                     placed::check(&program, files, &project, &state)?
                 } else if files.has_override() {
-                    // Writing a placement needs the list of hosts, so fail without it. In the other
-                    // cases, the earlier warning about the agent is enough.
+                    // Writing a placement needs the list of hosts, so fail if the agent did not
+                    // provide it. The other two branches work without the list.
                     hosts_read?;
                     let requests = self.place.as_deref();
                     placed::write(agent, &program, files, &project, &state, requests).await?

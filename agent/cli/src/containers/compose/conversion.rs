@@ -27,6 +27,8 @@ pub(super) fn option_support(network: &Network, key: &str, value: &str) -> Optio
     }
 
     let docker_option = key.strip_prefix("com.docker.network.").unwrap_or_default();
+    // These options choose host addresses for published ports and outgoing traffic. An internal
+    // network has neither, so the options have no effect there.
     let needs_gateway = key == BINDING_OPTION || matches!(docker_option, "host_ipv4" | "host_ipv6");
     if needs_gateway {
         return if network.internal { OptionSupport::Dropped } else { OptionSupport::Kept };

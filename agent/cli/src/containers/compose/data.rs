@@ -24,6 +24,8 @@ const EDITIONS: &str =
 
 /// Reports the data, dependencies and sockets that behave differently on several hosts.
 pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
+    // If weft's generated file assigns every service to hosts, it already keeps each one with its
+    // data. Only the advice on Docker's socket still applies.
     if project.is_spread() && project.services.values().all(Service::is_placed) {
         return Vec::from_iter(engine_socket(project));
     }
@@ -99,8 +101,9 @@ fn describe_state(project: &Project, name: &str, is_local: IsLocal<'_>) -> Optio
     let mut mounts = Vec::from_iter(service.writable_mounts());
     mounts.retain(|mount| holds_data(mount) && is_on_one_host(project, mount, is_local));
 
-    // Skip two kinds of service, unless others depend on them. A standby is assumed to be a proxy,
-    // which can fail over without its data. Shared volumes are reported by `shared_data`.
+    // Two kinds of service need no advice here, unless another service depends on them:
+    // - A standby is assumed to be a proxy, which can fail over without its data.
+    // - A service that shares all its volumes with other services is reported by `shared_data`.
     let can_be_skipped =
         is_standby(service) || mounts.iter().all(|mount| is_shared(project, name, mount));
     if can_be_skipped && project.dependents(name).is_empty() {

@@ -1,8 +1,12 @@
 //! `weft compose deploy`, which carries out a placement over SSH.
 //!
-//! The command locks and inspects the hosts, plans, and asks for consent. It then prepares every host,
-//! moves the data, switches to the new override and starts the services. The decisions on data are in
-//! [`planner`], and its progress is in the hosts' [`records`], so the command can stop at any point.
+//! A placement assigns each service to hosts. It takes effect through a generated Compose override
+//! file, which lets each host start only its own services.
+//!
+//! The command locks and inspects the hosts, plans, and asks for consent. It then prepares every
+//! host, moves the data, switches to the new override and starts the services. [`planner`] decides
+//! which data moves. Each host stores the progress in its [`records`], so the command can be
+//! interrupted at any point and repeated.
 
 mod summary;
 mod start;
@@ -105,6 +109,7 @@ pub(super) struct Deploy {
 
 impl Deploy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        // Read the project, and what Docker and the agents report about it.
         let mut program = Program::find(self.sources.clone())?;
         let files = find_files(&mut program)?;
         let mut project = program.project()?;
@@ -116,6 +121,8 @@ impl Deploy {
         // Raise the limit on open files, because each host's connection stays open and uses two
         // descriptors.
         weft_vxlan::limits::raise();
+
+        // Lock and inspect this host. The other hosts are connected during planning.
         let workspace = Workspace::new(&program, &files, &project.name)?;
         let nodes = agent.nodes().await?;
         let mut fleet = Fleet::new(
@@ -129,10 +136,12 @@ impl Deploy {
             &workspace,
         )?;
 
+        // Assign the services to hosts, starting from the placement in the existing override.
         let layout = Layout::new(&project, &state, files.earlier());
         let earlier = Earlier::read(&files);
         let placement = place(&layout, &earlier, &self.requests(&layout, &fleet))?;
 
+        // Generate the new override in memory, and review the project as it will run with it.
         let mut rendered =
             placed::render(agent, &program, &files, &placement, Copier::Deploy).await?;
         review::add_advice(&mut rendered.outcome, &state);
@@ -209,8 +218,8 @@ impl Deploy {
         moves::transfer(deployment, fleet)?;
         switch::switch(deployment, fleet)?;
 
-        // Record the new volumes even if a service fails to start, because others may already have
-        // written data.
+        // Record the new volumes even if a service fails to start, because the services that did
+        // start may already have written data.
         let mut result = start::start(deployment, fleet, parts, self.timeout).await;
         for host in fleet.hosts.values_mut() {
             let recorded = attachment::record_new_volumes(deployment, host)
@@ -251,7 +260,8 @@ impl Deploy {
         let mut requests = self.place.clone();
         let Some(pending) = &fleet.local().deployment.pending else { return requests };
 
-        // A new request for one service replaces the pending requests of its whole group.
+        // The services of a group must run on the same hosts. A new request for one of them
+        // therefore replaces the pending requests of the whole group.
         let mut unnamed_groups = layout.groups();
         unnamed_groups.retain(|group| {
             self.place.iter().all(|request| !group.contains(request.service.as_str()))

@@ -44,7 +44,8 @@ pub(crate) struct HostState {
     pub(crate) containers: Vec<ContainerInspect>,
     /// The configuration of each service's image, if this host has it.
     pub(crate) images: BTreeMap<String, Value>,
-    /// Docker's volumes, and the mounted paths that exist and are not empty directories.
+    /// The names of Docker's volumes on this host, and the writable mounted paths that have
+    /// content.
     pub(crate) stored: BTreeSet<String>,
     pub(crate) has_public_ipv6: bool,
     /// The mounted paths that are directories on this host's own storage, or missing.
@@ -81,7 +82,7 @@ impl HostState {
         state
     }
 
-    /// Reads each member's part of the project.
+    /// Reads the project's containers, volumes and networks on each member of the cluster.
     pub(crate) async fn read_hosts(
         &mut self,
         agent: &Client,
@@ -226,7 +227,8 @@ impl HostState {
             )),
         }
 
-        // Set the drivers last, because they also show that Docker has responded.
+        // Set `drivers` last, because other code takes `Some` to mean that Docker has responded to
+        // all of the requests above.
         let networks = networks.lines().filter_map(|line| line.rsplit_once(' '));
         self.drivers =
             Some(networks.map(|(name, driver)| (name.into(), driver.into())).collect_tree());

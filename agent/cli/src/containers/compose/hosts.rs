@@ -1,4 +1,5 @@
-//! Reads each host's part of a project from its agent.
+//! Reads each host's part of a project from its agent: the project's containers, volumes and
+//! networks on that host.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +16,7 @@ use crate::Client;
 pub(crate) struct Host {
     pub(crate) id: NodeId,
     pub(crate) name: String,
-    /// Whether it is alive and not drained.
+    /// Whether the host is alive and not drained.
     pub(crate) is_available: bool,
     pub(crate) readiness: Readiness,
     /// The project's resources on the host. If the host's Docker has not responded, this has only

@@ -34,7 +34,11 @@ pub(super) fn holds_data(mount: &Mount) -> bool {
 /// Returns whether a mount exposes the host's own files, such as `/proc`. Services that share such
 /// a mount do not exchange data through it.
 pub(super) fn is_of_host(mount: &Mount) -> bool {
+    // `/var/run` is a link to `/run`, and the lists name only the latter.
     let source = mount.source.replacen("/var/run", "/run", 1);
+
+    // Projects keep files in a few of the host's trees. Within those, only the time zone data
+    // counts as the host's own.
     let is_storage = PROJECT_STORAGE.iter().any(|prefix| source.starts_with(prefix));
     if is_storage && !source.starts_with("/usr/share/zoneinfo") {
         return false;

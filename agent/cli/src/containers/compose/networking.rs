@@ -13,7 +13,8 @@ use super::{
     project::{Attachment, FixedAddress, Link, Project, Service},
 };
 
-/// The keys of the networks that can keep their driver, so that weft's limits do not apply to them.
+/// The keys of the networks that use another driver and need not switch to weft's. The checks for
+/// settings that weft does not support skip them.
 type Exempt<'a> = BTreeSet<&'a String>;
 
 /// Reports the network settings that behave differently on weft or on several hosts.

@@ -18,11 +18,14 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
     let mut losing_ipv6 = Vec::new();
 
     for (name, service) in project.services() {
+        // An internal network publishes no ports, so only the service's other networks matter.
         let networks =
             Vec::from_iter(project.networks_of(service).filter(|network| !network.internal));
         let binds_all_addresses =
             !networks.is_empty() && networks.iter().all(|network| binds_everywhere(network, state));
 
+        // These notes help to decide where a service runs, so omit them once weft's generated
+        // file selects the hosts.
         if !project.is_spread() {
             advice.extend(bound_ports(name, service));
             if binds_all_addresses && state.is_weft(networks[0]) {
@@ -32,6 +35,8 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
         advice.extend(forbidden_label(name, service, &networks, state));
         advice.extend(traefik::check(project, name, state));
 
+        // On a Docker bridge, a port without a host address also accepts IPv6 clients, through
+        // Docker's proxy. On weft, that requires a network with IPv6.
         let is_dual_stack =
             binds_all_addresses && service.ports.iter().any(|port| port.host_ip.is_empty());
         if is_dual_stack && !networks.iter().any(|network| has_ipv6(network, state)) {
@@ -104,7 +109,8 @@ fn forbidden_label(
 fn allows_label(network: &Network, range: &PortRange, state: &HostState) -> bool {
     match state.in_cluster(network) {
         Some(status) => range.is_within(&status.settings.label_ports),
-        // A network that Compose creates allows no ports. An unknown external one may allow any.
+        // The cluster lacks the network. If Compose creates it, it will allow no ports. If it is
+        // external, its settings are unknown, so assume that it allows them.
         None => network.external,
     }
 }

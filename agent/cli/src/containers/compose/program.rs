@@ -103,7 +103,8 @@ pub(crate) struct Program {
     pub(crate) sources: Sources,
     /// The text to send to Compose's standard input, which it reads as the file `-`.
     input: String,
-    /// Whether Compose's warnings, such as those of unset variables, have been printed.
+    /// Whether Compose's warnings, for example about unset variables, have been printed. Compose
+    /// runs several times, and they should appear only once.
     has_warned: AtomicBool,
     pub(crate) is_docker_stopped: bool,
 }
@@ -160,7 +161,8 @@ impl Program {
 
     /// Returns the files that Compose reads without `--file`.
     pub(crate) fn defaults(&self) -> anyhow::Result<Defaults> {
-        // Use a separate project, so that `.env` is read even if the real one does not load.
+        // Let Compose resolve the variables in a dummy project. That reads `.env` in the usual way,
+        // and works even if the real project does not load.
         let mut probe = self.merging(VARIABLES_PROBE);
         probe.sources.file = vec!["-".into()];
         let mut service = probe.parse(&["config"])?.services.remove("probe").unwrap_or_default();
@@ -174,7 +176,7 @@ impl Program {
         Ok(Defaults { files, separator, ..Defaults::default() })
     }
 
-    /// Returns the place from which Compose takes `COMPOSE_FILE`.
+    /// Describes where the user must set `COMPOSE_FILE`: in the environment, or in an env file.
     pub(crate) fn variables_source(&self) -> String {
         if env::var_os("COMPOSE_FILE").is_some() {
             return "the environment of every host".into();
@@ -185,7 +187,8 @@ impl Program {
         }
     }
 
-    /// Returns the start of a command line without `-f`.
+    /// Returns the start of a Compose command line that selects the project without `-f`, so that
+    /// Compose loads its default files.
     pub(crate) fn plain_command(&self) -> ShellCommand {
         self.with_project_options(command!("{}", self.words))
     }

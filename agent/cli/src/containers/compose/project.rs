@@ -54,7 +54,7 @@ pub(crate) struct Service {
     pub(crate) scale: Option<u32>,
     pub(crate) secrets: Vec<Value>,
     pub(crate) configs: Vec<Value>,
-    /// Whether an override from `--place` selects its hosts.
+    /// Whether the override that weft generates for `--place` assigns this service to hosts.
     #[serde(skip)]
     pub(crate) has_hosts: bool,
     /// Whether `volumes` and `expose` include those of the image.
@@ -256,7 +256,8 @@ impl Project {
 }
 
 impl Service {
-    /// Returns whether the operator chooses the service's hosts.
+    /// Returns whether the service starts only on chosen hosts, because weft's override assigns it
+    /// to hosts, or because it has a profile.
     pub(crate) fn is_placed(&self) -> bool {
         self.has_hosts || !self.profiles.is_empty()
     }
@@ -265,7 +266,8 @@ impl Service {
         self.volumes.iter().any(|mount| mount.source.ends_with("/run/docker.sock"))
     }
 
-    /// Returns the modes of its namespaces, such as `host` or `service:vpn`.
+    /// Returns the values of `network_mode`, `pid` and `ipc` that are set, such as `host` or
+    /// `service:vpn`.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
         [&self.network_mode, &self.pid, &self.ipc].into_iter().flatten().map(String::as_str)
     }

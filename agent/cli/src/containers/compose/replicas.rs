@@ -87,7 +87,8 @@ fn objection(project: &Project, name: &str) -> Option<String> {
 /// on its host.
 fn shares_with_neighbours(project: &Project, name: &str) -> bool {
     let service = &project.services[name];
-    // In the generated file, services that must share a host have the same profiles.
+    // If weft has generated a file with profiles, it has given the same profiles to services that
+    // must share a host. Another service with the same profiles therefore reveals such a tie.
     let same_profiles = project.services_where(|_, other| other.profiles == service.profiles);
     let is_grouped = project.is_spread() && !service.has_hosts && same_profiles.len() > 1;
 

@@ -50,8 +50,8 @@ pub(super) fn prepare(
     path: Option<PathBuf>,
     method: Method,
 ) -> anyhow::Result<Files> {
-    // Accept a version without a number, such as `dev`. The later check of the merged project
-    // reveals whether it supports `!override` and `!reset`.
+    // A version without a number, such as `dev`, parses as 0.0.0 and is accepted. Before writing,
+    // weft loads the generated file in Compose, which reveals missing support for the YAML tags.
     let too_old = [1, 0, 0]..release(MIN_COMPOSE);
     ensure!(
         !too_old.contains(&release(&program.version)),

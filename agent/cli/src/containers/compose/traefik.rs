@@ -38,6 +38,8 @@ pub(super) fn missing_label(project: &Project, name: &str, state: &HostState) ->
         return None;
     }
 
+    // The label is `traefik.PROTOCOL.services.NAME.loadbalancer.server.port`. Take the protocol and
+    // the name from the service's other Traefik labels, or else use Traefik's defaults.
     let protocol = ["http", "tcp", "udp"]
         .into_iter()
         .find(|protocol| settings(service).any(|setting| setting.starts_with(protocol)))

@@ -1,4 +1,9 @@
-//! Puts the moved data in the places where containers find it, and records their anonymous volumes.
+//! Moves data to the paths where containers mount it, and records the containers' anonymous
+//! volumes.
+//!
+//! An item is a volume or a path with data. When an item's data arrives on a host, it is "parked":
+//! it waits in a directory that no container mounts. Attaching renames the parked copy to the path
+//! that containers mount, which is called the item's place.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -14,9 +19,11 @@ use super::{
 };
 use crate::{common::output, containers::compose::advice::join_with_and};
 
-/// Moves each parked copy (current data that is not mounted yet) to the path where the host's
-/// containers expect it. Creates the target volumes first by creating their containers with
-/// Compose, and returns the services of those containers.
+/// Attaches the parked copy of each item whose services will run on `host`. Returns the services
+/// whose containers it had to create.
+///
+/// A path is attached at once. A volume must exist first, so this collects the volumes, lets
+/// Compose create them together with their containers, and then attaches them.
 pub(super) fn attach_all(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -24,8 +31,8 @@ pub(super) fn attach_all(
     let mut volume_items = Vec::new();
     let mut services = BTreeSet::new();
     for (index, Surveyed { item, usage, .. }) in deployment.items.iter().enumerate() {
-        // Check every item, because removing a container for one item also detaches the container's
-        // other anonymous volumes.
+        // Earlier steps may have removed a container to move one of its volumes. Its other
+        // anonymous volumes then belong to no container, so park them to be attached again.
         park_if_detached(host, item);
         let must_attach = usage.after.contains(&host.id) && host.copies[item].parked.is_some();
         if !must_attach {
@@ -39,20 +46,15 @@ pub(super) fn attach_all(
         } else {
             volume_items.push(index);
             services.extend(usage.services.iter().cloned());
-            // Also create the group's other running services, which may provide a namespace or a
-            // volume to these.
+            // Also create the previously running services that must share a host with these
+            // services, because they may provide a network namespace or a volume to them.
             services.extend(usage.group.intersection(&deployment.running).cloned());
         }
     }
 
     services.retain(|service| deployment.placement.record.places(service, host.id));
     if !services.is_empty() {
-        let mut arguments = vec!["up", "--no-start", "--no-deps"];
-        arguments.extend(services.iter().map(String::as_str));
-        step(host, &format!("creating the volumes of {}", join_with_and(&services)), |host| {
-            host.compose_next(&arguments)?;
-            host.refresh()
-        })?;
+        create_containers(host, &services)?;
     }
 
     for index in volume_items {
@@ -63,7 +65,18 @@ pub(super) fn attach_all(
     Ok(services)
 }
 
-/// Records the anonymous volumes of the started services, so that they can be found after `down`.
+/// Creates the containers and volumes of `services` with the new override, without starting them.
+fn create_containers(host: &mut Host<'_>, services: &BTreeSet<String>) -> anyhow::Result<()> {
+    let mut arguments = vec!["up", "--no-start", "--no-deps"];
+    arguments.extend(services.iter().map(String::as_str));
+    step(host, &format!("creating the volumes of {}", join_with_and(services)), |host| {
+        host.compose_next(&arguments)?;
+        host.refresh()
+    })
+}
+
+/// Records the anonymous volumes of the started services, so that they can still be found after
+/// `docker compose down` has removed the containers.
 pub(super) fn record_new_volumes(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -138,7 +151,8 @@ fn attach_volume(
     }
 }
 
-/// Retires the anonymous volume of a replica or a path that the service no longer has.
+/// Handles a parked anonymous volume that no container mounts any more, because the service has
+/// lost that replica or mount. Records the data as an old copy, and tells the operator its path.
 fn abandon(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
     let copies = host.copies_mut(item);
     let path = copies.parked.clone().unwrap_or_default();

@@ -1,7 +1,11 @@
 //! Runs the planner, explains its refusals, and reads the operator's answers.
 //!
-//! An answer is an empty file in the project's directory. Its name has the number of the next
-//! deployment, so a file that is left over or committed to Git never answers a later question.
+//! The planner works on one item at a time, which is a volume or a path with data. If it cannot
+//! tell which copy of an item is current, the command fails and lists the options.
+//!
+//! The operator answers by creating an empty file in the project's directory, and repeating the
+//! command. The file's name has the number of the next deployment, so a file that is left over or
+//! committed to Git never answers a later question.
 
 use std::{fs, path::PathBuf};
 
@@ -58,8 +62,9 @@ fn plan(surveyed: &mut Surveyed, fleet: &Fleet<'_>) -> Result<Plan, PlanError> {
     surveyed.situation.plan()
 }
 
-/// Returns the path of the file that the operator creates to select `choice`. The items of a group
-/// share their answers, so that one choice covers a database and its log.
+/// Returns the path of the file that the operator creates to select `choice`. The name does not
+/// include the item, so one answer covers all items of the services that run together, such as a
+/// database's data volume and its log volume.
 fn answer_file(choice: &Choice, surveyed: &Surveyed, fleet: &Fleet<'_>) -> PathBuf {
     let answer = match choice {
         Choice::Keep(hosts) => format!("keep-{}", fleet.sorted_names(hosts).join(",")),

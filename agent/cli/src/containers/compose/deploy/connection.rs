@@ -1,4 +1,6 @@
-//! Runs the functions of the scripts on one host, through one login that holds the host's lock.
+//! Runs shell functions on one host, through one login that holds the host's deployment lock.
+//!
+//! The functions are in two scripts. `user.sh` runs as the SSH user, and `data.sh` runs as root.
 
 use std::cell::RefCell;
 
@@ -113,7 +115,8 @@ impl Connection {
         Ok(probes)
     }
 
-    /// Streams `path` into a store on another host, and reports the bytes sent so far to `progress`.
+    /// Streams `path` into the directory `store` on the host `to`, and reports the bytes sent so
+    /// far to `progress`. The data passes through this process.
     pub(super) fn send(
         &self,
         path: &str,
@@ -160,7 +163,8 @@ impl Connection {
         let channel = channel.as_mut().context(CLOSED)?;
         channel.start(command)?;
 
-        // Finish the command in any case, so that the channel is ready for the next one.
+        // Finish the command even if writing its input fails, so that the channel is ready for the
+        // next command.
         let written = write(channel);
         let output = channel.finish();
         written.and(output)

@@ -76,7 +76,7 @@ impl Container {
         self.state.status != "created"
     }
 
-    /// Returns whether it runs and passes its health check, if it has one.
+    /// Returns whether the container is running and, if it has a health check, passes it.
     pub(super) fn is_healthy(&self) -> bool {
         self.state.status == "running"
             && self.state.health.as_ref().is_none_or(|health| health.status == "healthy")
@@ -113,7 +113,8 @@ impl DockerVolume {
         self.option("device") == PLACEHOLDER
     }
 
-    /// Returns whether its data is on a device, a server or a plugin, rather than in Docker's directory.
+    /// Returns whether the volume's data is on a device, a server or a plugin, rather than in
+    /// Docker's directory.
     pub(super) fn is_mounted_storage(&self) -> bool {
         let has_real_device = !self.option("device").is_empty() && !self.is_placeholder();
         self.driver != "local" || has_real_device

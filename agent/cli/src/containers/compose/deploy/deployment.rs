@@ -1,4 +1,7 @@
 //! The plan of a whole deployment. Planning changes nothing on the hosts.
+//!
+//! An item is a volume or a path with data. The survey reads each item's state on the hosts, and
+//! the planner then decides how its data reaches the hosts on which its services will run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,6 +77,8 @@ impl<'a> Deployment<'a> {
             items = survey(placement, fleet)?;
         }
 
+        // Plan the steps for each item, and refuse those that would be unsafe. The check of the
+        // containers comes last, because it needs the planned steps.
         guards::check_placements(placement, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_directory(surveyed, fleet.local()))?;
         choices::plan_all(&mut items, fleet)?;
@@ -97,7 +102,8 @@ impl<'a> Deployment<'a> {
         Ok(deployment)
     }
 
-    /// Returns whether a step copies data, or takes it out of service.
+    /// Returns whether any step copies data to another host, rejects a copy, or restores an old
+    /// one.
     pub(super) fn moves_data(&self) -> bool {
         let mut steps = self.items.iter().flat_map(|surveyed| &surveyed.plan.steps);
         steps.any(|step| {
@@ -168,7 +174,8 @@ impl<'a> Deployment<'a> {
 /// The disk space that a deployment needs on one host.
 struct Space<'a> {
     host: &'a str,
-    /// The bytes needed on each file system, keyed by the path of its store.
+    /// The bytes needed on each file system, keyed by the directory in which weft stores copies on
+    /// that file system.
     needed_bytes: BTreeMap<String, u64>,
 }
 
@@ -259,8 +266,9 @@ fn data_paths(
             && !settings::is_configuration(project, &directory.join(path))
     });
 
-    // Add the paths in the hosts' records. Every surveyed item has a record, so this also adds back
-    // a path that looks like configuration but has turned out to be data.
+    // Add the paths that the hosts have recorded as data. Every surveyed item is in those records,
+    // so this also restores a path that was removed above as configuration, if the survey has found
+    // it to be data.
     for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
         let Item::ProjectPath(path) = item else { continue };
         let mut mounts = project.services.values().flat_map(|service| &service.volumes);

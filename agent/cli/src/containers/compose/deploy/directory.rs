@@ -1,7 +1,7 @@
 //! Copies the project's directory to a host, without deleting a file or undoing an edit.
 //!
-//! The host records the version of each file that came from a deployment. A file that still has such a
-//! version is replaced, and any other is kept.
+//! The host records the version of each file that came from a deployment. A file that still matches
+//! its recorded version is replaced. Any other file was edited or created on the host, and is kept.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -69,7 +69,8 @@ const DIRECTORY: &str = "directory";
 pub(super) const BACKUP_SUFFIX: &str = ".before-weft";
 
 impl Tree {
-    /// Reads `root`, without Git's files, weft's temporary ones and the relative paths in `excluded`.
+    /// Reads everything below `root`, except `.git`, weft's temporary files and the relative paths
+    /// in `excluded`.
     pub(super) fn read(root: &Path, excluded: &BTreeSet<PathBuf>) -> anyhow::Result<Self> {
         Self::read_paths(root, children(root, Path::new(""))?, excluded)
     }
@@ -117,7 +118,8 @@ impl Tree {
     /// Decides which files to copy to `host`. If a service there can write the whole directory, the
     /// files that may be its data are withheld.
     ///
-    /// `written_on` lists the hosts that have had such a service, even if its containers are gone.
+    /// `written_on` lists the hosts on which a service with that write access was placed before,
+    /// even if its containers are gone.
     pub(super) fn plan_update(
         &self,
         host: &Host<'_>,
@@ -163,7 +165,8 @@ impl Tree {
             ])?;
         }
         if !update.copied.is_empty() {
-            // Record both versions first, so that neither looks like an edit after an interruption.
+            // Record the old and the new version of each file before copying. If the copy is
+            // interrupted, the host may have either, and neither must look like an edit.
             host.save_files(both_versions)?;
             host.connection
                 .user_streaming(&["install_files", &host.directory], &mut |channel| {

@@ -12,7 +12,7 @@ use crate::{
     containers::compose::{advice::join_with_and, hosts, spread::record::Nodes},
 };
 
-/// The members, and the options for logging in to them.
+/// The cluster's members, and the options for logging in to their hosts.
 pub(super) struct Access<'a> {
     pub(super) ssh: &'a Ssh,
     pub(super) destinations: &'a [Destination],
@@ -115,7 +115,8 @@ impl<'a> Fleet<'a> {
         join_with_and(self.sorted_names(nodes))
     }
 
-    /// Returns the number of this deployment.
+    /// Returns the sequence number of this deployment, which is one more than the highest that any
+    /// connected host has recorded.
     pub(super) fn next_revision(&self) -> u64 {
         self.hosts.values().map(|host| host.deployment.revision).max().unwrap_or(0) + 1
     }

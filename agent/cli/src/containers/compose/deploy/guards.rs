@@ -1,4 +1,8 @@
 //! Refuses a deployment that would undo another one, or move data that it cannot see.
+//!
+//! A placement assigns each service to hosts, and every host has a copy of it in its override file.
+//! Each host also records the number of the last deployment that it took part in (`revision`), and
+//! the placements that were deployed (`history`). An item is a volume or a path with data.
 
 use std::path::Path;
 
@@ -38,7 +42,9 @@ pub(super) fn check_placements(placement: &Placement<'_>, fleet: &Fleet<'_>) -> 
             continue;
         }
 
-        // The operator may replace a deployed placement by naming every service that changes.
+        // The host has a third placement. Replacing it is no accident if this host has missed no
+        // deployment, a deployment installed that placement, and the operator has passed `--place`
+        // for every service that would change.
         let is_up_to_date_here = host.deployment.revision <= fleet.local().deployment.revision;
         let was_deployed = host.deployment.history.contains(&remote.services);
         if is_up_to_date_here && was_deployed && names_every_change(placement, &remote) {
@@ -184,9 +190,9 @@ fn check_leaving_mounts(surveyed: &Surveyed, host: &Host<'_>) -> anyhow::Result<
     Ok(())
 }
 
-/// Fails if a running container that the deployment does not stop mounts the item on its source or
-/// destination. Only on the source may another project's container, such as a backup job, keep
-/// running.
+/// Fails if the item moves from or to `host` while it is mounted there by a running container that
+/// the deployment does not stop. There is one exception: on the source, a container from outside
+/// the project, such as a backup job, may keep running.
 fn check_other_users(surveyed: &Surveyed, host: &Host<'_>, project: &str) -> anyhow::Result<()> {
     let Surveyed { item, plan, places, .. } = surveyed;
     let is_source = plan.has(host.id, |action| matches!(action, Action::HandOver(_)));

@@ -1,4 +1,5 @@
-//! Lists the project's items of data, from its files and from its containers on all hosts.
+//! Lists the project's items, which are the volumes and paths that hold its data. They are found in
+//! the Compose files, and in the project's containers on all hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,20 +21,21 @@ use crate::containers::compose::{
 /// The services and hosts that use one volume or path.
 #[derive(Clone, Default)]
 pub(super) struct Use {
-    /// The services that mount it.
+    /// The services that mount the item.
     pub(super) services: BTreeSet<String>,
-    /// The services that mount it, and the services that must run on the same hosts.
+    /// The services that mount the item, and the services that must run on the same hosts.
     pub(super) group: BTreeSet<String>,
-    /// The names of the volumes through which the services mount it.
+    /// The names of the volumes through which the services mount the item.
     pub(super) aliases: BTreeSet<String>,
-    /// The hosts of its services before the deployment.
+    /// The hosts of `services` before the deployment.
     pub(super) before: Nodes,
-    /// The hosts of its services after the deployment.
+    /// The hosts of `services` after the deployment.
     pub(super) after: Nodes,
-    /// Whether it belongs to the project, unlike an external volume or a path outside the project's
-    /// directory.
+    /// Whether the item belongs to the project, unlike an external volume or a path outside the
+    /// project's directory.
     pub(super) is_own: bool,
-    /// Whether it is a volume, or a path that appears to hold data rather than logs or a cache.
+    /// Whether the item is a volume, or a path that appears to hold data rather than logs or a
+    /// cache.
     pub(super) is_essential: bool,
 }
 
@@ -156,17 +158,22 @@ fn item_of(
 ) -> anyhow::Result<Option<Item>> {
     // Assume that every path is on local storage. The survey later finds out with a marker file
     // whether hosts share it.
+    let is_local_path = |_: &Path| true;
     let project = placement.layout.project;
-    if mount.source.is_empty() || !is_storage(mount) || !is_on_one_host(project, mount, &|_| true) {
+    let is_anonymous = mount.source.is_empty();
+    if is_anonymous || !is_storage(mount) || !is_on_one_host(project, mount, &is_local_path) {
         return Ok(None);
     }
 
+    // A mount without a host path is a named volume.
     let Some(path) = mounted_path(project, mount) else {
         let Some(volume) = project.volume_of(mount) else { return Ok(None) };
         let is_copyable = is_copyable(placement, fleet, service, &volume.name)?;
         return Ok(is_copyable.then(|| Item::Volume(volume.name.clone())));
     };
 
+    // A mount of the whole project directory mixes data with the project's files, so it cannot be
+    // moved as an item. That is acceptable only while the service leaves none of its hosts.
     let directory = &fleet.workspace.directory;
     if contains(path, directory) {
         ensure!(
@@ -260,8 +267,8 @@ fn is_still_anonymous(project: &Project, item: &Item) -> bool {
 fn mounted_anonymous(project: &Project, host: &Host<'_>) -> BTreeSet<Item> {
     let services = &project.services;
 
-    // `volumes_from` mounts a volume in several containers. Sort the containers that use it last,
-    // so that each volume is attributed to its owner.
+    // `volumes_from` mounts a volume in several containers. Sort the containers with `volumes_from`
+    // last, so that each volume is first seen in the container that owns it.
     let mut containers: Vec<_> = host
         .own_containers()
         .filter(|container| services.contains_key(container.service()))

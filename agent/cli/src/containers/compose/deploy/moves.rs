@@ -1,5 +1,17 @@
-//! Carries out the planner's steps. Each kind of step runs for all items before the next kind, so the
-//! items of a service are all copied before any of them is handed over.
+//! Carries out the planner's steps, which move data between hosts.
+//!
+//! An item is a volume or a path with data, and its place is the path at which containers mount it.
+//! A move has these stages:
+//!
+//! 1. Stop the item's services, and copy the data to the destination's store, which is a directory
+//!    for copies that are not in use.
+//! 2. Fence the services: install an override that lets no host start them.
+//! 3. Hand over: the source records that the destination's copy is now the current one. This
+//!    commits the move.
+//! 4. Retire the source's data, by moving it to the source's store.
+//!
+//! Each kind of step runs for all items before the next kind, so the items of a service are all
+//! copied before any of them is handed over.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -190,6 +202,7 @@ impl Mover<'_> {
             .root(&["verify", store, &digest, &path])
             .with_context(|| failed(&destination.name, &activity))?;
 
+        // Record the copy on the destination. It becomes current only with the source's handover.
         let Copies { file, filled, .. } = source.copies[item];
         let copies = fleet.host_mut(transfer.to).copies_mut(item);
         copies.receive(Incoming {
@@ -202,8 +215,8 @@ impl Mover<'_> {
         Ok(())
     }
 
-    /// Marks the host's copy in `slot` as old. Fails if one of the item's services runs again or
-    /// the place has changed, because those writes would be lost.
+    /// Marks the host's copy in `slot` as old. Fails if one of the item's services is running again
+    /// or the data has changed since it was copied, because the new writes would be lost.
     fn give_up(&mut self, host: &mut Host<'_>, task: Task, slot: Slot) -> anyhow::Result<()> {
         let surveyed = &self.deployment.items[task.item];
         if let Some(container) =
@@ -294,8 +307,8 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
         let restarted =
             step(host, &format!("starting {} again", join_with_and(&services)), |host| {
                 host.connection.recover()?;
-                // Try twice, because a container that shares another's namespace can start only
-                // once that one runs.
+                // Try twice. A container that joins another container's network namespace fails
+                // to start until that other container is running.
                 host.control("start", &is_stopped).or_else(|_| host.control("start", &is_stopped))
             });
         if let Err(error) = restarted {

@@ -1,5 +1,8 @@
-//! The three overrides that a deployment installs in turn. Each ensures that a plain `up` starts a
-//! service only on a host that has its data.
+//! The three overrides that a deployment installs in turn. Each ensures that a plain `docker
+//! compose up` starts a service only on a host that has its data.
+//!
+//! An override consists of two files. The override file has weft's settings and records the
+//! placement. It includes the selection file, which decides the services that each host starts.
 
 use super::{
     host::Host,
@@ -72,8 +75,10 @@ impl Proposal<'_> {
 }
 
 impl<'a> Overrides<'a> {
-    /// Renders the interim overrides. [`Stage::Present`] limits each service to the old hosts on
-    /// which its data is usable, and [`Stage::Fenced`] to those of them on which it stays.
+    /// Renders the two interim overrides. Both start from the old placement, and remove hosts.
+    ///
+    /// [`Stage::Present`] keeps the hosts on which the service's data is usable now.
+    /// [`Stage::Fenced`] also removes the hosts that the service is leaving.
     pub(super) fn new(
         proposal: &Proposal<'a>,
         items: &[Surveyed],
@@ -84,13 +89,15 @@ impl<'a> Overrides<'a> {
         let mut present = hint.clone();
         let mut fenced = hint.clone();
         for Surveyed { usage, plan, situation, .. } in items {
+            // Skip an item that needs no stop and has no usable data on any host, such as a new
+            // volume. It would otherwise keep its services from starting anywhere.
             let restricts_hosts = plan.needs_fence() || !plan.usable.is_empty();
             if !restricts_hosts {
                 continue;
             }
 
-            // Count the unreachable hosts as usable too, because nothing changes there. `staying`
-            // is the intersection with the new hosts.
+            // Count the unreachable hosts as usable, because the deployment changes nothing there.
+            // On sets, `|` is the union and `&` is the intersection.
             let usable = &plan.usable | &situation.unreachable;
             let staying = &usable & &usage.after;
             for service in &usage.group {
@@ -144,8 +151,8 @@ impl<'a> Overrides<'a> {
 fn old_assignment(placement: &Placement<'_>) -> Assignment {
     let mut assignment = placement.record.services.clone();
     for (service, hosts) in &mut assignment {
-        // Fall back on the recorded hosts even if they have left the cluster, so that a repeated
-        // command still detects the loss.
+        // If all of a service's old hosts have left the cluster, keep naming them in the interim
+        // override. A repeated command can then still see that the service's data was lost.
         let recorded =
             placement.earlier.record.as_ref().and_then(|record| record.services.get(service));
         if let Some(old_hosts) = placement.before.get(service.as_str()).or(recorded) {

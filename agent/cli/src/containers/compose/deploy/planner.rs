@@ -1,11 +1,21 @@
 //! Decides where an item's current data is, and how it reaches its new hosts. Performs no I/O.
 //!
+//! An item is a volume or a path with data. A host can have these copies of it:
+//!
+//! - The copy in the *place*, which is the path that containers mount.
+//! - An *incoming* copy, which another host has sent but may not have handed over yet.
+//! - A *parked* copy, which is current, and waits to be *attached* by a rename to the place.
+//! - *Retired* copies, which are old, and have been moved out of the place.
+//!
+//! The current copy is the one with the latest data. When services leave a host, weft puts a
+//! *placeholder* in the place. Docker cannot mount it, so they cannot start there without data.
+//!
 //! The planner lists every copy that may be current. It continues only if each of them stays on its
 //! host or has a new host to go to. Otherwise the operator must choose. It never ranks copies.
 //!
 //! A move has one commit point, [`Action::HandOver`], which is a single write on the source. Before
-//! it the source is current, and after it the destination's verified copy. A repeated command
-//! therefore needs no log: it plans from wherever the current copy is.
+//! that write, the source's copy is current. After it, the destination's verified copy is current.
+//! A repeated command therefore needs no log: it plans from wherever the current copy is.
 
 #[cfg(test)]
 mod model;
@@ -19,7 +29,7 @@ use weft_model::{CollectTree as _, NodeId};
 use super::records::{Copies, Slot};
 use crate::containers::compose::spread::record::Nodes;
 
-/// The facts about one item.
+/// The planner's input for one item: where its services run, and its state on each host.
 #[derive(Clone, Default)]
 pub(super) struct Situation {
     /// The old hosts of the item's services, according to the override. This is only a hint of
@@ -33,9 +43,10 @@ pub(super) struct Situation {
     pub(super) is_named: bool,
     /// Whether all hosts on which the item was placed have left the cluster.
     pub(super) is_lost: bool,
-    /// Whether a further replica starts with a copy instead of empty.
+    /// Whether an additional replica gets a copy of the existing data. Otherwise it starts empty.
     pub(super) seeds_replicas: bool,
-    /// Whether it is a log or a cache, which a removed replica can leave behind.
+    /// Whether the item holds only logs or a cache. A removed replica's copy may then be abandoned
+    /// without asking the operator.
     pub(super) is_dispensable: bool,
     /// The copy that the operator has chosen after an earlier attempt found no safe plan.
     pub(super) choice: Option<Choice>,
@@ -66,8 +77,9 @@ impl Observation {
         should_be_filled && self.content != Content::Filled
     }
 
-    /// Returns whether the place may hold a part of the parked copy. A mount point cannot be replaced
-    /// by a rename, so the files are linked into it, and that step can be interrupted.
+    /// Returns whether an interrupted attach may have left a part of the parked copy in the place.
+    /// That happens if the place is a mount point: a rename cannot replace it, so the files are
+    /// linked into it one by one.
     fn is_attaching(&self) -> bool {
         let has_begun = self.copies.current && self.copies.parked.is_some();
         has_begun && !self.can_retire && self.usage != Usage::HasRun
@@ -174,8 +186,8 @@ pub(super) enum Action {
     Stop,
     /// Records a copy that the operator has rejected as old.
     Reject(Slot),
-    /// Copies the data to the host's store, and verifies it. `slot` identifies the source's copy as
-    /// it was before [`Self::Adopt`].
+    /// Copies the data from the host `from` to this host, verifies it, and records it as incoming.
+    /// `slot` identifies the source's copy as it was before [`Self::Adopt`].
     Receive { from: NodeId, slot: Slot },
     /// Records on the source that the received copy is now the current one. This commits the move.
     HandOver(Slot),
@@ -198,7 +210,8 @@ pub(super) enum Action {
 struct Candidate {
     host: NodeId,
     slot: Slot,
-    /// Whether a record or a container shows that it has been in service.
+    /// Whether a deployment record, or a container that has run, shows that services have used this
+    /// copy.
     is_confirmed: bool,
 }
 
@@ -298,8 +311,9 @@ impl Situation {
 
         let observation = &self.hosts[&host];
         let was_source = observation.copies.outdated.is_some();
-        // Other programs may keep writing to a place that weft cannot retire. Ignore such a source
-        // until the next move, or every deployment would ask about it.
+        // If weft could not move the old data out of a former source's place, other programs may
+        // keep writing to it, so that it looks current again. Ignore that host while the services
+        // do not move, or every deployment would ask the operator about it.
         let is_ignored = !observation.can_retire && self.before == self.after;
         !was_source || is_ignored
     }
@@ -316,7 +330,7 @@ impl Situation {
             return Ok(candidates.to_vec());
         }
 
-        // Try again without the copies that removed replicas can leave behind.
+        // Try again without the empty or dispensable copies of replicas that are being removed.
         let mut needed = candidates.to_vec();
         needed.retain(|copy| !self.is_spare(copy));
         let are_confirmed = !needed.is_empty() && needed.iter().all(|copy| copy.is_confirmed);
@@ -367,8 +381,8 @@ impl Situation {
         })
     }
 
-    /// Returns whether all `copies` can stay in service, so that the operator need not choose. Each
-    /// needs a host of its own, before and after the move.
+    /// Returns whether the services can continue with all `copies`, so that the operator need not
+    /// choose between them. That requires a separate host for each copy, before and after the move.
     fn is_unambiguous(&self, copies: &[Candidate]) -> bool {
         let hosts: Nodes = copies.iter().map(|copy| copy.host).collect_tree();
         let are_on_separate_hosts = hosts.len() == copies.len();
@@ -410,8 +424,8 @@ impl Situation {
             }
         }
 
-        // Before the single copies, offer to keep all copies on the old or on the new hosts as
-        // replicas, if there are enough new hosts for them.
+        // Also offer to keep several copies as replicas: either all on the old hosts, or all on the
+        // new hosts. There must be a new host for each. List these options first.
         for replicas in [&in_place & &self.before, &in_place & &self.after] {
             let fits = (2..=self.after.len()).contains(&replicas.len());
             let option = Choice::Keep(replicas);
@@ -552,8 +566,9 @@ impl Situation {
         let should_retire = match observation.content {
             Content::Placeholder => false,
             Content::Filled => gives_up || observation.is_outdated,
-            // Retire a missing or empty path too, because that installs the placeholder, which
-            // `down -v` may have removed.
+            // There is no data to move aside, but retiring also installs the placeholder. Do that
+            // on any host that has given up its copy, because `docker compose down -v` may have
+            // removed an earlier placeholder.
             Content::Missing | Content::Empty => {
                 observation.can_block && (gives_up || observation.copies.outdated.is_some())
             }
@@ -574,7 +589,7 @@ impl Situation {
         hosts
     }
 
-    /// Returns whether a copy is out of reach of every new host.
+    /// Returns whether none of the hosts on which the services will run can access `copy`.
     fn is_leaving(&self, copy: &Candidate) -> bool {
         self.hosts_of(copy).is_disjoint(&self.after)
     }

@@ -125,8 +125,8 @@ fn provide_for_services(
     let transfers = deployment.transfers_to(host.id);
     let arriving = Vec::from_iter(transfers.map(|transfer| &deployment.items[transfer.item]));
 
-    // Include the services whose data arrives, even if their profile is disabled, because their
-    // containers must be created to get the volumes.
+    // Include the services whose data arrives, even if their profile is disabled. Compose creates a
+    // volume only together with a container, and the container needs its image.
     let mut needed = starting.clone();
     needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
     needed.retain(|service| deployment.placement.record.places(service, host.id));
@@ -179,6 +179,9 @@ fn read_project(
 
     let record = &deployment.placement.record;
     let mut project = configuration(host, &BTreeSet::new())?;
+
+    // Compose omits a service whose profile is disabled. Add those that were running before the
+    // deployment and belong on this host, by asking for them by name.
     let mut with_profiles = deployment.running.clone();
     with_profiles.retain(|service| {
         record.places(service, host.id) && !project.services.contains_key(service)
@@ -196,6 +199,7 @@ fn read_project(
         record.project,
         host.path(".env")
     );
+    // The override must scale each service that is not placed on this host to zero.
     for (name, service) in project.services() {
         ensure!(
             record.places(name, host.id) || service.scale == Some(0),

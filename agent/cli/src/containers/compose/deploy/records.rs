@@ -1,5 +1,10 @@
 //! The records that each host keeps of a project. They are stored data, and
 //! `docs/internals/compose-deploy.md` describes their format. Performs no I/O.
+//!
+//! An item is a volume or a path with data, and its place is the path at which containers mount it.
+//! When an item moves, the destination first records its copy as incoming. After the source has
+//! handed the data over, that copy is parked, until a rename attaches it to the place. Old copies
+//! are retired: they stay on disk, outside the place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -138,8 +143,9 @@ impl Copies {
         self.retired.iter().chain(&self.parked).chain(self.path(Slot::Incoming))
     }
 
-    /// Drops the paths that do not exist. A rename is recorded before it is carried out, so this
-    /// corrects the record whether or not the rename happened.
+    /// Forgets the copies whose paths do not exist. A deployment records a rename before it carries
+    /// it out, so an interruption can leave a path in the record that was never created, or that
+    /// has been renamed.
     pub(super) fn retain(&mut self, exists: impl Fn(&str) -> bool) {
         self.parked.take_if(|path| !exists(path));
         self.incoming.take_if(|incoming| !exists(&incoming.path));
@@ -215,7 +221,8 @@ pub(super) struct DeploymentRecord {
     /// The placements of the last deployments, newest last.
     pub(super) history: Vec<Assignment>,
     pub(super) pending: Option<Pending>,
-    /// Whether this host's containers may still refer to a removed bridge.
+    /// Whether a deployment has begun to remove a bridge network of the project, and has not yet
+    /// recreated the containers that refer to it.
     pub(super) left_bridge: bool,
 }
 
@@ -233,7 +240,8 @@ pub(super) struct Pending {
 #[derive(Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct FilesRecord {
-    /// The versions of each file that came from a deployment. Any other is an edit on this host.
+    /// The versions that deployments have installed, by path. A file with any other version has
+    /// been edited on this host.
     pub(super) versions: BTreeMap<String, BTreeSet<String>>,
 }
 

@@ -42,6 +42,8 @@ pub(super) fn is_project_file(
         return Ok(false);
     }
 
+    // Treat the path as data if an earlier deployment did so. Do the same if the services leave an
+    // unreachable host, whose copy cannot be checked for changes.
     let mut records = fleet.hosts.values().filter_map(|host| host.copies.get(item));
     let was_data = records.any(|copies| *copies != Copies::default());
     let leaves_unseen_copy = !(&usage.before - &usage.after).is_disjoint(&fleet.unreachable);
@@ -49,6 +51,8 @@ pub(super) fn is_project_file(
         return Ok(false);
     }
 
+    // Look for changes on the other hosts that will not run the services, because those changes
+    // would be left behind.
     let tree = Tree::read_paths(root, vec![PathBuf::from(path)], &BTreeSet::new())?;
     for host in fleet.hosts.values() {
         if host.id == fleet.here || usage.after.contains(&host.id) {

@@ -1,4 +1,6 @@
 //! Starts the services one host at a time, and waits for them.
+//!
+//! A `Part` is a set of services that start together on one host.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -24,15 +26,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The state of a service to wait for. The stricter goal sorts last.
 #[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
 enum Goal {
-    /// Healthy, or a job that has succeeded.
+    /// The containers are healthy, or have exited successfully.
     Ready,
     Completed,
 }
 
 type Goals<'a> = BTreeMap<&'a str, Goal>;
 
-/// The order in which hosts start, most urgent first. Stopped services precede updates, because
-/// other services may need them without declaring it.
+/// The order in which hosts start, most urgent first. A host with services that are down goes
+/// before a host that only updates running ones, because the updated services may depend on the
+/// stopped ones without declaring it.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 enum Urgency {
     StoppedForMove,
@@ -63,6 +66,7 @@ pub(super) async fn start(
 ) -> anyhow::Result<()> {
     let project = deployment.placement.layout.project;
 
+    // `parts` has one entry for each host. `starts` splits an entry if hosts depend on each other.
     parts.sort_by_key(|part| Urgency::of(deployment, fleet, part));
     let starts = order::starts(project, parts.clone());
 
@@ -73,23 +77,15 @@ pub(super) async fn start(
                 .await?;
         }
 
-        let mut arguments = vec!["up", "-d"];
-        arguments.extend(part.services.iter().map(String::as_str));
-        step(
-            fleet.host_mut(part.host),
-            &format!("starting {}", join_with_and(&part.services)),
-            |host| host.compose(&arguments),
-        )?;
+        compose_up(fleet.host_mut(part.host), part)?;
 
-        // Before the next start, wait for this host's previously healthy services to recover. Skip
-        // that while another service is still down, because they may need it.
+        // Let this host recover before the next one restarts its services, so that the replicas of
+        // a service are not all down at once. Do not wait if a later part has a service that is
+        // down everywhere, because this host's services may need it to become healthy.
         let later = &starts[index + 1..];
         let is_any_down = later.iter().any(|later_part| ends_outage(deployment, fleet, later_part));
         if !later.is_empty() && !is_any_down {
-            let host = &fleet.hosts[&part.host];
-            // `&` between the two sets is their intersection.
-            let healthy_before = &host.services_where(Container::is_healthy) & &part.services;
-            wait(host, &ready(&healthy_before), timeout).await?;
+            await_recovery(&fleet.hosts[&part.host], part, timeout).await?;
         }
     }
 
@@ -97,10 +93,27 @@ pub(super) async fn start(
         wait(&fleet.hosts[&part.host], &ready(&part.services), timeout).await?;
     }
     for id in fleet.ids() {
-        // All parts are ready, so the filter accepts everything that is leaving the host.
+        // Their replacements are ready, so remove all services that leave the host.
         remove_leaving(deployment.placement, fleet.host_mut(id), &|_| true)?;
     }
     Ok(())
+}
+
+/// Runs `docker compose up -d` for the services of `part`.
+fn compose_up(host: &mut Host<'_>, part: &Part) -> anyhow::Result<()> {
+    let mut arguments = vec!["up", "-d"];
+    arguments.extend(part.services.iter().map(String::as_str));
+
+    let activity = format!("starting {}", join_with_and(&part.services));
+    step(host, &activity, |host| host.compose(&arguments)).map(drop)
+}
+
+/// Waits for the services of `part` that were healthy on `host` before the start to be ready again.
+async fn await_recovery(host: &Host<'_>, part: &Part, timeout: Duration) -> anyhow::Result<()> {
+    // `host` still has the state of the containers from before the start.
+    let mut healthy_before = host.services_where(Container::is_healthy);
+    healthy_before.retain(|service| part.services.contains(service));
+    wait(host, &ready(&healthy_before), timeout).await
 }
 
 /// Returns whether the part has a service that the deployment has stopped on all hosts.

@@ -164,7 +164,7 @@ fn is_already_empty(observation: &Observation) -> bool {
     copies.current && !copies.filled && observation.usage != Usage::NoContainer
 }
 
-/// Warns of the unused copies of an item that stay in their places.
+/// Returns a warning for each host that keeps an unused copy of the item at its original path.
 fn data_left(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for host in &surveyed.plan.left {
@@ -320,7 +320,8 @@ fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> 
 
     let mut excluded = vec![String::from("./.git")];
     if deployment.placement.before.values().any(|hosts| hosts.contains(&host)) {
-        // Keep the host's own `.env`, because its variables can select its volumes and paths.
+        // The host already runs a part of the project. Do not overwrite its `.env`, because those
+        // variables can select its volumes and paths.
         excluded.push("./.env".into());
     }
     excluded.extend(deployment.data_paths.iter().map(|path| format!("./{}", path.display())));

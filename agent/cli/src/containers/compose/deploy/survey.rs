@@ -1,4 +1,9 @@
 //! Reads the state of each item on each host, as the planner's input.
+//!
+//! An item is a volume or a path with data, and its place is the path at which containers mount it.
+//! A parked copy is current data that waits outside the place. When services leave a host, weft
+//! retires their data by moving it aside. It then blocks the place with a placeholder that Docker
+//! cannot mount.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -37,6 +42,19 @@ pub(super) struct Place {
     pub(super) probe: Probe,
     /// The containers outside the item's group of services that mount the path or a parent of it.
     pub(super) other_users: Vec<String>,
+}
+
+impl Place {
+    /// Returns what the place holds. A volume's placeholder is recognised by the volume's options,
+    /// and everything else by the probe of the path.
+    fn content(&self, host: &Host<'_>) -> Content {
+        let volume = self.volume.as_ref().and_then(|name| host.volumes.get(name));
+        if volume.is_some_and(DockerVolume::is_placeholder) {
+            Content::Placeholder
+        } else {
+            self.probe.content
+        }
+    }
 }
 
 /// Lists the items of data, and reads their state on every connected host.
@@ -83,7 +101,8 @@ fn planned_situation(
     let earlier = placement.earlier.record.as_ref();
     let was_placed =
         earlier.is_some_and(|record| record.services.contains_key(usage.first_service()));
-    // Services that only read a volume can be on different hosts, and each needs its content.
+    // Services that only read a volume may run on different hosts. Each of those hosts then needs
+    // a copy of the content, rather than an empty volume.
     let has_separate_readers =
         usage.services.iter().any(|service| placement.record.services[service] != usage.after);
 
@@ -120,8 +139,9 @@ fn survey_host(host: &mut Host<'_>, items: &mut [Surveyed]) -> anyhow::Result<()
         let place = surveyed.places.get_mut(&host.id).expect("the first loop has added it");
         place.probe = probes[place.path.as_str()].clone();
 
-        // Drop missing paths twice: first because a vanished parked copy would hide a detached
-        // volume, and then because that volume may be gone too.
+        // Forget the recorded copies that no longer exist. Do so before `park_if_detached`, which
+        // does nothing while a parked copy is recorded. Repeat it afterwards, because the volume
+        // that it parks may itself have been deleted.
         host.copies_mut(&surveyed.item).retain(exists);
         park_if_detached(host, &surveyed.item);
         host.copies_mut(&surveyed.item).retain(exists);
@@ -215,19 +235,17 @@ impl Surveyed {
 
         let place = self.places.get_mut(&host.id).expect("the host is probed");
         place.other_users = other_users;
-        let is_placeholder_volume = place
-            .volume
-            .as_ref()
-            .and_then(|name| host.volumes.get(name))
-            .is_some_and(DockerVolume::is_placeholder);
-        let content =
-            if is_placeholder_volume { Content::Placeholder } else { place.probe.content };
+        let content = place.content(host);
 
+        // Remember whether the item is a single file, for the time when the place is missing.
         let copies = host.copies_mut(&self.item);
         if content.exists() {
             copies.file = place.probe.is_file;
         }
         let copies = copies.clone();
+
+        // A host records a fingerprint when it gives up its copy. If the data still matches that
+        // fingerprint, nothing has written to it since, so it is certainly old.
         let is_outdated = match &copies.outdated {
             Some(fingerprint) if content == Content::Filled => {
                 host.connection.root(&["fingerprint", &place.path])? == *fingerprint
@@ -240,8 +258,9 @@ impl Surveyed {
             usage: container_usage,
             is_outdated,
             can_retire: self.usage.is_own && !place.probe.is_fixed && place.other_users.is_empty(),
-            // A single file gets no placeholder, because an rsync of the project would copy it over
-            // the live file on the new host. rsync does not replace a filled directory that way.
+            // A single file gets no placeholder, because an rsync of the project would copy the
+            // placeholder over the live file on the new host. A directory is safe, because rsync
+            // does not replace a filled directory with a placeholder.
             can_block: !copies.file && !matches!(self.item, Item::Anonymous { .. }),
             copies,
             shares_with: Nodes::new(),

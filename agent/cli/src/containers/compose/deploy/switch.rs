@@ -21,7 +21,7 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         leave_bridges(placement, host)?;
 
         // Remove a leaving service now only if it writes data, or holds an address or port that may
-        // be needed. The others keep running until their replacements have started.
+        // be needed. Any other leaving service keeps running until its replacement has started.
         remove_leaving(placement, host, &|service| {
             let has_storage = service.writable_mounts().any(is_storage);
             has_storage || service.has_fixed_address() || blocks_port(placement, service, id)
@@ -33,14 +33,17 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         created.insert(id, attachment::attach_all(deployment, fleet.host_mut(id))?);
     }
 
-    // Install the override on this host last, so that it cannot be copied by hand to a host that
-    // still has the old one. A plain `up` with the old override removes the containers that hold
-    // the anonymous volumes, and the copied override would then start with empty volumes.
+    // Install the final override on this host last, in case the command is interrupted here. If
+    // this host had it first, the operator might copy it by hand to a host that still has the
+    // interim override. A plain `up` there may by then have removed the containers that hold the
+    // moved anonymous volumes, so the services would start with empty ones.
     for id in fleet.ids().into_iter().rev() {
         step(fleet.host_mut(id), "installing the override", |host| {
             deployment.overrides.install(Stage::Final, host)
         })?;
     }
+
+    // Attaching created containers with a temporary override, so recreate them with the final one.
     created
         .into_iter()
         .try_for_each(|(id, services)| recreate(placement, fleet.host_mut(id), services))

@@ -136,6 +136,7 @@ pub(super) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
         "DOCKER_HOST selects another machine; unset it, and run this command on a host of the cluster"
     );
 
+    // Find the variables that matter by unsetting them, and comparing Compose's configuration.
     let all_names: Vec<String> =
         env::vars_os().filter_map(|(name, _)| name.into_string().ok()).collect();
     let names: Vec<&str> = all_names
@@ -145,8 +146,8 @@ pub(super) fn refuse_shell_variables(program: &Program) -> anyhow::Result<()> {
         .collect();
     let mut in_use = variables_in_use(program, &configuration(program, &[]), &names);
 
-    // Check these two separately. The comparison cannot detect them, because it names the files
-    // explicitly and enables all profiles.
+    // Check these two variables directly. Unsetting them never changes the configuration above,
+    // because `configuration` names the files explicitly and enables all profiles.
     for name in ["COMPOSE_FILE", "COMPOSE_PROFILES"] {
         if env::var_os(name).is_some_and(|value| !value.is_empty()) && !in_use.contains(&name) {
             in_use.push(name);
@@ -179,8 +180,8 @@ fn variables_in_use<'a>(
     let found =
         [variables_in_use(program, expected, first), variables_in_use(program, expected, second)]
             .concat();
-    // If neither half matters by itself, report all the names, because variables can be each
-    // other's defaults.
+    // Unsetting both halves changes the configuration, but unsetting only one may not, as with
+    // `${A:-$B}`. Report all the names in that case.
     if found.is_empty() { names.to_vec() } else { found }
 }
 

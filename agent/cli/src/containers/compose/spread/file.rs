@@ -17,7 +17,7 @@ use super::{record::Record, restore};
 pub(crate) enum Kind {
     Profiles,
     Override,
-    /// The file that the override includes.
+    /// The file that selects each host's services. The override includes it.
     Selection,
 }
 
@@ -80,8 +80,8 @@ impl OwnFile {
         Self::open_with_record(kind, path, None)
     }
 
-    /// Like [`Self::open`], but can also recognise a reformatted selection file, which takes the
-    /// `record` from its override.
+    /// Like [`Self::open`], but can also recognise a selection file that a YAML formatter has
+    /// changed. Restoring its original text needs `record`, the placement in the override file.
     pub(super) fn open_with_record(
         kind: Kind,
         path: PathBuf,
@@ -161,7 +161,8 @@ impl Draft {
         let mut file = File::create_new(&path)?;
         let draft = Self { path };
 
-        // Ignore the umask. Every user of the project must read the file, and it has no secrets.
+        // Set the mode regardless of the umask. Every user of the project must be able to read the
+        // file, and it has no secrets.
         file.set_permissions(Permissions::from_mode(0o644))?;
         file.write_all(text.as_bytes())?;
         Ok(draft)

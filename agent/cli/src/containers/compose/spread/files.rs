@@ -1,4 +1,7 @@
 //! Separates a project's own files from those that weft has written, and names the new ones.
+//!
+//! weft generates two kinds of file. The override places each service on named hosts. The file with
+//! profiles instead gives each service a profile, which each host enables on the command line.
 
 use std::{
     fs,
@@ -15,7 +18,8 @@ use super::{
 use crate::containers::compose::program::{Defaults, Program};
 
 const PROFILES: &str = "compose.weft.yaml";
-/// The override's name if Compose cannot load it by itself.
+/// The override's name if weft cannot use a name that Compose loads automatically. The user must
+/// then list it in `COMPOSE_FILE`.
 const LISTED_OVERRIDE: &str = "compose.placement.yaml";
 
 pub(crate) struct Files {
@@ -51,7 +55,8 @@ impl Files {
             }
         }
 
-        // If Compose does not load weft's files, they may still be in the directory.
+        // weft's files may exist although Compose does not load them, so also look for them beside
+        // the project's first file.
         let Some(first) = originals.first() else { return Ok(None) };
         let profiles =
             profiles.or_else(|| existing(Kind::Profiles, &first.with_file_name(PROFILES)));
@@ -139,7 +144,8 @@ impl Files {
         OwnFile::open_with_record(Kind::Selection, path, self.record().as_ref())
     }
 
-    /// Returns whether `--file` lists the project's files without one of weft's.
+    /// Returns whether `--file` is given and lists only the project's own files, so that Compose
+    /// ignores the files that weft generated.
     pub(crate) fn is_bypassed(&self) -> bool {
         self.given.len() == self.originals.len()
     }
@@ -185,8 +191,8 @@ impl Files {
         self.placed.iter().chain(&self.profiles)
     }
 
-    /// Fails if `--file` omits a file that plain commands load with the override. Its services
-    /// would lose their placement.
+    /// Fails if `--file` omits a Compose file that plain commands load together with the override.
+    /// Rewriting the override would then drop the placement of that file's services.
     fn refuse_omitted_files(&self, placed: &OwnFile) -> anyhow::Result<()> {
         if !includes(&self.defaults.files, &placed.path) {
             return Ok(());
@@ -204,8 +210,8 @@ impl Files {
         Ok(())
     }
 
-    /// Opens the override at `path`, or at its default path. Fails if it places another Compose
-    /// file.
+    /// Opens the override at `path`, or at its default path. Fails if that override was generated
+    /// for a different Compose file.
     fn open_override(&self, path: Option<PathBuf>) -> anyhow::Result<OwnFile> {
         let file = OwnFile::open(Kind::Override, path.unwrap_or_else(|| self.override_name()))?;
         ensure!(

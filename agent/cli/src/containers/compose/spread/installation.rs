@@ -19,7 +19,8 @@ pub(super) fn foreign<'a>(
 ) -> Vec<&'a Host> {
     let Some((here, others)) = layout.state.hosts.split_first() else { return Vec::new() };
 
-    // Once this installation is on weft, every host that has joined its networks is a part of it.
+    // If this installation already runs on weft, any other host that runs the project on weft
+    // shares its networks. Count such a host as a member, even if no generated file lists it.
     let is_spread = has_joined(layout, here)
         || others.iter().any(|host| is_recorded(host) && has_joined(layout, host));
 
@@ -34,8 +35,8 @@ pub(super) fn is_recorded(layout: &Layout<'_>, record: &Record, host: &Host) -> 
         let is_replacement = *name == host.name && !members.contains(id);
         let is_same_host = *id == host.id || is_replacement;
 
-        // Exclude a host that has no services in the record and is on a bridge again, because it
-        // has started an installation of its own.
+        // Exclude a host to which the record assigns no services, if the project uses a Docker
+        // bridge network there. That host has started an installation of its own.
         let has_services = record.services.values().any(|nodes| nodes.contains(id));
         is_same_host && (has_services || !layout.is_on_bridge(host))
     })

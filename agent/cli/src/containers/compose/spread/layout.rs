@@ -54,7 +54,8 @@ impl<'a> Layout<'a> {
         !self.bridges(host).is_empty()
     }
 
-    /// Returns the converted networks that this host has without weft's IPAM driver.
+    /// Returns the networks that must switch to weft, but that still exist on this host with
+    /// another IPAM driver.
     pub(crate) fn local_bridges(&self) -> Vec<&'a String> {
         self.converted_names().filter(|name| self.is_local_bridge(name)).collect()
     }
@@ -78,7 +79,7 @@ impl<'a> Layout<'a> {
         mounts.iter().any(|mount| self.is_stored_here(mount)) || self.state.mounts_volume(name)
     }
 
-    /// Returns whether the network `key` is weft's, or will be.
+    /// Returns whether the network `key` uses weft's driver, or will with the generated file.
     pub(crate) fn spans_hosts(&self, key: &str) -> bool {
         self.converted.contains(key)
             || self.project.networks.get(key).is_some_and(|network| self.state.is_weft(network))
@@ -103,6 +104,8 @@ impl<'a> Layout<'a> {
         let mut endpoints = Vec::from_iter(&self.state.endpoints);
         endpoints.retain(|endpoint| endpoint.network.as_str() == network.name);
 
+        // The network is already converted if the project has containers on the weft network, or if
+        // this host's Docker has it with weft's driver.
         let has_joined = endpoints
             .iter()
             .flat_map(|endpoint| project_labels(&endpoint.labels).into_values())
@@ -138,7 +141,8 @@ impl<'a> Layout<'a> {
             return false;
         }
 
-        // Other containers prevent a new conversion, but do not undo an earlier one.
+        // Do not convert a network that containers outside the project use, unless the previously
+        // generated file has converted it already.
         let was_converted = read_entry(self.earlier, "networks", key).is_some();
         was_converted || self.outside_containers(network).is_empty()
     }

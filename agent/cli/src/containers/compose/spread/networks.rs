@@ -118,8 +118,9 @@ fn driver_options(layout: &Layout<'_>, key: &str) -> String {
         }
     }
 
-    // Compose merges these options with the project's own. Dropping one requires `!override`, so
-    // repeat the kept options only in that case.
+    // Compose normally merges the generated options with the project's own, so those need not be
+    // repeated. A merge cannot remove an option, though. If any must go, replace the whole map with
+    // the tag `!override`, and repeat the options that stay.
     let drops_any = options.len() < network.driver_opts.len();
     if !drops_any {
         options.clear();

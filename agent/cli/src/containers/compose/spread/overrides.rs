@@ -1,4 +1,5 @@
-//! Writes the settings that both kinds of override have. Performs no I/O.
+//! Writes the settings that the placement override and the file with profiles have in common.
+//! Performs no I/O.
 
 use serde_json::{Map, Value, json};
 use weft_dns::LINKS_LABEL;

@@ -1,7 +1,7 @@
 //! Writes and checks the override with which plain Compose commands follow a placement.
 //!
 //! [`placement`] decides on each service's hosts, [`guards`] refuses a decision that cannot work,
-//! and [`render`] turns the rest into files. [`steps`] lists the commands that apply those files.
+//! and [`render`] turns the placement into files. [`steps`] lists the commands that apply them.
 
 mod directory_copy;
 pub(crate) mod steps;
@@ -81,11 +81,14 @@ pub(crate) async fn write(
     let rendered = render(agent, program, files, &placement, Copier::Operator).await?;
     NewFile::write_all(&rendered.files)?;
 
+    // Report an override that Compose does not load. With `--place`, that is expected at this
+    // point, and the printed instructions tell the user how to load it.
     let mut outcome = rendered.outcome;
     if requests.is_none() && lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
     } else if files.hiding_file().is_some() {
-        // A note is enough here, because the steps start with the remedy.
+        // Compose loads the user's own override instead. Report that only as a note, because the
+        // printed instructions start with the remedy.
         outcome.advice.push(Advice { severity: Level::Note, ..not_loaded(program, files) });
     }
 
@@ -94,6 +97,8 @@ pub(crate) async fn write(
     plan.env = files.missing_line();
     plan.introduction = describe_files(program, files)?;
 
+    // If `weft compose deploy` has recorded where the data is, only that command may move it.
+    // Otherwise, list the commands that apply the placement by hand.
     let deploy = program.with_project_options(command!("weft compose deploy --force"));
     if let Some(step) = steps::by_deploy(&placement, deploy) {
         plan.introduction.push(ONLY_DEPLOY.into());
@@ -131,7 +136,8 @@ pub(crate) async fn render<'a>(
     Ok(Rendered { files: texts(program, files, &layout, record)?, layout, outcome })
 }
 
-/// Returns the included file, the override, and the file with profiles if the project has one.
+/// Renders the generated files, in this order: the file that selects each host's services, the
+/// override that includes it, and the file with profiles if the project has one.
 pub(crate) fn texts(
     program: &Program,
     files: &Files,
@@ -215,7 +221,8 @@ fn describe_files(program: &Program, files: &Files) -> anyhow::Result<Vec<String
     Ok(vec![written, instruction, format!("  {line}")])
 }
 
-/// Returns the project as if every service ran on this host.
+/// Loads the project with weft's settings but without the selection of hosts, so that the checks
+/// see every service. Returns it together with the placement and the advice on its limits.
 fn whole_project(
     program: &Program,
     layout: &Layout<'_>,

@@ -51,7 +51,7 @@ pub(crate) struct Plan {
     pub(crate) env: Option<String>,
     /// The commands, in the order in which they must run.
     pub(crate) commands: Vec<Step>,
-    /// The lines before the commands.
+    /// The explanatory text that is printed before the commands.
     #[serde(skip)]
     pub(crate) introduction: Vec<String>,
 }

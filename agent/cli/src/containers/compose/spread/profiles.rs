@@ -28,7 +28,10 @@ use crate::containers::compose::{
 };
 
 /// Proposes each service's hosts, writes the file with profiles, and returns the advice and
-/// commands. There are no commands if they would join this installation to a separate one.
+/// commands.
+///
+/// Other hosts may already run a project with the same name on weft. If that is a separate
+/// installation, no commands are returned, because running them would join the two.
 pub(crate) fn write(
     program: &Program,
     files: &Files,
@@ -43,8 +46,9 @@ pub(crate) fn write(
         "every service has a profile; set COMPOSE_PROFILES to those that you use"
     );
 
-    // Another installation is certainly separate only if this host has its own containers or
-    // volumes. Otherwise the directory may be a new checkout of that one.
+    // `foreign` has the hosts that run the project on weft, but are not in the previous file. They
+    // are certainly a separate installation only if this host has its own containers or volumes.
+    // Otherwise, this directory may just be a new checkout of their installation.
     let earlier = files.proposed();
     let foreign = foreign_hosts(&layout, &earlier);
     let is_separate = !foreign.is_empty() && state.has_part_of(project);
@@ -54,8 +58,8 @@ pub(crate) fn write(
         proposal::choose(&profiles, &earlier)?
     };
 
-    // Record the proposed hosts only if they are based on complete information, because later runs
-    // reuse them.
+    // Later runs reuse the hosts that the file records. Keep the earlier record unless this
+    // proposal is based on complete information.
     let knows_hosts_and_docker = state.hosts.len() > 1 && state.drivers.is_some();
     let may_be_new_checkout = !foreign.is_empty() && !is_separate;
     let is_informed = knows_hosts_and_docker && !may_be_new_checkout;
@@ -66,11 +70,7 @@ pub(crate) fn write(
     let mut advice = limits::all(&layout, &hosts);
     advice.extend(steps::waits(&profiles));
     advice.extend(steps::own_profiles(&profiles, stops_containers));
-    if !foreign.is_empty() {
-        let problem =
-            installation::problem(&layout, &foreign) + ", and this file would join the two";
-        advice.push(Advice::note("name-taken", &[], problem, installation::REMEDY));
-    }
+    advice.extend(other_installation(&layout, &foreign));
 
     let mut plan = Plan::new(&layout, &hosts, &file.path, &files.directory()?);
     plan.introduction.push(format!("Wrote {}.", file.path.display()));
@@ -98,6 +98,15 @@ fn foreign_hosts<'a>(layout: &Layout<'a>, earlier: &Hosts) -> Vec<&'a Host> {
     let mut foreign = installation::foreign(layout, |host| recorded.contains(&host.name));
     foreign.retain(|host| host.is_on_weft());
     foreign
+}
+
+/// Reports the installation on the `foreign` hosts, if there are any.
+fn other_installation(layout: &Layout<'_>, foreign: &[&Host]) -> Option<Advice> {
+    if foreign.is_empty() {
+        return None;
+    }
+    let problem = installation::problem(layout, foreign) + ", and this file would join the two";
+    Some(Advice::note("name-taken", &[], problem, installation::REMEDY))
 }
 
 /// Writes the file if Compose applies all of it, and returns the resulting project.

@@ -1,4 +1,4 @@
-//! The placements that the written files remember in a comment.
+//! The record of each service's hosts. weft stores it as JSON in a comment of the generated file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +24,8 @@ pub(crate) struct Record {
     pub(crate) services: BTreeMap<String, Nodes>,
     /// The names of the hosts that have or had a part of this installation.
     pub(crate) hosts: BTreeMap<NodeId, String>,
-    /// The other members at the last `--place`, on which Compose starts nothing.
+    /// The cluster's other members at the time of the last `--place`. Compose accepts the generated
+    /// files on these hosts, but starts no service there.
     pub(crate) idle: Nodes,
     /// The members with a separate installation, on which Compose must reject the files.
     pub(crate) foreign: Nodes,
@@ -38,7 +39,7 @@ impl Record {
         parse_comment(text, RECORD)
     }
 
-    /// Returns the sorted names of `nodes`. An unknown one is shown by its ID.
+    /// Returns the sorted names of `nodes`. A node without a recorded name is shown by its ID.
     pub(crate) fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
         let name = |id| self.hosts.get(id).cloned().unwrap_or_else(|| NodeId::to_string(id));
         let mut names = Vec::from_iter(nodes.into_iter().map(name));

@@ -90,7 +90,9 @@ impl Printer<'_> {
     }
 }
 
-/// Returns a service or a template of the included file.
+/// Prints one entry of the file that selects each host's services. An entry for one of the
+/// project's services ends in a comment with its hosts. Any other entry is a template, and has no
+/// comment.
 fn selection_line(record: &Record, name: &str, settings: &Node) -> Option<String> {
     if !record.services.contains_key(name) {
         return Some(format!("{name}: {}", as_json(settings)));

@@ -61,7 +61,8 @@ impl<'a> Layout<'a> {
         "remove that from the project"
     }
 
-    /// Returns the first other member of `group` that is tied to an `explained` one, and the reason.
+    /// Finds a member of `group` that is not in `explained`, but is tied to a service that is.
+    /// Returns the first such member, and the reason for the tie.
     fn next_tie<'g>(
         &self,
         group: &BTreeSet<&'g str>,

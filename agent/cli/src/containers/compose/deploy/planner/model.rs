@@ -1,7 +1,8 @@
 //! Explores every state that interrupted deployments and an operator's other commands can reach.
 //!
-//! A database acknowledges a row whenever it starts, which makes all other copies old. The model
-//! knows which copies have every row, and checks that no other one ever serves without a refusal.
+//! The model has one database, which writes a row whenever it starts. That makes every other copy
+//! of its data old. The model tracks which copies have all rows, and checks that the planner never
+//! lets the database start on an old copy, and never loses the last complete one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,17 +56,19 @@ fn explore(hosts: u8, max_deployments: usize) -> usize {
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 struct World {
     hosts: BTreeMap<NodeId, Host>,
-    /// The host in the override's comment.
+    /// The host that the override's recorded placement names for the database.
     hint: NodeId,
     /// The host on which the override starts the database.
     selected: Option<NodeId>,
-    /// Whether a command has bypassed the override, which can justify a refusal.
+    /// Whether the operator has started the database or copied its data by hand. Only then may the
+    /// planner ask which copy is current.
     was_bypassed: bool,
 }
 
 #[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
 struct Host {
-    /// The content of the place. The path of any other copy is also its content.
+    /// The data at the path that containers mount: `ALL_ROWS`, `OLD_ROWS` or nothing. For the
+    /// copies in `copies`, the model stores the same markers instead of paths.
     place: Option<String>,
     is_blocked: bool,
     usage: Usage,
@@ -128,6 +131,8 @@ impl World {
 
         let mut states = vec![self.clone()];
         for step in plan.steps {
+            // Before the first committing step, a deployment installs an override that keeps the
+            // database from starting on its old host. That is a state of its own.
             if step.action >= Action::HandOver(Slot::Place)
                 && self.selected.take_if(|host| *host != destination).is_some()
             {
@@ -171,7 +176,8 @@ impl World {
         situation.plan().unwrap_or_else(|refusal| panic!("{refusal:?} in {self:#?}"))
     }
 
-    /// Applies one step, and adds each state in which it can be interrupted to `states`.
+    /// Applies one step. Retiring and attaching consist of several operations, so this adds the
+    /// states between those to `states`, as points at which the step can be interrupted.
     fn apply(
         &mut self,
         Step { action, host: id }: Step,
@@ -194,6 +200,7 @@ impl World {
             Action::Accept => host.copies.adopt(Slot::Incoming),
             Action::Forget => host.copies.current = false,
             Action::Retire => {
+                // Remove the containers, move the data aside, and install the placeholder.
                 host.usage = Usage::NoContainer;
                 states.push(self.clone());
 
@@ -207,6 +214,8 @@ impl World {
             Action::Open => host.copies.adopt(Slot::Place),
             Action::Attach => {
                 assert!(host.place.is_none() && !host.is_blocked);
+
+                // Create the container and record the attach, then rename the parked copy.
                 host.usage = Usage::NeverStarted;
                 host.copies.begin_attach();
                 states.push(self.clone());
@@ -221,22 +230,24 @@ impl World {
     fn after_other_commands(&self) -> Vec<Self> {
         let mut states = Vec::new();
         for (&id, host) in &self.hosts {
-            // `down`, or `up` on a host that the override does not select.
+            // The operator removes the host's container, with `down`, or with `up` on a host that
+            // the override does not select.
             let mut world = self.clone();
             world.host(id).usage = Usage::NoContainer;
             states.push(world);
 
             let mut world = self.clone();
             if self.selected == Some(id) {
-                // A plain `up`.
+                // The operator starts the database with a plain `up`.
                 world.serve(id);
             } else if host.content(Slot::Place) == Some(ALL_ROWS) {
-                // `docker start`, or `-f compose.yaml up`, on a source that is not retired yet.
+                // The operator bypasses the override with `docker start` or `-f compose.yaml up`,
+                // on a source whose data has not been moved aside yet.
                 world.was_bypassed = true;
                 world.selected = None;
                 world.serve(id);
             } else if host.place.is_none() {
-                // `rsync` of an old copy.
+                // The operator copies old data to the host with `rsync`.
                 world.was_bypassed = true;
                 let host = world.host(id);
                 host.place = Some(OLD_ROWS.into());

@@ -124,8 +124,8 @@ impl<'a> Transfer<'a> {
     }
 
     /// Returns the step that stops the group's containers which still use the items, or `None` if
-    /// there are none. They write only settings or logs, because services with data must have
-    /// stopped already.
+    /// there are none. These containers write only settings or logs. A service with real data
+    /// cannot be running here, because `guards::check_copies` refuses the placement until it stops.
     fn stop_users(&self) -> Option<Step> {
         let mut names = BTreeSet::new();
         for user in self.items.iter().flat_map(|item| self.from.users_of(item.stored.source)) {
@@ -154,6 +154,9 @@ impl<'a> Transfer<'a> {
     }
 
     /// Returns the step that pipes an archive of one item from the old host to the new one.
+    ///
+    /// On each host, a helper container mounts the item at `/data`. In outline, the command is
+    /// `docker run ... tar -c | ssh NEW docker run -i ... tar -x`.
     fn copy(&self, item: &Item<'_>, directory: &Path) -> Step {
         let project = self.project();
         let source = Place::source_of(&item.stored);
@@ -171,12 +174,15 @@ impl<'a> Transfer<'a> {
             options += &format!(" {}", aside_mount(project));
             format!("{} && tar -xC /data --numeric-owner", destination.set_aside())
         } else {
+            // The destination is not the project's own, so its files must stay. With `-k`, tar
+            // does not overwrite an existing file.
             purpose += " (move any older copy away first)";
             "tar -xkC /data --numeric-owner".into()
         };
 
-        // Create a marker on the new host, and remove it on the old one. If it is then gone, both
-        // mount the same storage, and unpacking would destroy the source.
+        // A path may be the same network storage on both hosts, and unpacking would then destroy
+        // the source. To find out, create a marker file on the new host and remove it on the old
+        // host. Unpack only if the marker is still on the new host.
         let mut commands = Vec::new();
         if item.stored.path(project).is_some() {
             commands.push(self.on(self.to, destination.run(&format!("touch {MARKER}"))));
@@ -193,7 +199,7 @@ impl<'a> Transfer<'a> {
         Step::new(&self.group.placement.here().name, purpose, commands.join(" && "))
     }
 
-    /// Returns the command that runs `line` on `host` from this one.
+    /// Returns a command for this host that runs `line` on `host`, through SSH if necessary.
     fn on(&self, host: &Host, line: String) -> String {
         if host.id == self.group.placement.here().id {
             return line;

@@ -63,7 +63,8 @@ fn update(directory: &Path, host: &Host, exclusions: &BTreeSet<PathBuf>) -> Stri
     format!("{rsync} {} {}", command!("{}/", directory.display()), remote(directory, host))
 }
 
-/// Returns the command that copies an excluded path, unless `host` has it.
+/// Returns the command that copies one of the paths that [`update`] excludes, but only if the path
+/// does not exist on `host` yet.
 fn seed(directory: &Path, host: &Host, path: &Path) -> String {
     let is_missing = command!("test ! -e {}", directory.join(path).display()).to_string();
     let copy = command!("rsync -asR {}/./{}", directory.display(), path.display());
@@ -93,8 +94,8 @@ fn initial_files(placement: &Placement<'_>, host: &Host, directory: &Path) -> BT
         for item in group.services.iter().flat_map(|name| volumes::declared(layout, name)) {
             let Some(path) = item.path(layout.project) else { continue };
 
-            // Copy essential data only if the group also runs here. Otherwise, it may be left over
-            // from a move.
+            // Copy a service's data, as opposed to its settings or logs, only if the service also
+            // runs on this host. Otherwise this host's copy may be an old one, left by a move.
             let is_current = !item.is_essential || group.is_placed_on(placement.here());
             let is_available_here = is_current && layout.state.stored.contains(path);
             let is_filled_there = volumes::is_path_filled(layout, host, path) == Some(true);

@@ -155,6 +155,8 @@ fn split_group(layout: &Layout<'_>, record: &Record, group: &BTreeSet<&str>) -> 
 fn unmoved_data(layout: &Layout<'_>, record: &Record, name: &str, host: &Host) -> Option<Advice> {
     let nodes = record.services.get(name)?;
     let mut targets = layout.state.hosts.iter().filter(|target| nodes.contains(&target.id));
+    // The data may already be on a target if the service has run there, or if that host's Docker
+    // could not be inspected.
     let may_have_moved = targets.any(|target| !target.part.docker || target.has_run(name));
     if may_have_moved || !host.has_run(name) || !volumes::has_data(layout, name) {
         return None;

@@ -19,13 +19,16 @@ use crate::{
 /// Returns whether to encrypt the project's new networks, after testing the tunnels between its
 /// hosts.
 ///
-/// If the test fails, returns advice instead. That is a problem if the test found a fault and a
-/// network is already set to be encrypted, and otherwise a note.
+/// If the test fails, the error is advice for the operator. It has the level "problem" if a tunnel
+/// is broken and a network will be encrypted anyway, because that network would not work. In any
+/// other case it is only a note.
 pub(super) async fn decide(
     agent: &Client,
     layout: &Layout<'_>,
     record: &Record,
 ) -> Result<bool, Advice> {
+    // `encrypted` has the networks that will be encrypted in any case. `candidates` has the new
+    // networks that will be encrypted only if the test passes.
     let mut candidates = Vec::new();
     let mut encrypted = Vec::new();
     for key in layout.project.networks.keys().map(String::as_str) {
@@ -36,6 +39,7 @@ pub(super) async fn decide(
         }
     }
 
+    // Test the tunnels between all hosts that have a service on one of these networks.
     let services = candidates.iter().chain(&encrypted).flat_map(|key| layout.project.members(key));
     let nodes: Nodes =
         services.filter_map(|name| record.services.get(name)).flatten().copied().collect_tree();
@@ -50,8 +54,8 @@ pub(super) async fn decide(
         Err(error) => return Err(unencrypted_note(&Chain(error.as_ref()).to_string())),
     };
 
-    // Ignore unreachable hosts unless a new network needs a decision. Another note already reports
-    // them.
+    // An unreachable host cannot be tested, which prevents encrypting a new network. Without such
+    // a network, ignore unreachable hosts, because `notes::all` already reports them.
     let ignores_unreachable = candidates.is_empty();
     match test.obstacles(ignores_unreachable) {
         None => Ok(!candidates.is_empty()),

@@ -47,8 +47,8 @@ pub(super) fn check_copies(
         check_stopped(placement, host, compose)?;
     }
 
-    // Skip the remaining checks if `weft compose deploy` must move the data, because it has its
-    // own.
+    // Skip the remaining checks if `weft compose deploy` must move the data, because that command
+    // makes its own checks.
     if Group::all(placement).any(Group::needs_deploy) {
         return Ok(());
     }
@@ -116,6 +116,9 @@ fn check_stopped(
     compose: &ShellCommand,
 ) -> anyhow::Result<()> {
     let layout = placement.layout;
+
+    // Find the services that leave the host and may have data there. An image can declare volumes,
+    // which are unknown if that host's Docker does not respond and this host lacks the image.
     let leaving = layout.project.services_where(|name, service| {
         let may_have_unseen_volumes = !host.part.docker && !service.has_image;
         placement.leaves(name, host) && (volumes::has_data(layout, name) || may_have_unseen_volumes)
@@ -146,8 +149,9 @@ fn check_stopped(
     bail!("{message}. `weft compose deploy` stops and moves it for you")
 }
 
-/// Returns whether `host` runs a duplicate of another host's service, because the project has
-/// fallen back to a bridge there. The duplicate's data does not move, so it need not stop.
+/// Returns whether the container of `service` on `host` is an accidental duplicate. That happens
+/// if Compose ran there without weft's override, and so started every service on a Docker bridge.
+/// The duplicate's data does not move, so it need not stop.
 fn is_stray_copy(placement: &Placement<'_>, service: &str, host: &Host) -> bool {
     if placement.is_named(service) || placement.was_on(service, host) {
         return false;

@@ -1,10 +1,15 @@
 //! Finds the hosts that hold a group's data, for the printed steps. Performs no I/O.
 //!
-//! The override does not show where the data is, because its steps may never have run, so this
-//! module uses the state of the hosts. A container that has run identifies the copy in use, because
-//! `up` removes the containers from a former host. After `down`, only the content of volumes and
-//! paths remains, and that may be left over from an earlier move. If several hosts could then have
-//! the current data, the operator must first set the outdated copies aside.
+//! The override does not show where the data is, because the operator may never have run the steps
+//! that were printed with it. This module therefore uses the state of the hosts:
+//!
+//! - A container that has run identifies the copy in use, because `docker compose up` removes the
+//!   containers from a former host.
+//! - After `docker compose down`, only the content of volumes and paths remains, and that may be
+//!   left over from an earlier move.
+//!
+//! A holder is a host whose copy may be the current one. If it is unclear which holder has the
+//! current data, the operator must first set the outdated copies aside.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -50,6 +55,8 @@ impl<'a> Group<'a> {
     /// choose a copy before the placement can be applied.
     pub(super) fn is_ambiguous(self) -> bool {
         let holders = self.holders();
+
+        // Several holders are no problem if the group was placed on all of them, as replicas.
         let are_replicas = holders.iter().all(|host| self.was_on(host));
         if holders.len() < 2 || are_replicas || !self.has_data() {
             return false;
@@ -58,17 +65,19 @@ impl<'a> Group<'a> {
         let placed_holders =
             Vec::from_iter(holders.into_iter().filter(|host| self.is_placed_on(host)));
         if placed_holders.is_empty() {
-            // Any host that needs a copy would have several possible sources.
+            // The group will run on none of the holders. If a new host needs a copy, it is unclear
+            // which holder should provide it.
             return !self.targets().is_empty();
         }
         if self.has_run_anywhere() {
-            // No choice is needed: the containers have run on the hosts that keep the group, so
-            // those hosts continue with their own data.
+            // The group will run on a holder where its containers have already run. It simply
+            // continues with that host's data.
             return false;
         }
 
-        // No container shows which copy is current. A move to another host with data is then
-        // ambiguous: it could return to an outdated copy, or cancel a move whose steps never ran.
+        // No container shows which copy is current. That is harmless if the group stays on a holder
+        // where it was placed. If it moves to another holder, that host's copy may be outdated, or
+        // it may be the current one because the steps of an earlier move never ran.
         let had_hosts = self.placement.hosts.iter().any(|host| self.was_on(host));
         let stays_on_holder = placed_holders.iter().any(|host| self.was_on(host));
         had_hosts && !stays_on_holder

@@ -68,7 +68,7 @@ pub(super) fn calls_host(service: &Service) -> bool {
     service.uses_host_network() || service.extra_hosts.to_string().contains("host-gateway")
 }
 
-/// Returns a path inside the project's directory as the Compose file has it.
+/// Returns `path` in the form `./PATH`, or `None` if it is outside the project's `directory`.
 fn relative(path: &str, directory: &Path) -> Option<String> {
     let inside = Path::new(path).strip_prefix(directory).ok()?;
     Some(format!("./{}", inside.display()))

@@ -22,18 +22,22 @@ pub(super) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
     advice
 }
 
-/// Reports the copies that stay behind because the group's new host has one too.
+/// Reports the hosts whose copy of the group's data is not moved, because the host on which the
+/// group will run already has its own data.
 fn left_behind(group: Group<'_>) -> Option<Advice> {
     let placement = group.placement;
     let routes = group.routes();
     let holders = group.holders();
+
+    // Find the hosts that have data of the group, but neither keep the group nor send a copy.
     let former_hosts = placement.hosts_where(|host| {
         let is_copied = routes.iter().any(|route| route.from.id == host.id);
         if is_copied || group.is_placed_on(host) {
             return false;
         }
 
-        // Report a leftover from an earlier move only if the operator has named the group.
+        // Always report a host on which the group was in use. Report a host that only has content,
+        // which an earlier move may have left, only if `--place` names the group.
         let was_in_use = group.was_on(host) || group.has_run(host);
         let is_holder = holders.iter().any(|holder| holder.id == host.id);
         let is_relevant = was_in_use || (is_holder && group.is_named());

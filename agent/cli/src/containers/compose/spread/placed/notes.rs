@@ -45,6 +45,8 @@ pub(super) fn recreated(placement: &Placement<'_>, changed: &[&str]) -> Option<A
         return None;
     }
 
+    // Compose recreates a container that stays on its host if it leaves a bridge network, lacks a
+    // weft network, or gets other settings. `places` has one phrase per host for the message.
     let layout = placement.layout;
     let mut services = BTreeSet::new();
     let mut places = Vec::new();
@@ -146,7 +148,8 @@ fn splits_data(placement: &Placement<'_>, name: &str) -> bool {
         && !is_replicated(&placement.layout.project.services[name].labels)
 }
 
-/// Reports a stopped service with a profile. No step starts it, because it may be a finished job.
+/// Reports a moved service that has a profile and was stopped on its old host. The printed steps do
+/// not start it on its new host, because it may be a job that has finished.
 fn own_profile(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let profile = placement.layout.project.services[name].profiles.first()?;
     if !placement.lost(name).iter().any(|host| host.has_run(name) && !host.runs(name)) {

@@ -1,8 +1,10 @@
-//! Applies the operator's requests to the present placement. Nothing else moves. Performs no I/O.
+//! Assigns each service to hosts, by applying the `--place` requests to the present placement. A
+//! service moves only if a request names it or its group. Performs no I/O.
 //!
-//! Each group of tied services gets one set of hosts. A request for any member decides. Otherwise
-//! the group stays where the override, its containers or its data show it to be. If the members
-//! disagree, or their data could be anywhere, the operator has to name a host.
+//! A group is a set of services that must run on the same hosts, for example because they share a
+//! volume. A request for any member sets the hosts of the whole group. Without a request, the group
+//! stays where the override, its containers or its data show it to be. If the members are on
+//! different hosts, or their data could be anywhere, the operator has to name a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,7 +59,7 @@ pub(crate) struct Placement<'a> {
     pub(crate) is_requested: bool,
     pub(crate) requests: BTreeMap<String, Nodes>,
     pub(crate) groups: Vec<BTreeSet<&'a str>>,
-    /// The hosts with a separate installation.
+    /// The hosts that run a separate installation of a project with the same name.
     pub(crate) foreign: Vec<&'a Host>,
     /// All hosts that are not `foreign`, starting with this one.
     pub(crate) hosts: Vec<&'a Host>,
@@ -181,14 +183,16 @@ impl<'a> Placement<'a> {
         }
     }
 
-    /// Returns whether the host has a container of the project, or a written file has listed it.
+    /// Returns whether the host has a container of the project, or is listed in a file that weft
+    /// generated earlier.
     pub(crate) fn had_part(&self, host: &Host) -> bool {
         host.has_containers()
             || self.earlier.has_host(host.id)
             || used_hosts(&self.earlier.proposed).contains(&host.name)
     }
 
-    /// Fails if this installation would join the network of another, or replace its containers.
+    /// Fails if this installation of the project would interfere with a separate one of the same
+    /// name, by joining its weft networks or by placing a service on one of its hosts.
     fn refuse_takeover(&self) -> anyhow::Result<()> {
         let requested: Nodes = self.requests.values().flatten().copied().collect_tree();
         let mut affected = self.foreign.clone();
@@ -269,9 +273,9 @@ impl<'a> Placement<'a> {
         Ok(())
     }
 
-    /// Drops the members that run on several hosts only because they were never placed, so that
-    /// they follow the rest of the group. If that applies to every member, keeps them all and
-    /// records them as undecided.
+    /// Removes the undecided members from `located`, so that they follow the rest of the group. A
+    /// service is undecided if it started on several hosts because the override did not list it.
+    /// If every member is undecided, they all stay where they are, and are recorded as undecided.
     fn prefer_decided(&mut self, mut located: Constraints<'a>) -> Constraints<'a> {
         if located.keys().all(|name| self.is_undecided(name)) {
             self.record.undecided.extend(located.keys().map(ToString::to_string));
@@ -350,8 +354,9 @@ impl<'a> Placement<'a> {
         let running = self.hosts_where(|host| host.runs(name));
         let started = self.hosts_where(|host| host.has_run(name));
 
-        // Several containers count as replicas only if all of them run on weft. Otherwise, do not
-        // choose one, because a plain `up` may have started it with empty volumes.
+        // Containers on several hosts count as replicas only if all of them are running on weft.
+        // Otherwise one may be an accident: a plain `up` may have started it with empty volumes.
+        // If the service has data, do not guess which host has the real copy.
         let is_ambiguous = started.len() > 1 && on_weft.len() < started.len();
         if is_ambiguous && volumes::has_data(self.layout, name) {
             let hosts = join_with_and(self.record.names(&ids(started)));
@@ -412,9 +417,11 @@ impl<'a> Placement<'a> {
         self.record.hosts.retain(|id, _| used.contains(id));
     }
 
-    /// Returns whether a host may use the generated files. An ID that the existing override lacks
-    /// is admitted only with `--place`. It may belong to a host that has rejoined, where Compose
-    /// would remove the containers that are placed on its former ID.
+    /// Returns whether the host with the node ID `id` may use the generated files.
+    ///
+    /// An ID that is not in the existing override is admitted only with `--place`. It may be the
+    /// new ID of a host that has rejoined the cluster. That host's services are still placed on its
+    /// old ID, so Compose would remove their containers if it accepted the override there.
     fn is_admitted(&self, id: NodeId) -> bool {
         let Some(record) = &self.earlier.record else { return true };
         self.is_requested || record.hosts.contains_key(&id) || record.idle.contains(&id)

@@ -143,6 +143,10 @@ pub(crate) fn removal(
 }
 
 /// Returns the steps that start the host's services on their weft networks.
+///
+/// The main step is `docker compose up -d`. Existing containers must be recreated to join a weft
+/// network: all of them if the project used a Docker bridge on this host, and otherwise only those
+/// that lack the network.
 pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellCommand) -> Vec<Step> {
     let layout = placement.layout;
     let services = layout.project.services_where(|name, _| placement.record.places(name, host.id));
@@ -157,13 +161,15 @@ pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellComma
         steps.push(Step::new(&host.name, "join the network", format!("{compose} {recreate}")));
     }
 
+    // Enable the profiles of the services that the earlier steps have stopped. `up` then starts
+    // those services, and all services without a profile.
     let profiles = interrupted_profiles(placement, host, &services);
     let (enabled, mut disabled): (Vec<_>, Vec<_>) = services.into_iter().partition(|name| {
         let required = &layout.project.services[*name].profiles;
         required.is_empty() || required.iter().any(|profile| profiles.contains(profile))
     });
 
-    // Recreate the containers that left a bridge, because they still refer to the removed network.
+    // After a bridge, force the recreation, because the containers still refer to that network.
     let up = command!("up -d").flag("force-recreate", left_bridge);
     let apply = format!("{} {up}", compose.clone().option("profile", Vec::from_iter(profiles)));
     steps.push(Step::new(&host.name, "apply the placement", apply).starting(&enabled));

@@ -4,7 +4,14 @@
 //! variables select which of two templates each service extends. On the service's own hosts, the
 //! template is empty, so later edits of the project apply unchanged. On other hosts, the template
 //! scales the service to zero, which keeps `depends_on` valid. A second YAML document removes the
-//! templates again.
+//! templates again. In outline, the included file for a service `db` on the host h2 is:
+//!
+//! ```yaml
+//! services:
+//!   db: {extends: "weft.${H2:-elsewhere.db}"}  # The variable is set only on h2, to VALUE.
+//!   weft.VALUE: {}
+//!   weft.elsewhere.db: {scale: 0}
+//! ```
 
 use serde_json::{Value, json};
 use weft_host::container::host_file::{self, VALUE, first_id_variable, node_variable};
@@ -29,7 +36,8 @@ pub(crate) fn body(layout: &Layout<'_>, record: &Record, selection: &str) -> Str
     let variables = format!("{}/{}", host_file::DIRECTORY, host_file::FILE);
     let include = json!([{"path": selection, "env_file": variables}]);
 
-    // Put the settings last, because Compose 2.32 applies the tags of one document to the next.
+    // Put the settings in the last YAML document. Compose 2.32 also applies a document's `!reset`
+    // and `!override` tags to the document after it.
     let settings = settings(layout);
     let separator = if settings.is_empty() { "" } else { "---\n" };
     format!("{RECORD}{}\ninclude: {include}\n{separator}{settings}", json!(record))
@@ -129,11 +137,13 @@ fn first_set(variables: impl DoubleEndedIterator<Item = String>, default: &str) 
     variables.rfold(default.into(), |fallback, variable| format!("${{{variable}:-{fallback}}}"))
 }
 
-/// Returns the template for a service on the hosts that do not run it.
+/// Returns the template for a service on the hosts that do not run it. It scales the service to
+/// zero, and disables the settings that would make Compose pull, build or fail there.
 fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
     let mut settings = json!({"scale": 0, "deploy": {"replicas": 0}, "pull_policy": "never"});
-    // Whether a one-off container would misbehave on these hosts, for lack of the service's data,
-    // namespaces or image.
+
+    // `docker compose run` ignores the scale, so it could still start the service on these hosts.
+    // Track whether that would go wrong, because they lack its data, namespaces or image.
     let mut needs_its_host = service.volumes.iter().any(has_lasting_data);
 
     // Remove references to another service's namespaces, because its container does not exist on
@@ -149,8 +159,9 @@ fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
         }
     }
 
-    // A template cannot remove a build, so replace it with an empty one. Keep the real build if the
-    // empty image would take its tags or overwrite its cache.
+    // Avoid building the image on these hosts. A template cannot remove `build`, so point it at a
+    // stub Dockerfile instead. Do not do so if the build has `tags` or `cache_to`, because the stub
+    // image would then take those tags or overwrite that cache.
     if let Some(build) = &service.build
         && build["tags"].is_null()
         && build["cache_to"].is_null()
@@ -165,8 +176,8 @@ fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
         needs_its_host = true;
     }
 
-    // Make `docker compose run` fail here, because it ignores the scale and would see empty
-    // volumes. The invalid entrypoint serves as the message, because Docker's error quotes it.
+    // Make `docker compose run` fail with an explanation. The entrypoint is a sentence instead of a
+    // program, and Docker quotes it in the error.
     if needs_its_host {
         settings["entrypoint"] = json!([format!("{name} runs only on {hosts}")]);
     }

@@ -20,8 +20,9 @@ pub(crate) struct Stored<'a> {
     /// The name of the volume, or the path.
     pub(crate) source: &'a str,
     pub(crate) destination: Destination<'a>,
-    /// Whether it holds data, unlike a path that is mounted like settings, logs or a cache. Such a
-    /// path also moves with its service, but separate copies of it do not block a placement.
+    /// Whether this holds real data. It is `false` for a path whose mount point suggests settings,
+    /// logs or a cache. Such a path still moves with its service, but differing copies on several
+    /// hosts do not make weft refuse a placement.
     pub(crate) is_essential: bool,
 }
 
@@ -39,7 +40,9 @@ pub(crate) enum Destination<'a> {
 }
 
 impl<'a> Stored<'a> {
-    /// Returns whether it is one of the project's plain volumes, or below its `directory`.
+    /// Returns whether only this project uses the data. That is true of an anonymous volume, a
+    /// named volume that is neither external nor on a device, and a path below the project's
+    /// `directory`.
     pub(crate) fn is_own(&self, project: &Project, directory: &Path) -> bool {
         match self.destination {
             Destination::Volume(_) => self
@@ -72,7 +75,8 @@ impl<'a> Stored<'a> {
 /// Returns whether a service has essential data.
 pub(crate) fn has_data(layout: &Layout<'_>, name: &str) -> bool {
     let mut mounts = layout.project.services[name].volumes.iter();
-    // Also look at the containers, which show the volumes of an image that this host lacks.
+    // An image can declare volumes, which the project does not list if this host lacks the image.
+    // Therefore also look for anonymous volumes in the service's containers on all hosts.
     mounts.any(|mount| is_data(layout, mount) && is_essential(mount))
         || layout.state.hosts.iter().any(|host| !anonymous(layout, name, host).is_empty())
 }
@@ -107,13 +111,15 @@ fn stored_by<'a>(
 ) -> Option<Stored<'a>> {
     let mut item = declared_by(layout, mount)?;
 
-    // Prefer the container's mount, because the directory can have another path on its host.
+    // Take the source from a container that has this mount, because the project's directory may
+    // have a different path on `host` than here.
     let containers = Vec::from_iter(host.containers_of(name));
     let mounted = containers.iter().find_map(|container| container.mounts.get(&mount.target));
     if let Some(source) = mounted {
         item.source = source;
     } else {
-        // No container has this mount, so check whether the host has the path or the volume anyway.
+        // No container has this mount, so look at the volume or path itself. A path counts unless
+        // it is known to be empty, or the service has containers there that do not mount it.
         let may_exist = if mount.is_bind() {
             containers.is_empty() && is_path_filled(layout, host, item.source) != Some(false)
         } else {
@@ -124,7 +130,9 @@ fn stored_by<'a>(
         }
     }
 
-    // `declared_by` knows only this host's files, so use what `host` reports about the path's kind.
+    // `declared_by` has decided between a file and a directory by looking at the local path.
+    // Correct that if `host` reports a file, or has a container that mounts something other than a
+    // file.
     if mount.is_bind() {
         if host.part.files.contains(item.source) {
             item.destination = Destination::File(&mount.source);

@@ -27,13 +27,13 @@ impl<'a> Profiles<'a> {
     /// `docker compose config --services`, and `placed` has the hosts from `--place`.
     pub(super) fn new(layout: &'a Layout<'a>, enabled_list: &str, placed: &Hosts) -> Self {
         let groups = layout.groups_with(&|name, other| {
-            // Keep a job with the services that wait for it. Apart, the dependency would become
-            // optional, and Compose would ignore the job's failure.
+            // Group a job with the services that wait for it to complete. A dependency between
+            // groups is made optional, so Compose would otherwise ignore the job's failure.
             let dependency = layout.project.services[name].depends_on.get(other);
             let awaits_job = dependency
                 .is_some_and(|dependency| dependency.condition == "service_completed_successfully");
-            // Unlike in a placement, also group the services that share network storage, because
-            // users' scripts select all of them with one profile.
+            // Also group the services that share network storage. They could run on different
+            // hosts, but users' scripts rely on one profile to select all of them.
             let shares_storage = !layout.shared_mounts(name, other).is_empty();
 
             (awaits_job || shares_storage) && placed.get(name) == placed.get(other)

@@ -104,12 +104,14 @@ fn present_hosts(
     )
 }
 
-/// Locates each member by its containers, or else by its data, or else by the earlier file.
+/// Returns the hosts of each member of `group` that can be located. The evidence is the member's
+/// running containers, its data on this host, and `earlier`, the hosts in the previous file.
 fn locate_members<'a>(
     layout: &Layout<'_>,
     group: &BTreeSet<&'a str>,
     earlier: &Hosts,
 ) -> BTreeMap<&'a str, HostNames> {
+    // First, locate the members that are running.
     let mut located = BTreeMap::new();
     for &name in group {
         let hosts = running_on(layout, name, &recorded(earlier, name));
@@ -118,16 +120,17 @@ fn locate_members<'a>(
         }
     }
 
+    // Next, put a member that is not running on this host if it has data here. However, if the
+    // group is still on that member's recorded hosts, its real data is there, and this is a copy.
     for &name in group {
-        // If the group runs where this member was recorded, the data on this host is only a copy.
         let is_copy = located.values().any(|hosts| *hosts == recorded(earlier, name));
         if layout.has_data_here(name) && !is_copy {
             located.entry(name).or_insert_with(|| [layout.state.here().to_owned()].into());
         }
     }
 
-    // Fall back on the recorded hosts. Skip a member that was recorded on the same hosts as a
-    // located member, so that it follows that member.
+    // Finally, use the recorded hosts. The record of a located member is superseded by what was
+    // found above. Leave out any member with the same record, so that it follows the located one.
     let superseded = Vec::from_iter(located.keys().map(|name| recorded(earlier, name)));
     for &name in group {
         let hosts = recorded(earlier, name);
@@ -150,7 +153,8 @@ fn running_on(layout: &Layout<'_>, service: &str, recorded: &HostNames) -> HostN
         .map(|endpoint| endpoint.node.to_string())
         .collect_tree();
 
-    // Add the recorded replicas that have fallen back to a bridge, and so have no endpoint.
+    // A replica that was started without weft's file runs on a Docker bridge, and has no endpoint.
+    // Add such replicas on the recorded hosts, unless the service now runs on an unrecorded host.
     if !hosts.is_empty() && hosts.is_subset(recorded) {
         for host in &layout.state.hosts {
             if host.runs(service) && recorded.contains(&host.name) {

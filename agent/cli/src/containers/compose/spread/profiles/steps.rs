@@ -120,8 +120,9 @@ pub(super) fn waits(profiles: &Profiles<'_>) -> Option<Advice> {
     Some(Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy))
 }
 
-/// Reports each service with one of the user's own profiles that the steps stop without restarting
-/// it, or that works only on another service's host.
+/// Reports the services that are disabled by one of the user's own profiles, in two cases: the
+/// printed steps stop the service's container and do not start it again, or the service works only
+/// on the host of another service.
 pub(super) fn own_profiles(profiles: &Profiles<'_>, stops_containers: bool) -> Vec<Advice> {
     let mut advice = Vec::new();
     for (name, service) in profiles.layout.project.services() {

@@ -140,8 +140,9 @@ impl Attach {
         let sandbox = match self.target {
             Target::Sandbox(sandbox) => sandbox,
             Target::Container(name) => match container::find(agent, &name).await?.reference {
-                // Attach by path, so that weft moves the new interface into the namespace. The
-                // container engine moves only the interfaces that it has requested.
+                // With `Sandbox::Engine`, weft leaves it to the container engine to move the new
+                // interface into the namespace. The engine has not requested this interface, so
+                // attach by path, which makes weft move it.
                 Sandbox::Engine(path) => Sandbox::Path(path),
                 reference => reference,
             },

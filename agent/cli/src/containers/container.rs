@@ -37,6 +37,8 @@ pub(crate) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
         endpoints.push(agent.endpoint(endpoint.id).await?);
     }
 
+    // A sandbox is a container's network namespace. All endpoints with this name must be in the
+    // same one.
     let wanted = Reference::new(name.as_str());
     let named = endpoints
         .iter()
@@ -54,6 +56,8 @@ pub(crate) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
     let sandbox = sandboxes.into_iter().next().with_context(|| not_found(name))?;
     endpoints.retain(|attached| attached.sandbox == sandbox);
 
+    // Open the namespace through the process ID or path with which it was attached. That may by now
+    // refer to another namespace, so `open_if` checks its identity.
     let reference = endpoints.iter().find_map(|attached| attached.reference.clone());
     let reference =
         reference.context("the agent does not report container namespaces; upgrade the agent")?;

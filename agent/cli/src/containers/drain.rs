@@ -93,6 +93,7 @@ impl Drain {
 
         let begun: Vec<DrainDetails> = request.send(agent, Client::drain).await?;
         let ids: BTreeSet<EndpointId> = begun.iter().map(|drain| drain.status.id).collect_tree();
+        // `replaced` has the endpoints whose clients can move to another backend.
         let replaced = advice::warn(agent, &begun, &ignore).await;
 
         let mut printed = BTreeMap::new();
@@ -111,19 +112,30 @@ impl Drain {
         }
 
         let pending: Vec<_> = unfinished.iter().map(progress::describe).collect();
-        let has_peers = unfinished
-            .iter()
-            .any(|drain| !drain.peers.is_empty() || !drain.status.waits_for.is_empty());
-        let hint = if stop || !has_peers {
-            String::new()
-        } else if let Some(option) = advice::ignore_option(&unfinished, &replaced, &ignore) {
-            format!("; to skip clients, repeat the command with {option}")
-        } else {
-            "; to skip a peer, repeat the command with --ignore PEER".to_owned()
-        };
+        let hint = if stop { String::new() } else { ignore_hint(&unfinished, &replaced, &ignore) };
         let message =
             format!("the drain timed out after {timeout:?}: {}{hint}", pending.join("; "));
         Err(DrainIncomplete(message).into())
+    }
+}
+
+/// Returns the end of the timeout message, which suggests `--ignore`. It is empty if no client or
+/// node holds up the `unfinished` drains.
+fn ignore_hint(
+    unfinished: &[DrainDetails],
+    replaced: &BTreeSet<EndpointId>,
+    ignore: &[String],
+) -> String {
+    let has_peers = unfinished
+        .iter()
+        .any(|drain| !drain.peers.is_empty() || !drain.status.waits_for.is_empty());
+    if !has_peers {
+        return String::new();
+    }
+
+    match advice::ignore_option(unfinished, replaced, ignore) {
+        Some(option) => format!("; to skip clients, repeat the command with {option}"),
+        None => "; to skip a peer, repeat the command with --ignore PEER".to_owned(),
     }
 }
 
@@ -177,7 +189,8 @@ impl Request {
 async fn ensure_unambiguous(agent: &Client, node: &NodeStatus) -> anyhow::Result<()> {
     let name = &node.name;
     for endpoint in agent.endpoints().await?.iter().filter(|endpoint| endpoint.name == *name) {
-        // Accept the endpoint of `weft expose`, which is always named after its node.
+        // The endpoint that `weft expose` creates is always named after its node. It is no
+        // container, so it does not make the name ambiguous.
         let is_exposure = endpoint.node_id == node.id
             && endpoint.labels.is_empty()
             && endpoint.aliases.is_empty();
@@ -227,9 +240,11 @@ async fn warn_if_still_draining(
     }
 }
 
-/// Drains the `endpoints` of a stopping command for `period`, which replaces any earlier period.
-/// Returns `true` if the drain expires by itself, and `false` if an old agent keeps it until it is
-/// undone.
+/// Drains the `endpoints` of a `weft run` command that is about to stop. The drain lasts for
+/// `period`, and calling this again sets a new period.
+///
+/// Returns `true` if the drain will expire by itself. Returns `false` if the agent is too old for
+/// that, in which case the caller must undo the drain.
 ///
 /// # Errors
 ///

@@ -55,7 +55,8 @@ impl Inspect {
             let mut matches = kinds.iter().map(|kind| objects.named(*kind, name));
             let mut entries = matches.find(|entries| !entries.is_empty());
 
-            // Request `SERVICE.PROJECT` by name, because the list has no entry for it.
+            // A name of the form `SERVICE.PROJECT` matches no entry in the list of services, so ask
+            // the agent to resolve it.
             if entries.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
                 entries = match agent.service_json(name, self.network.as_deref()).await {
                     Err(error) if error.is_conflict() => return Err(error.into()),

@@ -47,6 +47,7 @@ impl Ps {
         };
         let mut nodes = agent.nodes().await?;
         let mut endpoints = agent.endpoints().await?;
+        // An unattached command is one that `weft run` has started without an endpoint of its own.
         let mut unattached = Unattached::all(&agent.directory().join(UNATTACHED));
 
         if let Some(text) = &self.node {
@@ -75,6 +76,7 @@ impl Ps {
             }
         }
 
+        // Add the PORTS column only on a terminal, because scripts rely on the released columns.
         if out.format == Format::Table && io::stdout().is_terminal() {
             let ports = Ports::read(agent, &nodes, &endpoints).await?;
             let rows = endpoints.iter().map(|endpoint| append(row(endpoint), ports.of(endpoint)));

@@ -83,8 +83,8 @@ impl Run {
         }
     }
 
-    /// Sets up the namespace and executes the command in place of this process. Returns only on
-    /// failure.
+    /// Sets up the namespace and runs the command, either in place of this process or as a
+    /// supervised child. Returns only on failure.
     fn exec_command(mut self, agent: &Client) -> anyhow::Result<()> {
         let name = self.endpoint.name.clone();
 
@@ -96,6 +96,7 @@ impl Run {
         check_resolver_options(&mode, &self.resolver)?;
         self.endpoint.label.extend(self.resolver.label());
 
+        // Read the host's DNS settings now, while this process is still in the host's namespaces.
         let host = HostFiles::read()?;
         if self.background {
             nix::unistd::setsid().context("cannot detach from the terminal session")?;
@@ -117,7 +118,8 @@ impl Run {
             background::notify_monitor(&attached)?;
         }
 
-        // To drain the command before it stops, stay as its parent and intercept the signals.
+        // To drain the endpoints before the command stops, run it as a child instead of calling
+        // `exec`. This process can then intercept the termination signals.
         if !attached.is_empty() && !drain_timeout.is_zero() {
             let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect_tree();
             let command = Supervised { name: &name, command: &self.command };

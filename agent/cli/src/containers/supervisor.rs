@@ -42,71 +42,132 @@ pub(crate) fn supervise(
     command: &Supervised<'_>,
 ) -> anyhow::Result<i32> {
     crate::wait(async {
-        // Install the signal handlers before spawning the command, so that no signal is missed.
-        let mut terminate = signal(SignalKind::terminate())?;
-        let mut interrupt = signal(SignalKind::interrupt())?;
-        let mut others = ForwardedSignals::new()?;
+        let mut supervisor = Supervisor::start(agent, endpoints, command)?;
+        let stop_signal = match supervisor.wait_for_stop_signal().await? {
+            Stop::Requested(signal) => signal,
+            Stop::Exited(status) => return Ok(code(status)),
+        };
 
-        let mut child = tokio::process::Command::from(command.start()?)
+        let exit_timeout = limit.max(EXIT_TIMEOUT);
+        let status = supervisor.drain_and_stop(stop_signal, limit, exit_timeout).await?;
+        Ok(code(status))
+    })
+}
+
+/// A running command, and the listeners for the signals that are meant for it.
+struct Supervisor<'a> {
+    agent: &'a Client,
+    endpoints: &'a BTreeSet<EndpointId>,
+    child: tokio::process::Child,
+    pid: Pid,
+    terminate: tokio::signal::unix::Signal,
+    interrupt: tokio::signal::unix::Signal,
+    others: ForwardedSignals,
+}
+
+/// The event that ends a command's normal operation.
+enum Stop {
+    /// SIGTERM or SIGINT has arrived, and has not been forwarded yet.
+    Requested(Signal),
+    Exited(ExitStatus),
+}
+
+impl<'a> Supervisor<'a> {
+    /// Starts the command as a child process.
+    fn start(
+        agent: &'a Client,
+        endpoints: &'a BTreeSet<EndpointId>,
+        command: &Supervised<'_>,
+    ) -> anyhow::Result<Self> {
+        // Install the signal handlers before spawning the command, so that no signal is missed.
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
+        let others = ForwardedSignals::new()?;
+
+        let child = tokio::process::Command::from(command.start()?)
             .spawn()
             .context("cannot start the command")?;
         let pid = child.id().context("the command exited immediately after starting")?;
         let pid = Pid::from_raw(pid.cast_signed());
+        Ok(Self { agent, endpoints, child, pid, terminate, interrupt, others })
+    }
 
-        // Wait until the command exits, or a signal asks it to.
+    /// Waits for SIGTERM or SIGINT, and forwards all other signals meanwhile. If the command exits
+    /// first, reports that to the agent, unless one of the forwarded signals killed it.
+    async fn wait_for_stop_signal(&mut self) -> std::io::Result<Stop> {
         let mut forwarded = BTreeSet::new();
-        let stop_signal = loop {
+        loop {
             tokio::select! {
                 // Check for signals first. A terminal or systemd also signals the command directly,
                 // and the resulting exit must not be reported as a crash.
                 biased;
-                _ = terminate.recv() => break Signal::SIGTERM,
-                _ = interrupt.recv() => break Signal::SIGINT,
-                other = others.next() => {
+                _ = self.terminate.recv() => return Ok(Stop::Requested(Signal::SIGTERM)),
+                _ = self.interrupt.recv() => return Ok(Stop::Requested(Signal::SIGINT)),
+                other = self.others.next() => {
                     forwarded.insert(other as i32);
-                    forward(pid, other);
+                    forward(self.pid, other);
                 }
-                status = child.wait() => {
+                status = self.child.wait() => {
                     let status = status?;
                     let was_requested =
                         status.signal().is_some_and(|signal| forwarded.contains(&signal));
                     if !was_requested {
-                        report_exit(agent, endpoints, code(status)).await;
+                        report_exit(self.agent, self.endpoints, code(status)).await;
                     }
-                    return Ok(code(status));
+                    return Ok(Stop::Exited(status));
                 }
             }
-        };
+        }
+    }
 
-        // Drain the endpoints, unless a second signal arrives, and then pass the signal on.
-        let exit_timeout = limit.max(EXIT_TIMEOUT);
+    /// Drains the endpoints for at most `limit`, forwards `stop_signal`, and waits for the command
+    /// to exit. A second SIGTERM or SIGINT ends the wait for the drain, and is forwarded instead.
+    async fn drain_and_stop(
+        &mut self,
+        stop_signal: Signal,
+        limit: Duration,
+        exit_timeout: Duration,
+    ) -> std::io::Result<ExitStatus> {
+        // This gets the endpoints whose drain this process begins. It is a `Cell`, because the
+        // value is still needed if a second signal cancels `drain_and_wait`.
         let begun = Cell::default();
         tokio::select! {
-            status = child.wait() => return Ok(code(status?)),
-            () = drain_and_wait(agent, endpoints, limit, exit_timeout, &begun) => {
-                forward(pid, stop_signal);
+            status = self.child.wait() => return status,
+            () = drain_and_wait(self.agent, self.endpoints, limit, exit_timeout, &begun) => {
+                forward(self.pid, stop_signal);
             }
-            _ = terminate.recv() => forward(pid, Signal::SIGTERM),
-            _ = interrupt.recv() => forward(pid, Signal::SIGINT),
+            _ = self.terminate.recv() => forward(self.pid, Signal::SIGTERM),
+            _ = self.interrupt.recv() => forward(self.pid, Signal::SIGINT),
         }
 
-        // Wait for the exit. Forward further signals immediately, because the command may have its
-        // own shutdown sequence. In case it keeps running, let the drain expire after
-        // `exit_timeout`.
-        let set_expiry = end_drain_after(agent, endpoints, exit_timeout, begun.take());
+        self.wait_for_exit(exit_timeout, begun.take()).await
+    }
+
+    /// Waits for the command to exit after its stop signal. Forwards further signals immediately,
+    /// because the command may have its own shutdown sequence.
+    ///
+    /// The command may also ignore the signal and keep running. The drain therefore ends after
+    /// `exit_timeout`, so that such a command gets connections again.
+    async fn wait_for_exit(
+        &mut self,
+        exit_timeout: Duration,
+        begun: Vec<EndpointId>,
+    ) -> std::io::Result<ExitStatus> {
+        let set_expiry = end_drain_after(self.agent, self.endpoints, exit_timeout, begun);
         tokio::pin!(set_expiry);
         let mut is_expiry_set = false;
+
         loop {
             tokio::select! {
-                status = child.wait() => return Ok(code(status?)),
+                status = self.child.wait() => return status,
                 // If this fails, the drain still ends after its original period.
                 _ = &mut set_expiry, if !is_expiry_set => is_expiry_set = true,
-                other = others.next() => forward(pid, other),
-                _ = terminate.recv() => forward(pid, Signal::SIGTERM),
-                _ = interrupt.recv() => forward(pid, Signal::SIGINT),
+                other = self.others.next() => forward(self.pid, other),
+                _ = self.terminate.recv() => forward(self.pid, Signal::SIGTERM),
+                _ = self.interrupt.recv() => forward(self.pid, Signal::SIGINT),
             }
         }
-    })
+    }
 }
 
 /// Reports an unrequested exit to the agent, so that `weft status` can show an outage. Does nothing

@@ -51,6 +51,7 @@ impl Unattached {
         let started = started(pid).ok_or_else(|| unwritable(io::ErrorKind::NotFound.into()))?;
         let record = Self { name, network, pid, started };
 
+        // Write the record to a temporary file first, so that no reader sees it half written.
         let path = record.path(dir);
         let json = serde_json::to_vec(&record).expect("the record is serialisable");
         let draft = dir.join(format!(".{pid}"));

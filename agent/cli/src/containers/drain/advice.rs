@@ -105,20 +105,25 @@ fn of_services(
 }
 
 impl Advice {
-    /// Records, for each `withdrawn` backend of `service`, whether another can take its clients.
+    /// Handles the backends of `service` that are in `withdrawn`, which means that the drain takes
+    /// them out of service. Marks each as replaced if another backend can take its clients, and
+    /// adds a warning otherwise.
     fn add_withdrawals(
         &mut self,
         service: &ServiceStatus,
         withdrawn: &BTreeSet<EndpointId>,
         labels: &EndpointLabels<'_>,
     ) {
-        // In an undeclared service, only a backend of the same project is a replacement.
+        // An undeclared service is just a name that containers share, possibly across projects, so
+        // only a backend of the same project is a replacement. In a declared service, any backend
+        // is, so they all get the same project, `None`.
         let project = |id| match service.mode {
             ServiceMode::Implied => labels.get(&id).map(|labels| project_labels(labels)),
             ServiceMode::Vip | ServiceMode::Dnsrr => None,
         };
 
-        // Check `withdrawn` too, because another node's drain may not show in the state yet.
+        // Find the projects that still have a usable backend. A backend that is being drained on
+        // another node may still be listed as ready here, so exclude `withdrawn` explicitly.
         let served_projects: BTreeSet<_> = service
             .backends
             .iter()

@@ -23,7 +23,7 @@ use crate::{
 /// The options for waiting until a drain has finished.
 #[derive(Default)]
 pub(crate) struct Wait<'a> {
-    /// The node of the endpoints, if it is not this one.
+    /// The node that has the endpoints, or `None` for the local node.
     pub(super) node: Option<&'a str>,
     /// The names and addresses of the clients and nodes that do not hold up the drain.
     pub(super) ignore: &'a [String],
@@ -41,6 +41,30 @@ pub(crate) struct Progress<'a> {
     elapsed_ms: u128,
 }
 
+/// Tracks how long each draining endpoint has been quiet, which means that every node has
+/// acknowledged the drain and no connection is open.
+#[derive(Default)]
+struct QuietPeriods {
+    /// The time at which each endpoint was last seen busy, or else was first seen.
+    since: BTreeMap<EndpointId, Instant>,
+}
+
+impl QuietPeriods {
+    /// Records an endpoint's `status`, and returns whether it is drained. It must have been quiet
+    /// for [`QUIET_PERIOD`], because a SYN may still be in flight when the last node acknowledges
+    /// the drain.
+    fn observe(&mut self, status: &DrainStatus, now: Instant) -> bool {
+        let is_quiet = status.waits_for.is_empty() && status.connections == 0;
+        if !is_quiet {
+            self.since.insert(status.id, now);
+            return false;
+        }
+
+        let since = *self.since.entry(status.id).or_insert(now);
+        now.duration_since(since) >= QUIET_PERIOD
+    }
+}
+
 impl Wait<'_> {
     /// Waits until `endpoints` are drained or `limit` expires, and returns the unfinished endpoints.
     /// A deleted endpoint counts as drained.
@@ -52,27 +76,16 @@ impl Wait<'_> {
         mut report: impl FnMut(Progress<'_>) -> io::Result<()>,
     ) -> anyhow::Result<Vec<DrainDetails>> {
         let started = Instant::now();
-        // The time at which each endpoint was last seen busy, or else was first seen.
-        let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
+        let mut quiet_periods = QuietPeriods::default();
         loop {
-            let drains = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;
+            let mut drains = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;
             let now = Instant::now();
+            drains.retain(|drain| endpoints.contains(&drain.status.id));
 
             let mut unfinished = Vec::new();
-            for mut details in
-                drains.into_iter().filter(|drain| endpoints.contains(&drain.status.id))
-            {
+            for mut details in drains {
                 self.ignore.iter().for_each(|peer| skip(&mut details, peer));
-
-                let status = &details.status;
-                let is_quiet = status.waits_for.is_empty() && status.connections == 0;
-                if !is_quiet {
-                    quiet_since.remove(&status.id);
-                }
-                // Require a quiet period, because a SYN may still be in flight when the last node
-                // acknowledges the drain.
-                let since = *quiet_since.entry(status.id).or_insert(now);
-                let drained = is_quiet && now.duration_since(since) >= QUIET_PERIOD;
+                let drained = quiet_periods.observe(&details.status, now);
 
                 let elapsed_ms = started.elapsed().as_millis();
                 report(Progress { details: &details, drained, elapsed_ms })?;
@@ -99,7 +112,8 @@ impl Wait<'_> {
                 Err(error) => error,
             };
 
-            // Count "not found" too, because a restarted agent may not know the other node yet.
+            // The local agent responds with 503 if the remote one is down. Treat 404 in the same
+            // way, because a local agent that has just restarted may not know that node yet.
             let is_peer_down = self.node.is_some()
                 && error.refusal().is_some_and(|(status, _)| {
                     [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&status)

@@ -1,7 +1,11 @@
 //! Implements `weft run --detach`.
 //!
-//! Only a parent can read a process's exit status. A monitor therefore stays as the parent of the
-//! process whose ID is printed, and reports its crash to the agent.
+//! Three processes take part:
+//!
+//! 1. The user's `weft run --detach` starts the monitor, prints the command's process ID and exits.
+//! 2. The monitor starts the child and stays in the background. Only a parent can read a process's
+//!    exit status, so the monitor is needed to report a crash to the agent.
+//! 3. The child is an ordinary `weft run`, which attaches the endpoints and runs the command.
 
 use std::{
     collections::BTreeSet,
@@ -60,7 +64,8 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
         return exit_like(child);
     };
 
-    // Hold the namespace open, or the agent could remove the endpoints before the report.
+    // Hold the child's network namespace open. Otherwise it would vanish when the child exits, and
+    // the agent could remove the endpoints before this process has reported the exit code.
     let _namespace = File::open(format!("/proc/{}/ns/net", child.id()));
     // Closing the channel lets the child continue.
     drop(channel);
@@ -71,8 +76,8 @@ pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
     }
 
     let code = supervisor::code(child.wait()?);
-    // Do not report an exit through these signals, because it is not a crash. The exit code is 128
-    // plus the signal number.
+    // SIGHUP and SIGQUIT are sent on purpose, so do not report them as a crash. The exit code of a
+    // killed process is 128 plus the signal number.
     let was_requested =
         [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|signal| 128 + *signal as i32 == code);
     if was_requested {

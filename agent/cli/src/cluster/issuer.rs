@@ -96,8 +96,9 @@ fn key_in(text: String) -> String {
     backup["key"].as_str().map_or(text, str::to_owned)
 }
 
-/// Warns that revoking the role of `issuer` may have readmitted nodes that it removed. The warning
-/// is unconditional, because only removals that this host never received are undone.
+/// Warns that revoking the role of `issuer` may have readmitted nodes that it removed. A removal is
+/// undone only if this host never received it. This host therefore cannot know whether any was
+/// undone, and always warns.
 pub(crate) fn warn_of_undone_removals(issuer: impl fmt::Display) {
     output::warn(format_args!(
         "{issuer} was an issuer, so its recent removals of nodes may be undone; check `weft node \

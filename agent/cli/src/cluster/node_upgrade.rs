@@ -113,14 +113,16 @@ impl Upgrade {
         let (included, skipped) = self.select(&members, &nodes)?;
 
         let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
-        // Raise the limit on open files, because each host's connection stays open and takes two.
+        // Raise the limit on open files, because each host's connection stays open and uses two
+        // file descriptors.
         weft_vxlan::limits::raise();
         let staged = self.inspect(included).and_then(|mut hosts| {
             let version = self.stage(&mut hosts, &files, &previous, out)?;
             Ok((hosts, version))
         });
 
-        // If staging fails, a dry run still shows the comparison, for use in a rollback by hand.
+        // Even if staging fails, the dry run of a rollback prints what that rollback would break.
+        // The operator needs that list to roll the hosts back by hand.
         if self.dry_run
             && staged.is_err()
             && let Some(wanted) = &self.rollback
@@ -143,8 +145,8 @@ impl Upgrade {
         let is_rollback =
             nodes.iter().any(|node| Release::of(&version) < Release::of(&node.version));
         if is_rollback {
-            // During a rollback, the newer hosts report the older ones as outdated. Accept that,
-            // because the comparison has covered the missing capabilities.
+            // During a rollback, the newer hosts report the older ones as outdated. Accept that
+            // finding, because `compare` has already shown the effects of the older release.
             ignored.ids.insert("node-outdated".into());
         }
 
@@ -378,7 +380,7 @@ impl Upgrade {
         bail!("{stopped}; {name} runs {previous} again; fix the cause, and repeat the command")
     }
 
-    /// Installs the step's fallback, if it has one. Returns whether the host now runs that.
+    /// Installs the step's fallback, if it has one. Returns whether the host now runs the fallback.
     fn restore(&self, host: &Host, step: &Step) -> anyhow::Result<bool> {
         let Some(fallback) = &step.fallback else { return Ok(false) };
         if host.install(fallback, None, &step.pending, self.timeout)? != Outcome::Installed {
@@ -430,7 +432,8 @@ async fn new_problems(
     agent: &Client,
 ) -> anyhow::Result<Vec<String>> {
     let nodes = agent.nodes().await?;
-    // Do not use the status, whose findings would not parse if the agent is newer than this command.
+    // Use the findings route instead of `agent.status()`. If the agent is newer than this command,
+    // its status may contain finding IDs that this command cannot parse.
     let findings = agent.findings().await?;
 
     let mut problems = pending.baseline.new_problems(&findings, ignored);

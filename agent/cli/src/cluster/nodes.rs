@@ -230,7 +230,9 @@ async fn check_ca_key(
         return Ok(());
     }
 
-    // Do not ask if the agent will refuse anyway: it must be an issuer, and cannot remove itself.
+    // Do not ask if the agent will refuse the removal anyway. It accepts only if this node is an
+    // issuer. This node must also lack the CA key, or it would be among the nodes to remove, and a
+    // node cannot remove itself.
     let cluster = agent.nodes().await?;
     let may_remove = cluster.iter().any(|node| {
         node.this

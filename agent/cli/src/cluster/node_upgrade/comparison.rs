@@ -53,8 +53,8 @@ pub(super) async fn compare(
     Ok(impacts)
 }
 
-/// Asks each live node's agent for the effects of a rollback that only it can see. Prints a warning
-/// for each agent that does not respond.
+/// Finds the effects of a rollback that depend on a host's own addresses and paths, by querying the
+/// agent of each live node. Prints a warning for each agent that does not respond.
 async fn compare_hosts(
     to: Release,
     nodes: &[NodeStatus],
@@ -65,6 +65,8 @@ async fn compare_hosts(
 
     let mut impacts = Vec::new();
     for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
+        // The rollback removes a release's features if the node runs that release or a later one,
+        // and the target is older.
         let undoes = |release| to < release && Some(release) <= Release::of(&node.version);
         if undoes(V0_6) {
             impacts.extend(compare_address(node, agent).await);

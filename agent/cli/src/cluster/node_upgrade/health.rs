@@ -53,8 +53,9 @@ impl Baseline {
 
     /// Describes each new error, and each node that has stopped reporting.
     ///
-    /// A release may reword a subject. An unknown subject is therefore new only if its node has
-    /// more errors with that ID than before.
+    /// The new release may word the subject of an existing error differently. An error whose
+    /// subject is not in the baseline therefore counts as new only if its node also has more errors
+    /// with that finding ID than before.
     pub(super) fn new_problems(&self, now: &ClusterFindings, ignored: &Ignored) -> Vec<String> {
         let current = Self::of(now);
         let is_watched = |node: &Label| !self.is_silent(node) && !ignored.nodes.contains(node);

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::common::remote::{self, Script, Shell};
 
-/// A member's host.
+/// A connection to the host of one cluster member, with the state of its weft installation.
 pub(super) struct Host {
     pub(super) state: HostState,
     shell: Shell,
@@ -61,6 +61,8 @@ impl Host {
         let pending =
             report.get("pending").and_then(|json| serde_json::from_str::<Pending>(json).ok());
 
+        // Identify the node by its agent's response. If the agent is down, use the record that an
+        // interrupted upgrade has left on the host.
         let name = &member.name;
         let id = match (&node, &pending) {
             (Some(node), _) => node.id,
@@ -199,9 +201,9 @@ impl Host {
     }
 }
 
-/// Marks this host as the one that runs an upgrade. Another run sees that when it inspects this
-/// host. The holder is a child process, which exits when its standard input closes, so the lock
-/// cannot outlive this process.
+/// A lock on this host that prevents concurrent upgrades. A second `weft node upgrade` finds the
+/// lock when it inspects this host, and stops. A child process holds the lock and exits when its
+/// standard input closes, so the lock cannot outlive this process.
 pub(super) struct Lock(Child);
 
 impl Lock {

@@ -104,7 +104,8 @@ impl Kind {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Platform {
     pub(super) kind: Kind,
-    /// The output of `uname -m`, or `None` if only a host can determine it.
+    /// The architecture as `uname -m` prints it, or `None` for a package whose file name does not
+    /// show it. The host that receives such a package checks the architecture.
     pub(super) architecture: Option<&'static str>,
 }
 
@@ -130,11 +131,12 @@ pub(super) struct Kept {
     pub(super) version: String,
 }
 
-/// An installation whose effect on the cluster has not been checked yet. The host stores it, so a
-/// repeated command does not mistake the new errors for old ones.
+/// An installation whose effect on the cluster has not been checked yet. The host stores this
+/// record with the errors from before the installation. If the command is interrupted and repeated,
+/// it can therefore still tell which errors the installation caused.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub(super) struct Pending {
-    /// Identifies the host while its agent is down.
+    /// The host's node ID. It is stored so that the host can be identified while its agent is down.
     pub(super) node: NodeId,
     pub(super) version: String,
     /// The version to roll back to.

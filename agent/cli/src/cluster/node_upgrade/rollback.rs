@@ -94,13 +94,13 @@ pub(super) struct Rollback<'a> {
     pub(super) to: Release,
     pub(super) nodes: &'a [NodeStatus],
     pub(super) network: &'a NetworkUse,
-    /// All networks, which share the host ports.
+    /// All networks. They compete for host ports, so a port that `network` loses may go to another.
     pub(super) networks: &'a [NetworkUse],
 }
 
 impl Rollback<'_> {
-    /// Returns the rollback's effects on this network. Each names the network after the affected
-    /// object.
+    /// Returns the rollback's effects on this network. The network's name is appended to each
+    /// affected object, as in "service web of network shop".
     pub(super) fn impacts(&self) -> Vec<Impact> {
         let mut impacts = effects::of(self);
         let host = self.network.host.as_ref().map(|host| format!(" on {host}")).unwrap_or_default();

@@ -99,7 +99,7 @@ pub(super) fn learning(rollback: &Rollback<'_>) -> Vec<Impact> {
 }
 
 /// Finds the dismissals, which are deny policies with `--resolve`. The remedy removes them. That is
-/// safe, because a dismissal only silences a finding.
+/// safe, because a dismissal only hides the finding about DNS names that are refused anyway.
 pub(super) fn dismissals(Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
     let impact = |status: &PolicyStatus| {
         let problem = "`weft apply` would reject an export that has this deny with --resolve";

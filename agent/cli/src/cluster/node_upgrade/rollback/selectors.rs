@@ -1,7 +1,8 @@
 //! Finds the policies that select different containers in the earlier release.
 //!
-//! Release 0.4.0 matches nothing with `weft.project=`. Release 0.3.0 also knows no services of one
-//! project, and no Compose services under Podman.
+//! The selector `weft.project=` means "containers outside any project", but matches nothing before
+//! release 0.5.0. Release 0.3.0 also does not recognise services that are declared as
+//! `SERVICE.PROJECT`, or Compose services under Podman.
 //!
 //! Each selector is matched twice: against the containers as they are now, and as the earlier release
 //! would record them. If the results differ, the remedy replaces it with portable selectors, which
@@ -45,6 +46,27 @@ struct Change {
     is_void: bool,
 }
 
+/// The ways in which a policy's change of matches has a real effect.
+struct Effect {
+    /// The policy stops matching containers, and no other policy makes up for that.
+    matches_fewer: bool,
+    /// The policy starts matching further containers.
+    matches_more: bool,
+    /// The policy lists domains and stops matching containers. DNS filters the queries of a
+    /// container only while such a policy applies to it.
+    lifts_dns_filter: bool,
+}
+
+impl Effect {
+    /// Returns whether the effect widens access, for a policy with this `action`.
+    fn opens(&self, action: PolicyAction) -> bool {
+        match action {
+            PolicyAction::Deny => self.matches_fewer,
+            PolicyAction::Allow => self.matches_more || self.lifts_dns_filter,
+        }
+    }
+}
+
 /// The rules that replace a policy, using only selectors that both releases interpret in the same
 /// way.
 struct Replacement {
@@ -69,44 +91,22 @@ impl Comparison<'_> {
             return None;
         }
         let change = self.change(&rule)?;
-        let Replacement { rules, is_exact } = self.replacement(&rule);
-        let mut commands = additions(self.rollback, &rules);
-
-        // A loss is harmless if the operator has added the replacement, or other policies cover it.
-        // An inexact deny suffices, because it denies more than the original.
-        let is_deny = rule.action == PolicyAction::Deny;
-        let replacement_suffices = is_exact || (is_deny && !rules.is_empty());
-        let is_already_replaced = replacement_suffices && commands.is_empty();
-        let is_loss_harmless = is_already_replaced || self.is_covered(&rule);
-
-        let matches_fewer = (change.is_void || !change.lost.is_empty()) && !is_loss_harmless;
-        let matches_more = !change.gained.is_empty();
-        if !matches_fewer && !matches_more {
+        let replacement = self.replacement(&rule);
+        let effect = self.effect(&rule, &change, &replacement);
+        if !effect.matches_fewer && !effect.matches_more {
             return None;
         }
+        let opens = effect.opens(rule.action);
 
-        let mut problems = Vec::new();
-        if matches_fewer {
-            problems.push(self.describe_loss(&change));
-        }
-        if matches_more {
-            problems.push(format!("it would also match {}", self.names(&change.gained)));
-        }
-        let lifts_dns_filter = matches_fewer && rule.has_domains();
-        if lifts_dns_filter {
-            problems.push("DNS may stop refusing other names to its sources".to_owned());
-        }
-        let opens = match rule.action {
-            PolicyAction::Deny => matches_fewer,
-            PolicyAction::Allow => matches_more || lifts_dns_filter,
-        };
-
-        // Remove a policy that would match too much, unless it is part of its own replacement.
-        if matches_more && !rules.contains(&rule) {
+        // The remedy adds the replacement. It also removes a policy that would match too much,
+        // unless that policy is part of its own replacement.
+        let mut commands = additions(self.rollback, &replacement.rules);
+        if effect.matches_more && !replacement.rules.contains(&rule) {
             commands.push(command!("weft policy rm {} {}", status.network, status.name));
         }
+
         // An inexact replacement blocks traffic, so offer it only if access would widen otherwise.
-        let remedy = if is_exact {
+        let remedy = if replacement.is_exact {
             "select the containers in a way that both releases read"
         } else if opens && !commands.is_empty() {
             "select its containers by a label of their own, or allow less with"
@@ -115,8 +115,43 @@ impl Comparison<'_> {
             "give its containers a label of their own, and select that"
         };
 
-        let impact = Impact::stops(subject(status, &rule), problems.join(", and "), remedy);
+        let impact = Impact::stops(subject(status, &rule), self.describe(&effect, &change), remedy);
         Some(Impact { opens, ..impact }.with(commands))
+    }
+
+    /// Determines which parts of `change` have a real effect. Lost matches have none if the
+    /// operator has already added the `replacement`, or if other policies cover them.
+    fn effect(&self, rule: &PolicyRule, change: &Change, replacement: &Replacement) -> Effect {
+        // An inexact deny suffices, because it denies more than the original.
+        let is_deny = rule.action == PolicyAction::Deny;
+        let replacement_suffices =
+            replacement.is_exact || (is_deny && !replacement.rules.is_empty());
+        let is_already_replaced =
+            replacement_suffices && additions(self.rollback, &replacement.rules).is_empty();
+        let is_loss_harmless = is_already_replaced || self.is_covered(rule);
+
+        let loses_matches = change.is_void || !change.lost.is_empty();
+        let matches_fewer = loses_matches && !is_loss_harmless;
+        Effect {
+            matches_fewer,
+            matches_more: !change.gained.is_empty(),
+            lifts_dns_filter: matches_fewer && rule.has_domains(),
+        }
+    }
+
+    /// Describes `effect` for the operator, naming the containers in `change`.
+    fn describe(&self, effect: &Effect, change: &Change) -> String {
+        let mut problems = Vec::new();
+        if effect.matches_fewer {
+            problems.push(self.describe_loss(change));
+        }
+        if effect.matches_more {
+            problems.push(format!("it would also match {}", self.names(&change.gained)));
+        }
+        if effect.lifts_dns_filter {
+            problems.push("DNS may stop refusing other names to its sources".to_owned());
+        }
+        problems.join(", and ")
     }
 
     /// Describes the containers that a policy would stop matching.
@@ -225,8 +260,12 @@ impl Comparison<'_> {
         self.cover(wanted, &plain, action)
     }
 
-    /// Selects each `wanted` container by its service label, or else by its name. If both match
-    /// further containers, a deny takes the name anyway, and an allow leaves the container out.
+    /// Returns portable selectors that together match the `wanted` containers.
+    ///
+    /// For each container, tries two variants of `plain`: one that selects by service label, and
+    /// one that selects by container name. It takes the first that matches only wanted containers.
+    /// If neither does, it errs towards less access: a deny policy uses the name anyway, and an
+    /// allow policy leaves the container out.
     fn cover(
         &self,
         mut wanted: Endpoints,
@@ -254,8 +293,9 @@ impl Comparison<'_> {
                 (None, PolicyAction::Allow) => continue,
             };
 
-            // An inexact deny matches further containers. Keep those matched after the rollback
-            // too, or the new policy would itself be reported as changed.
+            // An inexact deny matches unwanted containers in the current release. Add them to
+            // `wanted`, so that the replacement also matches them after the rollback. Otherwise
+            // the next check would report the replacement itself as a changed policy.
             for further in self.matched_now(chosen) {
                 if wanted.insert(further) {
                     missing.insert(further);

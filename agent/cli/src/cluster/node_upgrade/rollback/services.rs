@@ -56,8 +56,9 @@ fn is_short_name_taken(
 
 /// Returns the commands that replace the service `name` with one that has no project.
 ///
-/// They create the new service first, so that the containers' labels never apply. It can take the
-/// published ports only after the old one is removed.
+/// The commands create the new service before they remove the old one. Without any declared
+/// service, the containers' labels would take effect in between. The published ports are added
+/// last, because the old service holds them until it is removed.
 fn redeclare(name: &QualifiedName, network: &Label, Keys(keys): Keys) -> Vec<ShellCommand> {
     let mut settings = Vec::new();
     let mut ports = Vec::new();
@@ -82,9 +83,13 @@ fn redeclare(name: &QualifiedName, network: &Label, Keys(keys): Keys) -> Vec<She
 
 /// Finds the ports from container labels that a rollback to 0.3.0 would open or close.
 ///
-/// A declared service overrides its containers' labels, and [`OverriddenPorts`] keeps their ports
-/// closed under 0.3.0. If a host runs 0.4.0, which does not encode that list, those ports open.
-/// Otherwise they stay closed, but the list may also close the ports of other services.
+/// A declared service overrides its containers' labels, so the ports in those labels are closed.
+/// To keep them closed under 0.3.0, newer agents remove these [`OverriddenPorts`] from the range
+/// that labels may publish. There are two cases:
+///
+/// - A host runs 0.4.0, which does not remove them. The rollback then opens those ports.
+/// - No host runs 0.4.0. The ports stay closed, but the smaller range may also close the ports of
+///   other services.
 pub(super) fn label_ports(rollback: &Rollback<'_>) -> Vec<Impact> {
     let network = rollback.network;
     let overridden = overridden_ports(network);
@@ -203,8 +208,9 @@ pub(super) fn stopped(&Rollback { network, .. }: &Rollback<'_>) -> Vec<Impact> {
 /// Finds the services whose backends would change because release 0.3.0 does not recognise Compose
 /// services under Podman.
 ///
-/// There, a restarted container backs every declared service that one of its aliases names, and its
-/// labels define a separate service for that container.
+/// In that release, a restarted Podman container becomes a backend of every declared service that
+/// has the name of one of its aliases. Also, each container's labels define a service of its own,
+/// instead of one service for all replicas.
 pub(super) fn under_podman(rollback: &Rollback<'_>) -> Vec<Impact> {
     const REMEDY: &str =
         "add the label weft.service to those containers, with their service's name";
@@ -307,8 +313,8 @@ pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> 
 }
 
 /// Finds the services on an encrypted network with backends on a host whose agent is stopped.
-/// Releases before 0.7.0 would treat those backends as ready. They are recognised as being
-/// unreachable while their host is alive, which has no other cause.
+/// Releases before 0.7.0 would treat those backends as ready. This check looks for unreachable
+/// backends on a live host, because only a stopped agent causes that combination.
 pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
     let mut impacts = Vec::new();
     for service in &rollback.network.services {

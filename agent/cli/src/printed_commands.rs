@@ -1,7 +1,8 @@
 //! Parses every `weft` command in the product's messages and help with the real parser.
 //!
-//! A command in backticks is a *remedy* if it follows a word such as "run", or has a value. It must then
-//! parse whole. Any other is a *mention*, whose command and options must exist.
+//! A command in backticks is a *remedy* if it follows a word such as "run", or includes an argument
+//! value. A user may copy a remedy, so it must parse completely. Any other command is a *mention*,
+//! for which only the subcommand and the options must exist.
 
 use std::{fs, path::Path};
 
@@ -61,7 +62,8 @@ struct Checker {
 
 impl Checker {
     fn new() -> Self {
-        // Only a real cluster has a token, and only some hosts have a given interface.
+        // Accept any value for a join token and for `--advertise`. Their real parsers would reject
+        // the examples, because they need a valid token and an interface that exists on this host.
         let any_value = |name| {
             move |command: Command| {
                 command.mut_arg(name, |arg| arg.value_parser(value_parser!(String)))
@@ -91,8 +93,11 @@ impl Checker {
         }
     }
 
-    /// Checks the string literals in `code`. An `.option(` or `.flag(` call extends the preceding
-    /// `command!`.
+    /// Checks the commands in the string literals of the Rust source `code`.
+    ///
+    /// The template of a `command!` is a remedy. The literal in a following `.option(` or `.flag(`
+    /// call names an option, and is checked by appending it to that template. Any other literal is
+    /// a message, which may have commands in backticks.
     fn source(&mut self, place: &str, code: &str) {
         let mut template = None;
         for (before, text) in literals(code) {
@@ -158,37 +163,60 @@ impl Checker {
         }
     }
 
-    /// Parses `line` with sample values in place of its placeholders. Whenever clap rejects a
-    /// sample, tries the next one for that placeholder.
+    /// Parses `line` with sample values in place of its placeholders.
+    ///
+    /// A placeholder does not show its type, so each starts with the first sample. Whenever clap
+    /// rejects one of those values, that placeholder gets its next sample, and the line is parsed
+    /// again. Fails if clap rejects anything else, or if a placeholder runs out of samples.
     fn parse(&mut self, line: &str) -> Result<(), String> {
-        let line = [" | ", " > ", " < ", " && "].iter().fold(line, |line, end| before(line, end));
-        let words = shlex::split(line).ok_or("it has an unclosed quote")?;
+        let words = shlex::split(first_command(line)).ok_or("it has an unclosed quote")?;
+
+        // This has the index of the current sample for each word.
         let mut samples = vec![0; words.len()];
         loop {
-            let fill = |(at, word): (usize, &String)| filled(word, at, samples[at]);
-            let attempt = Vec::from_iter(words.iter().enumerate().map(fill));
+            let attempt: Vec<String> =
+                words.iter().enumerate().map(|(at, word)| filled(word, at, samples[at])).collect();
             let arguments = as_positional(attempt.iter().map(Into::into).collect());
             let error = match self.parser.try_get_matches_from_mut(arguments) {
                 Err(error) if error.kind() != ErrorKind::DisplayHelp => error,
                 Ok(_) | Err(_) => return Ok(()),
             };
 
-            let rejected = [ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
-                .into_iter()
-                .find_map(|kind| error.get(kind).map(ToString::to_string));
-            let is_culprit =
-                |at: &usize| attempt[*at] != words[*at] && Some(&attempt[*at]) == rejected.as_ref();
-            match (0..words.len()).find(is_culprit) {
+            match rejected_placeholder(&error, &words, &attempt) {
                 Some(at) if samples[at] + 1 < SAMPLES => samples[at] += 1,
-                Some(_) | None => return Err(error.to_string().split("\n\n").take(1).collect()),
+                Some(_) | None => return Err(before(&error.to_string(), "\n\n").to_owned()),
             }
         }
     }
 }
 
+/// Returns `line` up to its first pipe, redirection or `&&`.
+fn first_command(mut line: &str) -> &str {
+    for operator in [" | ", " > ", " < ", " && "] {
+        line = before(line, operator);
+    }
+    line
+}
+
+/// Returns the position of the placeholder whose sample value caused `error`. `attempt` is `words`
+/// with its placeholders filled in, so the two differ exactly at the placeholders.
+fn rejected_placeholder(
+    error: &clap::Error,
+    words: &[String],
+    attempt: &[String],
+) -> Option<usize> {
+    let rejected = [ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
+        .into_iter()
+        .find_map(|kind| error.get(kind))?
+        .to_string();
+    words.iter().zip(attempt).position(|(word, value)| value != word && *value == rejected)
+}
+
 const SAMPLES: usize = 10;
 
-/// Replaces `{}`, or a word in capitals such as `NODE`, with a value that only this word has.
+/// Replaces a placeholder, which is `{}` or a word in capitals such as `NODE`, with the sample
+/// value at index `sample`. Most samples include the word's position `at`, so that an error which
+/// quotes the value identifies the word.
 fn filled(word: &str, at: usize, sample: usize) -> String {
     let values: [String; SAMPLES] = [
         format!("name{at}"),
@@ -207,7 +235,8 @@ fn filled(word: &str, at: usize, sample: usize) -> String {
     if is_placeholder { values[sample].clone() } else { word.replace("{}", &values[sample]) }
 }
 
-/// Returns the `weft` commands in a line of examples. A substitution counts as one value.
+/// Returns the `weft` commands in one line of a help text's examples. A command substitution,
+/// `$(...)`, is checked separately, and replaced with a placeholder in the outer command.
 fn examples(line: &str) -> Vec<String> {
     let Some((start, _)) = line.strip_prefix("  ").and_then(|text| text.split_once("weft ")) else {
         return Vec::new();

@@ -89,6 +89,7 @@ fn section(command: &Command, parent: &str) -> String {
     let mut text =
         format!("\n### {name}\n\n{}\n\n```text\n{usage}\n```\n", paragraphs.join("\n\n"));
 
+    // Leave out the global options, which the page lists once at the top.
     let own = |arg: &&Arg| !arg.is_hide_set() && !arg.is_global_set() && arg.get_id() != "help";
     let args = || command.get_arguments().filter(own);
     text += &table("Argument", args().filter(|arg| arg.is_positional()));

@@ -31,7 +31,8 @@ pub fn commit(_: TokenStream) -> TokenStream {
         None => "unknown".to_owned(),
     };
 
-    // Cargo rebuilds the caller when an included file changes.
+    // Include Git's files in the expansion as unused constants. Cargo rebuilds the caller when an
+    // included file changes, so a new commit expands this macro again.
     let inputs = inputs.iter().filter(|path| path.is_file());
     let includes: String =
         inputs.map(|path| format!("const _: &[u8] = include_bytes!({path:?});")).collect();
@@ -62,7 +63,8 @@ fn checked_out(root: &Path, inputs: &mut Vec<PathBuf>) -> Option<String> {
         let mut refs = refs.lines().filter_map(|line| line.split_once(' '));
         refs.find(|(_, name)| *name == branch).map(|(hash, _)| hash.to_owned())
     };
-    // Only `git` can read the reftable format.
+    // The branch is either in its own file or in `packed-refs`. Run `git` as a last resort, for a
+    // repository in the binary reftable format.
     read(common_dir.join(branch)).or_else(packed).or_else(|| git(root, &["rev-parse", "HEAD"]))
 }
 

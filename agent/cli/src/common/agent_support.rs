@@ -54,7 +54,8 @@ pub(crate) async fn require_for_network(
     request: &CreateNetwork,
 ) -> anyhow::Result<()> {
     if request.labels.contains_key(DOCKER_BINDING_LABEL) {
-        // Test for this route instead of the label, because the same release added both.
+        // The API description does not list labels. Test for a route that was added in the same
+        // release as this label.
         require_route(agent, "/v1/networks/{network}/docker", "host_binding_ipv4").await?;
     }
     Ok(())
@@ -71,7 +72,8 @@ pub(crate) async fn require_for_service(agent: &Client, service: &Label) -> anyh
 
 /// Fails if an option differs from its default and the agent would ignore it.
 pub(crate) async fn require_for_options(agent: &Client, options: &Options) -> anyhow::Result<()> {
-    // Check only the newer options, because release 0.1.0 has the others but no API description.
+    // Check only the options that were added after release 0.1.0. That release has no API
+    // description, so a check would wrongly reject the options that it does support.
     let newer =
         OPTIONS.iter().filter(|option| option.extension.is_some() || option.name == "prefer");
     for option in newer.filter(|option| options.get(option).is_some()) {

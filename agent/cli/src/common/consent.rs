@@ -55,6 +55,7 @@ pub(crate) async fn for_change(
 /// Requires consent if the new endpoint would take a port on this host from another service, which
 /// publishes it through container labels.
 pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> anyhow::Result<()> {
+    // Only a host port that the user has chosen can conflict. An automatic port is always free.
     let fixed_ports: Vec<_> = new
         .ports
         .iter()
@@ -73,6 +74,8 @@ pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> 
         if !service.from_labels || Some(service.name.as_str()) == own_service {
             continue;
         }
+        // Find the service's ports that are open on this host and overlap a requested port in
+        // address, protocol and number.
         for port in service.published.iter().filter(|port| port.here == "open") {
             let is_taken = places(&port.publication)
                 .any(|place| fixed_ports.iter().any(|fixed| overlap(fixed, &place)));

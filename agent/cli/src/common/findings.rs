@@ -131,8 +131,9 @@ impl Changed {
             return true;
         }
 
-        // A new allow policy can open a bypass. That finding's subject is the container's other
-        // network, so look for the changed network in its text.
+        // A new egress policy can cause an `egress-bypass` finding, if a container can avoid the
+        // policy through a second network. The finding's subject is that second network, so look
+        // for the changed network in the problem text.
         if id == FindingId::EgressBypass.as_str()
             && self.networks.iter().any(|name| problem.contains(&format!("(network {name})")))
         {

@@ -12,7 +12,7 @@ use weft_api::types::{ClusterFindings, FindingId, FindingText, SharedFinding};
 
 use crate::common::{escape, findings};
 
-/// A finding, and the others that it explains.
+/// A finding, together with the findings that result from it.
 #[derive(Debug, Serialize)]
 pub(super) struct Group<'a> {
     #[serde(flatten)]
@@ -99,7 +99,8 @@ fn explains(cluster: &ClusterFindings, cause: &SharedFinding, finding: &SharedFi
                 || problem.contains(&format!(" on {node}: its host's agent is stopped"))
         }
         Some(FindingId::EncryptedNodeUnreachable) => subject.ends_with(&format!(" to node {node}")),
-        // Only a lost host explains these, because VXLAN works without an agent.
+        // These two findings follow from a host that is unreachable as a whole. An unreachable
+        // agent alone does not cause them, because VXLAN works without the agent.
         Some(FindingId::AgentUnreachable | FindingId::VxlanUnreachable) => {
             has_id(cause, FindingId::NodeSilent) && *subject == cause.text.subject
         }

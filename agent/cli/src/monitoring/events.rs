@@ -54,7 +54,8 @@ impl Events {
 }
 
 fn row(LoggedEvent { event, by, detail }: &LoggedEvent) -> [String; 4] {
-    // The JSON values are released and cannot change, so only the table uses the usual terms.
+    // Show clearer words for these states. The JSON output keeps the original values, because
+    // scripts depend on them.
     let state = match event.state.as_str() {
         "not heard" => "unreachable",
         "there" => "available",

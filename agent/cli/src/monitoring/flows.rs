@@ -69,12 +69,11 @@ impl Flows {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let agent = agent.without_progress();
-        // Remember what has been printed, so that each poll shows only changes. JSON output uses
-        // `counts`, and a table uses `widths` and `printed`.
+
+        // Remember what has been printed, so that each poll shows only changes.
         let mut counts = Counts::default();
+        let mut table = StreamedTable::default();
         let mut warned = BTreeMap::new();
-        let mut widths = None;
-        let mut printed = BTreeMap::new();
 
         loop {
             match out.format {
@@ -83,13 +82,11 @@ impl Flows {
                         out.json_line(flow)?;
                     }
                 }
-                Format::Table => {
-                    let changed = changed_rows(&mut printed, self.rows(&report));
-                    write!(out, "{}", append_rows(&mut widths, changed))?;
-                }
+                Format::Table => write!(out, "{}", table.update(self.rows(&report)))?,
             }
             out.flush()?;
 
+            // Print only the warnings that the previous poll did not have.
             let warnings = self.warnings(&report);
             for (cause, text) in &warnings {
                 if !warned.contains_key(cause) {
@@ -143,7 +140,8 @@ impl Flows {
     }
 }
 
-/// The latest count of each flow and domain. The keys have their count and idle time set to zero.
+/// The latest count of each flow, keyed by the flow and its domain. In the key, the flow's count
+/// and idle time are set to zero, so that the same flow has the same key in every poll.
 #[derive(Default)]
 struct Counts(BTreeMap<(Flow, Option<String>), u64>);
 
@@ -164,6 +162,23 @@ impl Counts {
         self.0.retain(|(flow, _), _| missing.clone().any(|gap| gap.node == flow.node));
         self.0.extend(report.flows.iter().map(|observed| (key(observed), observed.flow.count)));
         changed
+    }
+}
+
+/// The table that `--watch` extends after each poll.
+#[derive(Default)]
+struct StreamedTable {
+    /// The count that was last printed for each row.
+    printed: BTreeMap<Subject, String>,
+    /// The width of each column, or `None` until the headings have been printed.
+    widths: Option<[usize; 9]>,
+}
+
+impl StreamedTable {
+    /// Returns the text of those `rows` that are new or have changed since the last call.
+    fn update(&mut self, rows: BTreeMap<Subject, Row>) -> String {
+        let changed = changed_rows(&mut self.printed, rows);
+        append_rows(&mut self.widths, changed)
     }
 }
 

@@ -72,6 +72,9 @@ impl Apply {
         let mut manifest = manifest::read(&text).map_err(|problems| {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
         })?;
+
+        // The key `ends` lists audit policies to remove when the file is applied. Ignore those that
+        // are no longer running.
         manifest.ends = running_audits(agent, manifest.ends).await?;
 
         let run = Run::new(manifest, Options { prune, adopt });
@@ -93,7 +96,8 @@ impl Apply {
         let ended = ended_audits(&applier.run.manifest().ends, &steps);
         if !dry_run {
             for Audit { network, name, .. } in &ended {
-                // Ignore a failure: the file is applied, and this affects only a later `weft policy rm`.
+                // Tell the agent that the audit has ended. Ignore a failure, because the file is
+                // already applied, and the notice affects only a later `weft policy rm`.
                 let _ = agent.end_audit(network, name).await;
             }
         }
@@ -146,13 +150,14 @@ fn ended_audits<'a>(audits: &'a [Audit], steps: &[Step]) -> Vec<&'a Audit> {
     audits.iter().filter(|audit| removed.clone().any(|name| *name == audit.name)).collect()
 }
 
-/// Returns the audits that still exist with the same revision. The others have been removed or
-/// restarted since the file was written.
+/// Returns those `audits` that still exist with the same revision. This excludes any audit that has
+/// been removed or restarted since the file was written.
 async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
     let mut running = Vec::new();
     for audit in audits {
         let revisions = match agent.audits(&audit.network).await {
-            // The file creates the network, or the agent is older than 0.5.0.
+            // There is no audit to end if the network does not exist yet, or if the agent is older
+            // than 0.5.0 and lacks this route.
             Err(error) if error.is_missing() => continue,
             revisions => revisions?,
         };
@@ -230,20 +235,12 @@ impl Applier<'_> {
     /// step.
     ///
     /// Otherwise prints the warnings and returns `None`. Unless `dry_run` is set, it also asks
-    /// before closing ports, and adds `--resolve` policies for used names that DNS would refuse.
+    /// before closing ports. If the new policies would make DNS refuse names that containers are
+    /// using, it adds `--resolve` policies that keep those names working.
     async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
         let request = DryRun { changes, flows: dry_run };
-        let mut outcome = match self.agent.dry_run(&request).await {
-            Err(error) if error.is_missing() => {
-                output::warn(
-                    "the agent on this host cannot check the changes in advance; restart it with \
-                     `systemctl restart weft` to finish the upgrade",
-                );
-                DryRunOutcome::default()
-            }
-            outcome => outcome?,
-        };
+        let mut outcome = self.try_changes(&request).await?;
         if let Some(RefusedChange { index, error }) = outcome.refused {
             let step = plan.steps.get(index).context("the agent refused an unknown change")?;
             let may_retry = true;
@@ -251,21 +248,15 @@ impl Applier<'_> {
             return Ok(Some(anyhow!(error)));
         }
 
-        for refusal in &mut outcome.name_refusals {
-            // Do not add policies for a source whose names the file lists itself, because the
-            // operator may have deleted names on purpose.
-            if !self.may_add_resolve_policies
-                || name_refusals::is_declared(refusal, self.run.manifest())
-            {
-                refusal.policies.clear();
-            }
-        }
+        // Predict the effects again, with the `--resolve` policies that will be added.
+        self.drop_unwanted_resolve_policies(&mut outcome);
         name_refusals::check_with_kept(self.agent, &request, &mut outcome).await?;
 
         self.warn_of_file(plan, &outcome).await?;
         if let Some(broken) = &outcome.broken {
             broken_flows::warn(broken, &request.changes);
         }
+
         if dry_run {
             if let Some(effect) = consent::closing(&outcome.closed_ports) {
                 output::warn(format_args!("applying the file would {effect}"));
@@ -282,6 +273,34 @@ impl Applier<'_> {
         self.broken = outcome.broken;
         self.run.checked();
         Ok(None)
+    }
+
+    /// Sends `request` to the agent's dry run. If the agent is too old for that, prints a warning
+    /// and returns an outcome without any effects.
+    async fn try_changes(&self, request: &DryRun) -> anyhow::Result<DryRunOutcome> {
+        match self.agent.dry_run(request).await {
+            Err(error) if error.is_missing() => {
+                output::warn(
+                    "the agent on this host cannot check the changes in advance; restart it with \
+                     `systemctl restart weft` to finish the upgrade",
+                );
+                Ok(DryRunOutcome::default())
+            }
+            outcome => Ok(outcome?),
+        }
+    }
+
+    /// Removes the `--resolve` policies that the agent proposes in `outcome`, but that must not be
+    /// added. That includes those for a source whose names the file lists itself, because the
+    /// operator may have deleted names from that list on purpose.
+    fn drop_unwanted_resolve_policies(&self, outcome: &mut DryRunOutcome) {
+        for refusal in &mut outcome.name_refusals {
+            if !self.may_add_resolve_policies
+                || name_refusals::is_declared(refusal, self.run.manifest())
+            {
+                refusal.policies.clear();
+            }
+        }
     }
 
     /// Prints the warnings that refer to lines of the file.

@@ -14,9 +14,9 @@ use weft_model::command;
 
 use crate::{Client, common::output};
 
-/// Adds `--resolve` policies for the used names that DNS would refuse once the `removed` policies
-/// are gone. Returns the refusals to warn of. Ignores errors, so that they cannot prevent the
-/// removal.
+/// Prepares for the removal of the policies in `removed`. If DNS would afterwards refuse names that
+/// containers are using, adds `--resolve` policies for those names. Returns the refusals, for the
+/// caller to pass to `warn`. Errors are ignored, so that they cannot prevent the removal.
 pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
     if !removed.iter().any(|status| status.policy.rule().may_prevent_refusal()) {
         return Vec::new();

@@ -169,7 +169,7 @@ async fn list(agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Prints JSON regardless of `--format`, as Docker does.
+/// Prints the details of `networks`. The output is JSON regardless of `--format`, as in Docker.
 async fn inspect(
     networks: &[String],
     verbose: bool,
@@ -207,6 +207,7 @@ impl Create {
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
+        // Run all checks and prompts before anything is created.
         let update = self.settings.request(agent).await?;
         self.settings.check_open_ports(agent, &self.name, false).await?;
         let has_metrics = self.has_metrics();
@@ -221,6 +222,8 @@ impl Create {
             Destination::Cluster => agent.create_network(&request).await?,
             Destination::Docker => agent.create_docker_network(&request).await?,
         };
+
+        // The request that creates a network has no settings, so apply them separately.
         let id = created.status.network.id;
         let incomplete =
             || format!("network {} was created, but its settings were not applied", request.name);

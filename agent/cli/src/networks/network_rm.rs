@@ -13,7 +13,8 @@ use crate::{
 pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow::Result<()> {
     let status = match agent.network(network).await {
         Ok(status) => status,
-        // Send the removal anyway, which has better errors for unknown and predefined networks.
+        // The network was not found. Request the removal anyway, because the agent's error for that
+        // request better explains an unknown or predefined network.
         Err(error) if error.is_missing() => {
             return Ok(agent.remove_network(network, force).await?);
         }

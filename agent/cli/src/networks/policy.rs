@@ -276,25 +276,11 @@ async fn add(
 async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyStatus]) {
     let name = &added.name;
     warn_of_selectors(agent, std::slice::from_ref(added)).await;
+    warn_of_open_family(agent, added, policies).await;
 
-    if let Some((family, range)) = open_family(&added.policy, policies)
-        && let Ok(status) = agent.network(added.network_id).await
-        && status.network.pool(family).is_some()
-    {
-        output::warn(format_args!(
-            "policy {name} does not cover {family} egress from network {}; add a policy with \
-                 --to-cidr {range}",
-            added.network
-        ));
-    }
-
+    // An audit observes only the connections that get through, so a default deny makes it useless.
     let rule = added.policy.rule();
-    let mut defaults =
-        policies.iter().map(|status| status.policy.rule()).filter(PolicyRule::is_default_deny);
-    // Compare only with a default deny of the same kind, because egress and connections between
-    // containers each have their own.
-    let is_denied_by_default = defaults.any(|deny| deny.is_egress() == rule.is_egress());
-    if rule.audit && is_denied_by_default {
+    if rule.audit && has_default_deny_for(&rule, policies) {
         output::warn(format_args!(
             "network {} denies by default, and an audit lifts no deny; to observe an \
              application, run `{}`",
@@ -316,8 +302,34 @@ async fn warn_of_added(agent: &Client, added: &PolicyStatus, policies: &[PolicyS
     }
 }
 
-/// Warns of the policies that keep all egress of a learning container denied. `weft policy suggest`
-/// writes such a policy for a service with several networks.
+/// Warns if `added` denies all egress for only one IP family, although its network has both.
+async fn warn_of_open_family(agent: &Client, added: &PolicyStatus, policies: &[PolicyStatus]) {
+    let name = &added.name;
+    if let Some((family, range)) = open_family(&added.policy, policies)
+        && let Ok(status) = agent.network(added.network_id).await
+        && status.network.pool(family).is_some()
+    {
+        output::warn(format_args!(
+            "policy {name} does not cover {family} egress from network {}; add a policy with \
+             --to-cidr {range}",
+            added.network
+        ));
+    }
+}
+
+/// Returns whether `policies` has a default deny for the kind of traffic that `rule` matches.
+/// Egress and connections between containers each have their own default deny.
+fn has_default_deny_for(rule: &PolicyRule, policies: &[PolicyStatus]) -> bool {
+    policies
+        .iter()
+        .map(|status| status.policy.rule())
+        .filter(PolicyRule::is_default_deny)
+        .any(|deny| deny.is_egress() == rule.is_egress())
+}
+
+/// Warns of the policies that still deny all egress of a container that the `learning` policy
+/// selects. Learning lifts only default denies, and not a deny that names its sources, such as the
+/// one that `weft policy suggest` writes for a service with several networks.
 async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, policies: &[PolicyStatus]) {
     let mut learners = selectors::endpoints(agent).await;
     learners.retain(|endpoint| {
@@ -435,7 +447,8 @@ const HEADINGS: [&str; 10] = [
     "DESTINATIONS",
 ];
 
-/// Formats selectors, ranges, domains and ports as the options accept them.
+/// Returns a policy's table row. Selectors, ranges, domains and ports are shown in the syntax of
+/// the command-line options.
 fn row(status: &PolicyStatus) -> [String; 10] {
     let policy @ PolicyRule { action, from, audit, .. } = &status.policy.rule();
 

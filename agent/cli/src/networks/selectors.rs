@@ -13,8 +13,12 @@ use weft_model::{
 
 use crate::{Client, common::output};
 
-/// Replaces a dotted name that only DNS knows, such as `db.appnet` or a Swarm stack's `db.shop`,
-/// with the selector of the containers that it resolves to.
+/// Translates `text`, a value of `--from` or `--to`, if it is a DNS name rather than a selector.
+///
+/// A name such as `db.appnet`, or a Swarm stack's `db.shop`, resolves in DNS but selects no
+/// container. It is replaced with the selector of the containers that it resolves to. Any other
+/// text stays as it is. Fails if the name resolves to several services, or to one in another
+/// project.
 pub(crate) async fn resolve(
     agent: &Client,
     network: &str,
@@ -36,6 +40,7 @@ pub(crate) async fn resolve(
         return Ok(());
     }
 
+    // Resolve the name, and collect the selectors of the containers behind its addresses.
     let answers = match agent.resolve(text, Some(&status.network.id.to_string())).await {
         Err(error) if error.is_missing() => return Ok(()),
         resolved => resolved?.answers,

@@ -140,7 +140,10 @@ fn header(suggestion: &Suggestion) -> Vec<String> {
     lines
 }
 
-/// Writes one network's clusters and policies, and then its proposals and omissions as comments.
+/// Appends one network's part of the file to `text`. Only the suggested policies take effect, and
+/// everything else is written as TOML comments.
+///
+/// A cluster is a set of services that appear to replicate each other, such as `db1` and `db2`.
 fn write_section(section: &Suggestion, text: &mut String) {
     let network = &section.network;
     let _ = writeln!(text, "\n[network.{network}]");
@@ -151,8 +154,9 @@ fn write_section(section: &Suggestion, text: &mut String) {
         let _ = write!(text, "\n{}", comments(&lines));
     }
 
-    // Merge policies into shared tables only if the suggestion has revisions. Their absence means
-    // that some host is too old to read such tables.
+    // Write the policies. Those that differ only in which member of a cluster they select are
+    // merged into one table, with `from-any` or `to-any`. The agent omits `revisions` if some host
+    // is too old to read those keys, so nothing is merged in that case.
     let mergeable = if section.revisions.is_some() { &section.clusters[..] } else { &[] };
     let certain = Vec::from_iter(mergeable.iter().filter(|cluster| cluster.certain).cloned());
     let heading = format!("[[network.{network}.policy]]");
@@ -160,6 +164,7 @@ fn write_section(section: &Suggestion, text: &mut String) {
         manifest_writer::table(comments(&reasons(&summary)) + &heading, &keys, text);
     }
 
+    // Write the optional policies commented out, so that the operator can enable them.
     let mut proposals = tables::of(&section.ranges, &[]);
     proposals.extend(tables::of(&section.proposed, mergeable));
     for Table { keys, summary } in proposals {

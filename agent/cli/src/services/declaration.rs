@@ -8,7 +8,8 @@ use weft_control::{
 };
 use weft_model::shell::ShellCommand;
 
-/// Returns the request that declares a service as it is now. An undeclared one also gets a VIP.
+/// Returns the request that declares a service with its current settings. For a service that is not
+/// declared yet, the request also asks for an automatic VIP.
 pub(crate) fn of(status: &ServiceDetails) -> ServiceEntry {
     let request = CreateService {
         vip: match status.mode {

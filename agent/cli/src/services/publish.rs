@@ -129,7 +129,8 @@ impl Mapping {
         {
             anyhow::bail!("host port {mapped} contradicts --port {option}; omit --port");
         }
-        // Accept /udp with --protocol tcp, because tcp is only the default of that option.
+        // The reverse case, `/udp` with `--protocol tcp`, is no contradiction. tcp is that option's
+        // default, so the user may not have passed it.
         anyhow::ensure!(
             (self.protocol, protocol) != (Some(Protocol::Tcp), Protocol::Udp),
             "/tcp contradicts --protocol udp; omit one of them"
@@ -145,6 +146,8 @@ impl Publish {
         agent_support::require_for_service(agent, &self.service).await?;
         agent_support::require_for_ports(agent, &[publication]).await?;
 
+        // Container labels may define the service so far. Publishing a port then turns it into a
+        // declared service, which takes over the ports from the labels.
         let before = agent.service(&self.service, network).await.ok();
         let is_labelled = before.as_ref().is_some_and(|before| before.from_labels);
         let old_ports = before.map(|before| before.published.clone()).unwrap_or_default();
@@ -171,7 +174,8 @@ impl Publish {
 
         print_summary(&status, out)?;
         if out.format == Format::Table {
-            // Use standard error, because scripts read the VIP from the end of the summary.
+            // Print this to standard error, because scripts expect standard output to end with the
+            // VIP in the summary line.
             output::report(format_args!("published {}", describe_publication(&publication)));
         }
         Changed::default().ports(&status).warn_of_findings(agent).await;

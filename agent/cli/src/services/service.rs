@@ -46,7 +46,8 @@ pub(crate) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    // --force stays outside `Create`, whose options are also the keys of `weft apply`.
+    // `--force` is not in the struct `Create`, because every option there is also a valid key in a
+    // file for `weft apply`.
     Create {
         #[command(flatten)]
         create: Box<Create>,
@@ -190,8 +191,8 @@ impl Service {
             Command::Create { create, force } => create.run(force, agent, out).await?,
             Command::Ls { network } => {
                 let mut services = agent.services(network.as_deref()).await?;
-                // Split by project only in the table, because scripts expect one JSON entry for
-                // each name.
+                // If projects share a service name, the table has a row for each project. The JSON
+                // output does not, because scripts expect one entry for each name.
                 let is_shared = |service: &ServiceDetails| !service.projects.is_empty();
                 if out.format == Format::Table && services.iter().any(is_shared) {
                     services = agent.services_by_project(network.as_deref()).await?;
@@ -225,7 +226,8 @@ impl Create {
     /// Creates the service, or updates it if it exists.
     async fn run(self, force: bool, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let before = agent.service(&self.name, Some(&self.network)).await;
-        // An implied service has no stored definition to update.
+        // Update the service if it is already declared. An implied service, which exists only
+        // through its containers' names or labels, has no declaration, so it is created below.
         if let Ok(before) = &before
             && before.mode != ServiceMode::Implied
         {
@@ -346,7 +348,8 @@ impl Update {
                 return Err(explain_undeclared(error, before));
             }
             if !error.is_conflict() {
-                // Leave out the revision, which an agent before 0.3.0 rejects.
+                // The agent has rejected the revision field itself, so it is older than 0.3.0. Send
+                // the update without the condition.
                 return Ok(agent.update_service(&self.name, network, None, &update).await?);
             }
 
@@ -468,7 +471,8 @@ pub(super) fn explain_undeclared(error: ClientError, service: &ServiceDetails) -
 
     let name = service.name.as_service();
     let create = command!("weft service create {} --network {}", name, service.network);
-    // Repeat the settings from the labels, or the declaration would close the published ports.
+    // Add the service's current settings to the suggested command. A declaration replaces the
+    // labels, so a bare one would close the ports that they publish.
     let create = declaration::with_keys(create, of_service(&declaration::of(service)));
     if service.from_labels {
         anyhow::anyhow!(
@@ -563,6 +567,8 @@ pub(super) fn describe_publication(item: &Publication) -> String {
     )
 }
 
+/// Prints the text of `weft service inspect`: one line for each setting, followed by the tables of
+/// published ports and backends.
 fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
     let mut line = |name: &str, value: &str| writeln!(out, "{name:<11} {}", escape::line(value));
     line("Name", &status.name.as_service())?;
@@ -580,9 +586,7 @@ fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
             line("Check", &output::list(status.check.as_ref().map(health_options::describe)))?;
         }
         let value = options.get(option).cloned().unwrap_or_else(option.default);
-        let (initial, rest) = option.name.split_at(1);
-        let heading = initial.to_uppercase() + &rest.replace('-', " ");
-        line(&heading, &(option.describe)(&value))?;
+        line(&heading_of(option.name), &(option.describe)(&value))?;
     }
     line(
         "Labels",
@@ -605,6 +609,12 @@ fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
         status.backends.iter().map(backend_row),
     )?;
     Ok(())
+}
+
+/// Converts an option's name to a heading, such as `reset-after` to "Reset after".
+fn heading_of(name: &str) -> String {
+    let (initial, rest) = name.split_at(1);
+    initial.to_uppercase() + &rest.replace('-', " ")
 }
 
 fn publication_row(item: &PublicationStatus) -> [String; 4] {

@@ -132,7 +132,8 @@ impl Uninstall {
             let _ = systemctl(&["disable", "--now", "weft.service"]);
         }
 
-        // Clean up first, so that the command can be repeated if that fails.
+        // Clean up the kernel state before removing the files. If the clean-up fails, the binary
+        // is then still there to repeat the command.
         if purge {
             self::purge()?;
         } else if layout.root.is_none() {

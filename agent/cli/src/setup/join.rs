@@ -126,7 +126,8 @@ pub(crate) fn save_underlay(
     let Some((option, address)) = advertise else { return Ok(()) };
     option.save(address, state_dir)?;
     match underlay_address::locate(option.selector) {
-        // Store the address, so that the agent waits for it if it is missing at the first start.
+        // Record that the address is on this host. If it is missing at the agent's first start, the
+        // agent then waits for it to appear.
         Ok(found) => found.save(state_dir)?,
         Err(UnderlayError::NoMatch(ip)) => output::warn(format_args!(
             "{ip} is not on this host, so it must be the host's public address behind 1:1 NAT; if \

@@ -22,7 +22,8 @@ pub(crate) async fn suggest(
     state_dir: &Path,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {
-    // The command has succeeded, so skip the suggestion if its inputs are unavailable.
+    // The calling command has already succeeded. If the issuers or the identity cannot be read,
+    // skip the suggestion instead of failing.
     let issuers = agent.issuers().await.unwrap_or_default();
     let Ok(identity) = Identity::load(state_dir) else { return Ok(()) };
     let [only] = issuers.as_slice() else { return Ok(()) };

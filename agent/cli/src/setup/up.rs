@@ -73,6 +73,7 @@ impl Up {
             start_agent()?;
         }
         let status = wait_for_agent(agent).await?;
+        // A new cluster has no networks yet that Docker would have to add.
         if was_member || is_joining {
             wait_for_docker(agent).await;
         }
@@ -155,15 +156,16 @@ async fn wait_for_agent(agent: &Client) -> Result<Status, ClientError> {
     }
 }
 
-/// Waits for Docker's networks, because the next command may start containers.
+/// Waits until the agent has added the cluster's networks to Docker, because the user's next
+/// command may start containers on them. Prints a warning if that times out.
 async fn wait_for_docker(agent: &Client) {
     match agent.wait_for_docker_strictly().await {
         Ok(()) => {}
         Err(error @ ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
             crate::common::output::warn(error)
         }
-        // Fall back to the plain wait, because release 0.4.0 lacks the strict one. Ignore its
-        // failure, because older agents lack the route.
+        // Release 0.4.0 lacks the strict request, which reports a timeout, so fall back to the
+        // plain one. Ignore its failure, because still older agents lack that request too.
         Err(_) => drop(agent.wait_for_docker().await),
     }
 }

@@ -52,7 +52,8 @@ impl Bundle {
     }
 }
 
-/// Adds the resources of `node`. Stops at the first error, because the others would fail too.
+/// Adds the API resources of `node` to `archive`. If a request fails, stores the error and skips
+/// the node's remaining resources, because those requests would fail in the same way.
 async fn append_node(
     archive: &mut tar::Builder<Vec<u8>>,
     agent: &Client,

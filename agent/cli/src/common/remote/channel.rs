@@ -13,6 +13,9 @@ use memchr::memmem;
 
 use super::{Disconnected, Shell};
 
+/// The shell loop that runs on the remote host. It first prints an empty reply with exit code 0 to
+/// confirm the login. Then it runs each requested command with the chunks as its input, discards
+/// any input that the command left unread, and prints the boundary and the exit code.
 const SERVER: &str = r#"printf '%s000' "$boundary"
 while read -r command; do
   while read -r size && [ "$size" != 0 ]; do head -c "$size"; done | {

@@ -42,7 +42,7 @@ impl Destinations {
     pub(crate) fn remember(node: NodeId, destination: &str) {
         let mut destinations = Self::load();
         destinations.nodes.insert(node, destination.into());
-        // Ignore a failure, because `find` has other candidates.
+        // Ignore a failure to save, because `find` can still try the node's name and address.
         let _ = Self::file().write(&destinations);
     }
 

@@ -1,7 +1,7 @@
 //! Starts a command through SSH and the remote user's login shell.
 //!
-//! Under sudo, OpenSSH uses root's keys and configuration. If that login fails, the user who ran
-//! sudo tries once. The command receives no input until a login has succeeded.
+//! Under sudo, OpenSSH uses root's keys and configuration. If that login fails, weft runs SSH once
+//! more as the user who ran sudo. The command receives no input until a login has succeeded.
 
 use std::{
     env,
@@ -96,7 +96,8 @@ impl Login {
     fn spawn(&self, command: &str, stderr: Stdio) -> anyhow::Result<Child> {
         let mut process = self.account.command(&self.program);
         if self.fallback.is_some() && self.is_openssh() {
-            // Set the level, because a lower one in root's configuration could hide a changed host key.
+            // Set the log level. A quieter level in root's configuration could hide the warning
+            // about a changed host key, which `start` looks for before it retries.
             process.arg("-oLogLevel=INFO");
         }
 

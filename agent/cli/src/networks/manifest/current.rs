@@ -35,8 +35,8 @@ pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Curr
     Ok(Current(existing))
 }
 
-/// Returns whether a file can declare or remove `policy`. A temporary policy counts only if the
-/// file lists it in `ends`.
+/// Returns whether `weft apply` may declare or remove `policy`. A temporary policy, which has an
+/// expiry time, counts only if it is in `ends`, the audits that applying the file ends.
 fn concerns_file(policy: &PolicyStatus, ends: &[Audit]) -> bool {
     // Exclude the policy that implements `icc=false`, because it is part of the network's
     // definition.

@@ -1,4 +1,8 @@
-//! Parses a file into requests, and collects every error with its line number.
+//! Parses a `weft apply` file into requests, and collects every error with its line number.
+//!
+//! The keys of a table are the long options of the command that creates the object. This module
+//! turns each key into command-line arguments, such as `port = 80` into `--port=80`, and lets clap
+//! parse them. A `Place` has the line numbers of a table and its keys, for later error messages.
 
 use std::{collections::BTreeSet, error::Error as _, ops::Range};
 
@@ -140,7 +144,8 @@ impl Reader {
             }
         }
 
-        // Give up on invalid options only now, so that the nested tables' errors are reported too.
+        // Return only now if the network's own keys were invalid, so that the errors in its
+        // services and policies are reported in the same run.
         let (place, create) = options?;
         let metrics = create.has_metrics();
         let (request, settings) = self.ok_or_report(&place, create.into_declaration())?;
@@ -200,7 +205,8 @@ impl Reader {
         sources.into_iter().flat_map(move |from| {
             destinations.clone().into_iter().map(move |to| {
                 let mut copy = Policy { from: from.clone(), ..policy.clone() };
-                // Extend the labels instead of replacing them, because they also hold the port ranges.
+                // Extend the destination's labels instead of replacing them, because a policy
+                // stores its port ranges in reserved labels there.
                 copy.to.name = to.name;
                 copy.to.labels.extend(to.labels);
                 copy
@@ -274,8 +280,11 @@ impl Reader {
         named
     }
 
-    /// Parses the keys of a table as the options of a command that also has the arguments `fixed`.
-    /// Skips the keys in `nested`. Returns `None` after reporting a problem.
+    /// Parses the keys of a table as the options of the command `T`. Returns `None` after reporting
+    /// a problem.
+    ///
+    /// `fixed` has the arguments that do not come from keys, such as the object's name. `nested`
+    /// has the keys to skip, because the caller parses them.
     fn options<T: Args + FromArgMatches>(
         &mut self,
         value: &Value<'_>,
@@ -302,6 +311,7 @@ impl Reader {
             }
         }
 
+        // Parse the valid keys even if others were rejected above, to report all errors at once.
         let has_bad_keys = self.problems.len() > problems_before;
         match parse_keys::<T>(&command, fixed, &given) {
             Ok(_) if has_bad_keys => None,
@@ -338,8 +348,9 @@ fn parse_keys<T: FromArgMatches>(
     T::from_arg_matches(&command.clone().try_get_matches_from(line)?)
 }
 
-/// Returns a problem for each key that fails to parse by itself, because clap stops at its first
-/// `error`. If only their combination is invalid, returns that error for the whole table.
+/// Finds the keys that made clap fail with `error`. clap reports only its first error, so this
+/// parses each key alone, and returns a problem for each one that fails. If none does, their
+/// combination is invalid, and `error` is returned as a problem of the whole table.
 fn invalid_keys<T: FromArgMatches>(
     command: &Command,
     fixed: &[&str],

@@ -20,8 +20,8 @@ pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
 pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
     if changes.len() > 1 {
         match agent.change_policies(changes).await {
-            // Fall back to a single request, which returns the reason for a refusal, and which
-            // works with 0.3.0.
+            // Fall back to sending only the first change. If the batch applied nothing, that
+            // request returns the reason. It also works with 0.3.0, which lacks the batch route.
             Ok(0) => {}
             Err(error) if error.is_missing() => {}
             count => return Ok(count?.min(changes.len())),

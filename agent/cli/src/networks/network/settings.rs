@@ -95,7 +95,8 @@ pub(super) struct Update {
 }
 
 impl Settings {
-    /// Returns the validated request for the lists in these flags, or `None` if there are none.
+    /// Validates `--label-ports` and `--docker-api`, and returns the request that sets them.
+    /// Returns `None` if neither flag was given.
     pub(super) async fn request(&self, agent: &Client) -> anyhow::Result<Option<UpdateNetwork>> {
         if self.label_ports.is_empty() && self.docker_api.is_empty() {
             return Ok(None);
@@ -162,6 +163,7 @@ impl Update {
             encryption = Some(Switch::prepare(agent, &self.network, self.force).await?);
         }
 
+        // The checks have passed, so apply the changes.
         if self.docker || self.no_docker {
             let mode = self.docker.then_some(DockerMode::Gateway);
             set_docker_mode(agent, &self.network, mode).await?;
@@ -212,8 +214,9 @@ impl Update {
         Ok((additions != NetworkSettings::NONE).then_some(additions))
     }
 
-    /// Asks for consent if allowing the `added` ports would close a published port. That happens
-    /// when a newly allowed label takes its port from a younger container on another network.
+    /// Asks for consent if allowing the `added` ports would close a published port. If the labels
+    /// of two containers ask for the same host port, the older container gets it. Allowing a port
+    /// on this network can therefore take it from a container on another network.
     async fn check_added_ports(&self, agent: &Client, added: &[PortRange]) -> anyhow::Result<()> {
         if added.is_empty() {
             return Ok(());

@@ -45,7 +45,8 @@ impl Table {
         self.keys.0.iter().find(|(key, _)| *key == end.single).map(|(_, value)| value)
     }
 
-    /// Returns whether `end` is one of `members`, with or without the label that excludes projects.
+    /// Returns whether the table's selector at `end` is one of `members`. The selector may also
+    /// have the condition `weft.project=`, which limits it to containers outside any project.
     fn has_member(&self, members: &[String], end: End) -> bool {
         let Some(selector) = self.selector(end) else { return false };
         let (label, _) = NO_PROJECT;

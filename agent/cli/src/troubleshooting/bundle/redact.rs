@@ -58,7 +58,8 @@ fn visit(value: &mut Value, field: &str, is_safe: bool) {
     }
 }
 
-/// Decides whether an object's message fields are kept. The event of a finding counts as a finding.
+/// The kind of a JSON object, which decides whether its message fields are kept. An event that
+/// reports a finding is treated like that finding.
 #[derive(Clone, Copy)]
 enum ObjectKind {
     /// A finding that [`FINDINGS`] lists.

@@ -69,7 +69,8 @@ struct Pair {
 enum Destination {
     /// A service or container, identified by its policy selector as text.
     Service(String),
-    /// A domain, and an address of it that domain policies cannot admit.
+    /// A domain that resolved to an address which a domain policy never allows, such as a host's
+    /// address or a link-local one.
     Domain(String, IpAddr),
 }
 
@@ -84,7 +85,8 @@ struct Series {
 }
 
 impl Denials {
-    /// Notes the latest attempts in `journal`, and drops the series that have ended.
+    /// Adds the recently denied attempts in `journal` to their series, and drops the series that
+    /// have ended.
     pub(super) fn observe(&mut self, journal: &Journal, cluster: &Cluster, now: Millis) {
         for ports in self.pairs.values_mut() {
             ports.retain(|_, series| series.is_recent(now, MAX_PAUSE));
@@ -188,10 +190,12 @@ impl Series {
 
     /// Returns whether the client has been retrying for a long time and is still doing so.
     ///
-    /// Walks back from the latest attempt, and scales two thresholds by the longest pause so far:
+    /// Considers ever longer runs of attempts that end with the latest one. A run qualifies if it
+    /// meets two conditions, which both scale with the longest pause in the run:
     ///
-    /// - The attempts must span 1.5 times that pause, so that two isolated probes do not count.
-    /// - The client counts as active for 2.5 times that pause, because its backoff may double it.
+    /// - It spans at least 1.5 times that pause, so that two isolated probes do not count.
+    /// - Its last attempt is at most 2.5 times that pause ago. This allows for a client that doubles
+    ///   its pause after each attempt.
     fn is_sustained(&self, now: Millis) -> bool {
         let newest_first = self.times.iter().rev();
         let mut duration = 0;
@@ -276,15 +280,19 @@ impl Judge<'_> {
         ip: IpAddr,
         ports: &BTreeMap<PolicyPort, Series>,
     ) -> Option<Found> {
-        let (ports, policies): (Vec<_>, BTreeSet<_>) = ports
-            .iter()
-            .filter(|(_, series)| series.is_recent(self.now, MAX_PAUSE))
-            .filter_map(|(&port, series)| {
-                Some((port, self.ineffective_allow(series, name, ip, port)?))
-            })
-            .unzip();
+        // Collect the recently tried ports on which a policy allows the domain without effect.
+        let mut denied_ports = Vec::new();
+        let mut policies = BTreeSet::new();
+        for (&port, series) in ports {
+            if series.is_recent(self.now, MAX_PAUSE)
+                && let Some(policy) = self.ineffective_allow(series, name, ip, port)
+            {
+                denied_ports.push(port);
+                policies.insert(policy);
+            }
+        }
         let policy = policies.first()?;
-        let ports = port_list(&ports);
+        let ports = port_list(&denied_ports);
 
         let network = &self.network.name;
         let from = exact(self.cluster, self.network, source);
@@ -303,6 +311,8 @@ impl Judge<'_> {
             ports
         );
 
+        // A domain policy allows neither special-purpose addresses, which `is_admissible` rejects,
+        // nor the addresses of hosts. So if `ip` passes that test, it belongs to a host.
         let (kind, remedy) = if is_admissible(ip) {
             ("a host's address", format!("run `{allow}`"))
         } else {
@@ -387,7 +397,8 @@ impl Judge<'_> {
     }
 }
 
-/// Returns the selector of a service, or of a container whose name an operator has chosen.
+/// Returns a policy selector for `endpoint` that will also match its replacement. Returns `None`
+/// for a container that belongs to no service and has a generated name.
 fn lasting_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<String> {
     let selector = selector(cluster, endpoint)?;
     let is_generated = selector.name.as_ref().is_some_and(|name| looks_generated(name.as_str()));

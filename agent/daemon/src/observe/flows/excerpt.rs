@@ -54,6 +54,7 @@ impl Recorder {
         let mut describer =
             Describer { cluster, network, holders, node, now, mentioned: BTreeMap::new() };
 
+        // Add the flows that had an attempt in the period, or that still have an open connection.
         for (key, tally) in &journal.entries {
             let is_in_period = tally.last >= start || tally.open > 0;
             let has_wanted_verdict = !query.denied || key.verdict != FlowVerdict::Allowed;
@@ -62,6 +63,8 @@ impl Recorder {
             }
         }
 
+        // Add the DNS queries that a policy refused, and then those that succeeded. Their times are
+        // in seconds, whereas `start` is in milliseconds.
         let is_recent = |queries: &QueryCount| queries.last >= start / 1000;
         for refused in self.listeners().lookups().refused(network.id) {
             if is_recent(&refused.queries) {

@@ -16,7 +16,8 @@ use weft_model::{Endpoint, EndpointId, Network};
 /// A Unix time in milliseconds, by this host's clock.
 pub(super) type Millis = u64;
 
-/// The time by which a container's first packet may precede its record.
+/// The longest time by which a container's first packet may arrive before its endpoint record
+/// reaches this host.
 pub(super) const RECORD_DELAY: Millis = 2000;
 
 /// The current and recent holders of a network's addresses.
@@ -24,7 +25,8 @@ pub(super) const RECORD_DELAY: Millis = 2000;
 pub(super) struct Holders {
     /// For each address, the periods in which endpoints held it, oldest first. They do not overlap.
     tenures: BTreeMap<IpAddr, Vec<Tenure>>,
-    /// The latest record of each holder, and of each former one that a flow refers to.
+    /// The latest endpoint record of each current holder, and of each former holder that a recorded
+    /// flow still refers to.
     records: BTreeMap<EndpointId, Arc<Endpoint>>,
 }
 
@@ -36,11 +38,25 @@ pub(super) struct Tenure {
     until: Option<Millis>,
 }
 
+impl Tenure {
+    /// Starts the tenure of a `holder` that was first seen at `now`.
+    ///
+    /// The container may have sent packets before that, so the start is backdated to its attach
+    /// time, and by at least `RECORD_DELAY`. It never precedes `vacant_from`, the end of the
+    /// address's previous tenure.
+    fn begin(holder: &Endpoint, vacant_from: Millis, now: Millis) -> Self {
+        let seen = now.saturating_sub(RECORD_DELAY);
+        let from = attached_by(holder).map_or(seen, |attached| attached.min(seen));
+        Self { endpoint: holder.id, from: from.max(vacant_from), until: None }
+    }
+}
+
 impl Holders {
     /// Records that the `current` endpoints now hold their addresses. Returns whether any endpoint
     /// has lost an address since the last call.
     pub(super) fn follow(&mut self, current: BTreeMap<IpAddr, Arc<Endpoint>>, now: Millis) -> bool {
-        // End the tenure of each holder that has left, and reopen that of one that is back.
+        // End the tenure of each holder that has left its address. If the last holder still has the
+        // address, make sure that its tenure is open, which undoes `interrupt`.
         let mut has_ended = false;
         for (ip, tenures) in &mut self.tenures {
             let Some(last) = tenures.last_mut() else { continue };
@@ -52,23 +68,16 @@ impl Holders {
             }
         }
 
-        // Start a tenure for each new holder, backdated so that it covers the first packets.
+        // Start a tenure for each new holder.
         for (ip, holder) in current {
             let tenures = self.tenures.entry(ip).or_default();
-            let vacant_from = match tenures.last() {
-                // `until` is `None` if the holder is unchanged, so no new tenure starts.
-                Some(last) => last.until,
-                // The address has never had a holder.
-                None => Some(0),
-            };
-            if let Some(vacant_from) = vacant_from {
-                let seen = now.saturating_sub(RECORD_DELAY);
-                let from = attached_by(&holder).map_or(seen, |attached| attached.min(seen));
-                tenures.push(Tenure {
-                    endpoint: holder.id,
-                    from: from.max(vacant_from),
-                    until: None,
-                });
+            match tenures.last() {
+                // The holder is unchanged.
+                Some(Tenure { until: None, .. }) => {}
+                Some(&Tenure { until: Some(vacant_from), .. }) => {
+                    tenures.push(Tenure::begin(&holder, vacant_from, now));
+                }
+                None => tenures.push(Tenure::begin(&holder, 0, now)),
             }
             self.records.insert(holder.id, holder);
         }
@@ -124,8 +133,9 @@ pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr
         }
     }
 
-    // Add the local endpoints, which can send before their records are published and after those
-    // are withdrawn. One that is leaving does not displace its successor.
+    // Add the local endpoints, because they can send packets before their records are published and
+    // after the records are withdrawn. An endpoint that is being detached does not displace the new
+    // holder of its address.
     for local in locals {
         let is_leaving = local.state == EndpointState::Detaching;
         for ip in local.endpoint.ips() {
@@ -141,8 +151,11 @@ pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr
     holders
 }
 
-/// Returns the latest time at which `endpoint` can have been attached. `seq` starts from the attach
-/// time in whole seconds, and is 0 if the host does not report it.
+/// Returns an upper bound for the time at which `endpoint` was attached, or `None` if that is
+/// unknown.
+///
+/// The endpoint's sequence number `seq` starts at the Unix time of the attach, rounded down to a
+/// second. It is 0 if the endpoint's host does not report it.
 pub(super) fn attached_by(endpoint: &Endpoint) -> Option<Millis> {
     (endpoint.seq > 0).then(|| endpoint.seq.saturating_add(1).saturating_mul(1000))
 }

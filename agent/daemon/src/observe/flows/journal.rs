@@ -41,7 +41,8 @@ pub(super) struct Journal {
     /// The time at which the network lost its last policy, if it still has none.
     #[serde(default)]
     pub(super) paused: Option<Millis>,
-    /// The total length of the recordings before `since`, and the end of the last one.
+    /// Summarises the recording periods before `since` as a pair: their total length, and the time
+    /// at which the last of them ended.
     #[serde(default)]
     earlier: (Millis, Millis),
     pub(super) holders: Holders,
@@ -53,7 +54,8 @@ pub(super) struct Journal {
     /// The local containers that have started during a recording.
     #[serde(default, with = "pairs")]
     pub(super) starts: BTreeMap<EndpointId, Millis>,
-    /// The latest time of an attempt that the kernel or the journal had no room for.
+    /// The time of the latest connection attempt that was lost because the kernel's table or the
+    /// journal was full.
     pub(super) overflowed: Option<Millis>,
     /// The latest address that had too many domains to record a flow under each of them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,6 +63,7 @@ pub(super) struct Journal {
     /// The kernel's counts at the last reading.
     #[serde(with = "pairs")]
     counted: BTreeMap<(Route<IpAddr>, FlowVerdict), Tally>,
+    /// The kernel's count of attempts that did not fit in its table, at the last reading.
     unrecorded: u64,
     read_at: Millis,
 }
@@ -132,6 +135,16 @@ impl<'a> Context<'a> {
     fn is_inside(&self, ip: IpAddr) -> bool {
         self.network.pool_of(ip).is_some()
     }
+
+    /// Returns whether an end of `route` is an unknown container whose record may still arrive. A
+    /// record may arrive while the agent is warming up, or while the flow's last attempt is recent.
+    /// `age` is the time since that attempt.
+    fn awaits_record(&self, route: &Route<End>, age: Millis) -> bool {
+        let is_unknown = |end: End| end.endpoint.is_none() && self.is_inside(end.address);
+        let lacks_record = is_unknown(route.from) || is_unknown(route.to);
+        let may_arrive = self.snapshot.warming_up || age < RECORD_DELAY;
+        lacks_record && may_arrive
+    }
 }
 
 impl Journal {
@@ -148,7 +161,7 @@ impl Journal {
         }
     }
 
-    /// Pauses or continues the recording. The entries outlive a pause.
+    /// Pauses or continues the recording. The existing entries are kept during a pause.
     pub(super) fn set_recording(&mut self, is_recording: bool, now: Millis) {
         match (self.paused, is_recording) {
             (None, false) => {
@@ -181,11 +194,12 @@ impl Journal {
         self.limit_lookups();
     }
 
-    /// Adds the attempts that the kernel has counted since the last reading.
+    /// Adds the attempts that the kernel has counted since the last reading. `reading.is_last` is
+    /// set for the final reading of a namespace that has been deleted.
     pub(super) fn add_attempts(&mut self, reading: &FlowReading, context: &Context<'_>) {
-        // Ignore a slightly outdated reading, which arrived after the final reading of a deleted
-        // namespace. Accept one that seems much older, because that means the clock has stepped
-        // back.
+        // Ignore a reading that is slightly older than the previous one: it was overtaken by the
+        // final reading of a deleted namespace. Accept a reading that seems much older, because
+        // that means the clock has stepped back.
         let at = millis(reading.at);
         let is_outdated = (1..RECORD_DELAY).contains(&self.read_at.saturating_sub(at));
         if is_outdated && !reading.is_last {
@@ -208,11 +222,10 @@ impl Journal {
             let counter = (addresses, verdict);
             let previous = counted_before.remove(&counter);
 
-            // If a container's record may still arrive, leave the increase to the next reading.
-            let is_unknown = |end: End| end.endpoint.is_none() && context.is_inside(end.address);
-            let lacks_record = is_unknown(route.from) || is_unknown(route.to);
-            let may_arrive = context.snapshot.warming_up || at - tally.last < RECORD_DELAY;
-            if lacks_record && may_arrive && !reading.is_last {
+            // If the container at one end is not known yet, keep the old baseline, so that the next
+            // reading adds this increase. After the final reading there is no next one.
+            let age = at - tally.last;
+            if context.awaits_record(&route, age) && !reading.is_last {
                 if let Some(previous) = previous {
                     self.counted.insert(counter, previous);
                 }
@@ -361,7 +374,8 @@ impl Journal {
         let recorded: BTreeSet<_> =
             self.keys_of(route).filter_map(|key| key.domain.as_ref()).collect_tree();
 
-        // A connection can outlive the DNS history, so fall back to its earlier entries.
+        // A connection can outlive the record of the DNS answer that led to it. In that case, reuse
+        // the domains under which the route was recorded before.
         if resolved.is_empty() {
             return recorded.into_iter().take(MAX_NAMES).cloned().collect_tree();
         }
@@ -432,15 +446,16 @@ fn totals(recorded: &Flows, at: Millis) -> BTreeMap<(Route<IpAddr>, FlowVerdict)
 }
 
 /// Returns a route to one backend of each service that is published at the destination of `route`.
-/// The policies between containers apply to such a connection too.
+/// The journal needs these routes, because a connection through a published port is also subject to
+/// the policies between the client and the backend.
 fn backends(route: &Route<End>, context: &Context<'_>) -> Vec<(Route<End>, Option<String>)> {
     let Some(port) = policy_port(&route.protocol, route.port) else { return Vec::new() };
     let paths = context.published.iter().filter_map(|range| range.at(port));
 
     let mut by_service = BTreeMap::new();
     for path in paths.filter(|path| path.addresses.contains(&route.to.address)) {
-        // Include a backend even if it is the source itself, because a second replica of its
-        // service would need a policy.
+        // Include the backend even if it is the client itself. With a second replica, the same
+        // connection would go to another container, and would then need a policy.
         for backend in &path.backends {
             let Some(address) = backend.ips().next() else { continue };
             let to = End { address, endpoint: Some(backend.id) };

@@ -1,4 +1,5 @@
-//! The advice for a service whose domains cannot be listed, such as a feed reader.
+//! Builds the advice for a service that contacts too many different domains to list them in a
+//! policy, such as a feed reader.
 
 use weft_model::{Label, Policy, PolicyPort, command};
 

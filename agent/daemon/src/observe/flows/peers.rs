@@ -1,4 +1,5 @@
-//! Chooses the peers to ask for flows, and corrects the reports of older ones. Performs no I/O.
+//! Chooses the peers to ask for flows, and corrects the reports of peers that run older releases.
+//! Performs no I/O.
 
 use std::{collections::BTreeSet, sync::Arc, time::SystemTime};
 
@@ -14,8 +15,8 @@ use super::{
 };
 use crate::observe::label;
 
-/// Returns the peers that may have flows of `networks`. This includes peers without containers
-/// there, because a journal outlives the containers.
+/// Returns the peers that may have recorded flows of `networks`. This includes peers that have no
+/// container on those networks now, because they keep the flows of containers that have exited.
 pub(in crate::observe) fn peers(
     snapshot: &Snapshot,
     networks: &[&Arc<Network>],
@@ -25,8 +26,8 @@ pub(in crate::observe) fn peers(
     let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
     let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect_tree();
     if networks.iter().any(|network| !network.driver.is_local()) {
-        // If history is requested, also ask the agents without a journal, so that they are reported
-        // as gaps.
+        // Older agents keep no journal of past flows. If the query asks for history, include them
+        // anyway, so that the report lists them as hosts with missing flows.
         let is_asked = |id: &NodeId| has_journal(cluster, *id) || query.since.is_some();
         peers.extend(cluster.members().map(|member| member.id).filter(is_asked));
     }

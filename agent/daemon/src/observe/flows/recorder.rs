@@ -1,4 +1,5 @@
-//! The task that copies the kernel's flows into the journals, and persists those.
+//! The task that copies the kernel's flows into a journal for each network, and persists the
+//! journals.
 //!
 //! It reads a network's flows whenever a container leaves, before another can take the address. It
 //! also reads them on request, every few minutes, and while a policy is denying packets.
@@ -44,7 +45,8 @@ const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between two listings of a network's open connections. A listing is costly,
 /// because it enters the namespace of each local container.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
-/// The maximum number of notes about individual denials. It is below the limit that peers accept.
+/// The maximum number of notes about individual denials. It is lower than the number of notes that
+/// a peer accepts from this host, so that none is cut off.
 const MAX_NOTES: usize = 40;
 
 /// A handle to the journals of this host. Clones share them.
@@ -110,10 +112,12 @@ impl Recorder {
 
     /// Records until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        // Follow the snapshots concurrently, or a short job could come and go during a reading.
+        // Follow the snapshots concurrently with the readings. Otherwise a short-lived container
+        // could start and exit unnoticed during a reading.
         let follow = async {
             let mut snapshots = self.0.snapshots.clone();
             loop {
+                // Locking the state applies the latest snapshot to it.
                 drop(self.followed());
                 if snapshots.changed().await.is_err() {
                     return;
@@ -187,8 +191,9 @@ impl Recorder {
                 .map(|(name, _)| name.clone())
                 .collect();
 
-            // Skip a failing network. Each query runs a reconcile pass, which would defeat its
-            // backoff.
+            // Skip a network whose kernel state cannot be applied. Each query for the counters
+            // makes the data plane try to apply it again, which would defeat the delay between its
+            // retries.
             if !policies.is_empty()
                 && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await
@@ -276,17 +281,13 @@ impl Recorder {
         list_open: ListOpen,
     ) -> Result<(), QueryError> {
         let mut last_listed = self.0.listed.lock().await;
-        if self.with(network, |journal| journal.paused.is_some()) == Some(true) {
+        let is_paused = self.with(network, |journal| journal.paused.is_some()) == Some(true);
+        if is_paused {
             last_listed.remove(&network);
             return Ok(());
         }
 
-        self.update(network, |journal, _| {
-            let resolved = self.0.listeners.lookups().take_resolved(network).into_iter();
-            journal.add_lookups(resolved.map(|(source, name, queries)| {
-                (End { address: source.address, endpoint: Some(source.endpoint) }, name, queries)
-            }));
-        });
+        self.add_lookups(network);
 
         let should_list_open = match last_listed.get(&network) {
             Some(at) => list_open == ListOpen::IfStale && at.elapsed() >= LIST_INTERVAL,
@@ -298,6 +299,7 @@ impl Recorder {
         let mut open = if should_list_open { self.inbound(network).await } else { Vec::new() };
         let reading = match self.0.plane.read_flows(network, should_list_open).await {
             Ok(reading) => Some(reading),
+            // The network is not in this host's kernel, so it has no new flows.
             Err(QueryError::NotServed { .. }) => None,
             Err(error) => return Err(error),
         };
@@ -307,11 +309,24 @@ impl Recorder {
         if should_list_open {
             let now = millis(SystemTime::now());
             self.update(network, |journal, context| journal.set_open(&open, now, context));
+
+            // Note the time of this listing, and forget the networks that no longer have a journal.
             let state = self.followed();
             last_listed.insert(network, Instant::now());
             last_listed.retain(|id, _| state.journals.contains_key(id));
         }
         Ok(())
+    }
+
+    /// Moves the names that the DNS server has resolved for the containers of `network` into its
+    /// journal.
+    fn add_lookups(&self, network: NetworkId) {
+        self.update(network, |journal, _| {
+            let resolved = self.0.listeners.lookups().take_resolved(network).into_iter();
+            journal.add_lookups(resolved.map(|(source, name, queries)| {
+                (End { address: source.address, endpoint: Some(source.endpoint) }, name, queries)
+            }));
+        });
     }
 
     /// Calls `read` with the journal of `network`, if it has one.

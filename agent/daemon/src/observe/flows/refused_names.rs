@@ -40,23 +40,17 @@ pub(super) fn findings(
             continue;
         }
 
-        let is_dismissed = cluster.rules(network.id).any(|(_, policy)| {
-            policy.dismisses(name) && policy.from.matches(cluster.identity(from)).is_certain()
-        });
-        if is_dismissed {
+        if is_dismissed(cluster, network, from, name) {
             continue;
         }
 
-        // A client also tries a name with its search domains appended. Skip such a variant of a
-        // name that is reported or allowed itself.
+        // A client also tries each name with its search domains appended. Skip such a variant if
+        // the shorter name is itself refused, and thus reported, or is allowed.
         let rules = NameRules::of(cluster, network, Some(from));
-        // Try the name without each possible suffix: for `a.com.corp.lan`, try `a.com` and
-        // `a.com.corp`.
-        let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
-        let is_variant =
-            stems.any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());
+        let is_search_variant = stems(name)
+            .any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());
 
-        if !is_variant
+        if !is_search_variant
             && refusing_name(cluster, network, from, name).is_some()
             && let Some(selector) = selector(cluster, from)
         {
@@ -70,6 +64,20 @@ pub(super) fn findings(
         .into_iter()
         .map(|(source, refused)| finding(cluster, network, &source, refused))
         .collect()
+}
+
+/// Returns whether a policy says that `from` is meant to be refused `name`, so that the refusal
+/// needs no finding.
+fn is_dismissed(cluster: &Cluster, network: &Network, from: &Endpoint, name: &str) -> bool {
+    cluster.rules(network.id).any(|(_, policy)| {
+        policy.dismisses(name) && policy.from.matches(cluster.identity(from)).is_certain()
+    })
+}
+
+/// Returns the names that could have produced `name` by appending a search domain. For
+/// `a.com.corp.lan`, these are `a.com` and `a.com.corp`.
+fn stems(name: &str) -> impl Iterator<Item = &str> {
+    name.match_indices('.').skip(1).map(move |(at, _)| &name[..at])
 }
 
 /// The names that DNS has refused to one service.
@@ -97,8 +105,8 @@ fn finding(cluster: &Cluster, network: &Network, source: &str, refused: Refused)
     let network = &network.name;
     let names = Vec::from_iter(refused.names);
 
-    // If there are several ports, suggest opening only 80 and 443 to all addresses, so that
-    // database and mail ports stay restricted.
+    // The alternative remedy opens ports to all addresses. If the service uses several ports, offer
+    // only 80 and 443, so that database and mail ports stay restricted.
     let mut ports = Vec::from_iter(refused.ports);
     if ports.len() > 1 {
         ports.retain(|used| matches!(used.port.get(), 80 | 443));

@@ -78,6 +78,8 @@ pub(crate) async fn read(
 
         reads.push(async move {
             let mut server = sockets(snapshot, local).await?;
+            // Ask the engine for the image and command only if the container listens on a port, and
+            // the query is not for a single endpoint.
             let needs_program = query.endpoint.is_none() && !server.ports.is_empty();
             if needs_program
                 && Instant::now() < deadline

@@ -90,7 +90,8 @@ impl Starts {
     }
 }
 
-/// Returns the selector of a stopped container that may run again, unless it is among the `started`.
+/// Returns the selector of a stopped container that may run again. Returns `None` if the container
+/// is in `started`, which lists those whose start was recorded.
 fn unseen_service(container: &ContainerSummary, started: &[&Endpoint]) -> Option<String> {
     let name = Label::standing_for(container.name()?);
     if started.iter().any(|record| record.name == name) {
@@ -105,8 +106,8 @@ fn unseen_service(container: &ContainerSummary, started: &[&Endpoint]) -> Option
     Some(stable_selector(&name, service.as_ref(), &labels)?.to_string())
 }
 
-/// Returns whether a later container can have the same selector. That is not so for a container
-/// outside a service whose name was generated.
+/// Returns whether a future container can match the same policy selector as this one. That is
+/// impossible only if the container belongs to no service and has a generated name.
 fn may_return(name: &Label, service: Option<&Label>) -> bool {
     service.is_some() || !looks_generated(name.as_str())
 }

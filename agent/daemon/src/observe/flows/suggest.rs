@@ -1,8 +1,9 @@
 //! Derives the policies of an application's networks from their observed flows. Performs no I/O.
 //!
-//! The result allows nothing that the current policies deny, with two exceptions: flows that
-//! legitimately passed a default deny, and clusters that the operator has named. A flow that no
-//! safe policy can allow is omitted, and the reason is reported.
+//! The result allows nothing that the current policies deny, with two exceptions. The first is a
+//! flow that the network's default deny would block, but that was observed to pass, for example
+//! under a learning policy. The second is the traffic within a clustered application that the
+//! operator has named. A flow that no safe policy can allow is omitted, and the reason is reported.
 
 #[cfg(test)]
 mod tests;
@@ -85,8 +86,13 @@ impl Inputs<'_> {
         let is_requested = requested.iter().any(|other| other.id == network.id);
         let scope = if is_requested { Scope::WholeNetwork } else { Scope::SharedEgress };
         let site = Site::new(cluster, network, &report.exited, &self.owner, scope);
+
+        // Derive the policies that the observed flows need.
         let draft = Draft::of(&site, &self.siblings, &self.flows);
 
+        // Applying the suggested file removes the `audits`, which are the temporary policies that
+        // served to observe the flows. Their revisions are left out while any node runs a release
+        // that cannot read a file with them.
         let audits = if is_requested { self.audits_to_end(network) } else { BTreeMap::new() };
         let has_revisions = capabilities::require(cluster, [Capability::ExactSelectors]).is_ok();
 
@@ -108,20 +114,29 @@ impl Inputs<'_> {
             other_networks: Vec::new(),
         };
 
-        // Extend the draft for traffic that was not observed, such as that after a failover. A
-        // network that is only related gets just the egress that cluster members share.
         if is_requested {
-            let recognised = clusters::find(&site, &self.flows, &hints.servers);
-            let Hints { named, servers } = hints;
-            roles::widen(&site, &mut section, recognised, named, servers, &self.flows);
-            mail::propose(&site, &mut section, report);
-            if learnings::are_several(cluster, requested) {
-                learnings::keep(cluster, network, &mut section);
-            }
+            self.add_unobserved_traffic(&site, network, &mut section);
         } else {
+            // On a network that is only related, the suggestion covers nothing but egress. Let the
+            // members of each named cluster reach each other's external destinations.
             roles::share_egress(&site, &mut section, &hints.named, &self.flows);
         }
         section
+    }
+
+    /// Extends `section` for traffic that the application needs but that was not observed: that of
+    /// a clustered application after a failover, and a mail server's deliveries to new domains.
+    fn add_unobserved_traffic(&self, site: &Site<'_>, network: &Network, section: &mut Suggestion) {
+        let Hints { named, servers } = self.hints;
+        let recognised = clusters::find(site, &self.flows, servers);
+        roles::widen(site, section, recognised, named, servers, &self.flows);
+        mail::propose(site, section, self.report);
+
+        // With several learning policies, the flows do not show which has observed enough, so the
+        // suggested file must not end any of them.
+        if learnings::are_several(self.cluster, self.requested) {
+            learnings::keep(self.cluster, network, section);
+        }
     }
 
     /// Returns the audit and learning policies that applying the suggested file will remove, with
@@ -186,8 +201,9 @@ pub(in crate::observe) fn related<'a>(
     related
 }
 
-/// Derives the policy owner from the names of `networks`. Each set of networks gets its own owner,
-/// so that `--prune` leaves the policies of other suggestions alone.
+/// Derives the owner label for the suggested policies from the names of `networks`. Applying a file
+/// with `--prune` deletes only policies with the file's owner, so each set of networks gets an
+/// owner of its own.
 fn owner(networks: &[&Network]) -> Label {
     let names = BTreeSet::from_iter(networks.iter().map(|network| network.name.as_str()));
     let names = Vec::from_iter(names).join("-and-");

@@ -1,7 +1,9 @@
-//! Derives the lookup policies that keep the observed external names resolving. Performs no I/O.
+//! Derives the lookup policies that containers need so that the external names which they have used
+//! still resolve after a policy change. Performs no I/O.
 //!
-//! A container with a domain policy and no other egress resolves only the names that its policies
-//! list. A lookup policy lists a name without admitting its addresses.
+//! A container with a domain policy and no other egress can resolve only the names that its
+//! policies list. A lookup policy (`--resolve`) lets it resolve a name, without allowing
+//! connections to the name's addresses.
 
 #[cfg(test)]
 mod tests;
@@ -59,7 +61,8 @@ pub(crate) fn name_refusals(
 
     let mut refusals = Vec::new();
     for (source, names) in newly_refused(before, after, network, report) {
-        // Offer no policies for a long list. It may be a DNS tunnel, so the operator must review it.
+        // Offer no policies for a very long list of names. Such a list may come from a container
+        // that tunnels data through DNS, so the operator must review it.
         let policies = if is_supported && names.len() <= MAX_DOMAINS {
             policies(&source, names.iter().copied())
         } else {
@@ -141,27 +144,15 @@ fn add_to_section(
     lookups.extend(shared);
     let is_supported = is_supported(cluster, network);
 
+    // Find the lookups that DNS would refuse once the suggested policies are applied.
     let suggested = suggestion.policies.iter().map(|entry| &entry.policy);
     let existing = cluster.rules(network.id).map(|(_, policy)| policy);
     let name_policies: Vec<_> = suggested
         .chain(existing)
         .filter(|policy| policy.has_domains() || policy.is_lookup())
         .collect();
-
-    // Divide the lookups that would be refused into those that a policy can allow and the rest.
-    let mut allowed = BTreeMap::<_, BTreeSet<_>>::new();
-    let mut omitted = BTreeMap::<_, Vec<_>>::new();
-    for lookup in lookups.iter().filter(|lookup| is_refused(cluster, &name_policies, lookup)) {
-        if lookup.works && is_supported && Domain::exactly(lookup.name).is_some() {
-            allowed.entry(&lookup.source).or_default().insert(lookup.name);
-        } else {
-            omitted.entry((&lookup.source, lookup.name)).or_default().push(lookup);
-        }
-    }
-    // Do not list a name as omitted if another lookup of the same service has caused it to be
-    // allowed.
-    omitted
-        .retain(|(source, name), _| !allowed.get(source).is_some_and(|names| names.contains(name)));
+    let refused = lookups.iter().filter(|lookup| is_refused(cluster, &name_policies, lookup));
+    let Triage { allowed, omitted } = Triage::of(refused, is_supported);
 
     let new = allowed.into_iter().flat_map(|(source, names)| policies(source, names));
     suggestion.policies.extend(new.map(SuggestedPolicy::from));
@@ -172,6 +163,37 @@ fn add_to_section(
     set_lookup_evidence(&mut suggestion.policies, cluster, &lookups);
 
     suggestion.omitted.extend(omitted.values().filter_map(|alike| omission(alike, is_supported)));
+}
+
+/// The lookups that DNS would refuse, divided by whether a new lookup policy can allow them.
+struct Triage<'l, 'a> {
+    /// The names to allow, by the selector of their source.
+    allowed: BTreeMap<&'l String, BTreeSet<&'a str>>,
+    /// The lookups that stay refused, by source and name.
+    omitted: BTreeMap<(&'l String, &'a str), Vec<&'l Lookup<'a>>>,
+}
+
+impl<'l, 'a> Triage<'l, 'a> {
+    /// Allows a name if it resolves now and a policy can list it. `is_supported` is whether the
+    /// network's hosts support lookup policies.
+    fn of(refused: impl Iterator<Item = &'l Lookup<'a>>, is_supported: bool) -> Self {
+        let mut allowed = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut omitted = BTreeMap::<_, Vec<_>>::new();
+        for lookup in refused {
+            if lookup.works && is_supported && Domain::exactly(lookup.name).is_some() {
+                allowed.entry(&lookup.source).or_default().insert(lookup.name);
+            } else {
+                omitted.entry((&lookup.source, lookup.name)).or_default().push(lookup);
+            }
+        }
+
+        // Do not list a name as omitted if another lookup of the same service has caused it to be
+        // allowed.
+        omitted.retain(|(source, name), _| {
+            !allowed.get(source).is_some_and(|names| names.contains(name))
+        });
+        Self { allowed, omitted }
+    }
 }
 
 /// Sets the evidence of each lookup policy to the total of the `lookups` that it allows.

@@ -36,8 +36,9 @@ impl<'a> Containers<'a> {
     }
 }
 
-/// Sets the selectors and the current verdicts in `report`. A flow whose containers are unknown
-/// keeps those that its host has reported. Removes the flows that are weft's own DNS queries.
+/// Sets the selectors and the current verdicts in `report`. If a flow's containers are unknown
+/// here, it keeps the selectors and the verdict that its host reported. Removes the flows of DNS
+/// queries that weft itself forwarded.
 pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
     let containers = Containers::of(cluster, &report.exited);
     report.flows.retain(|ObservedFlow { flow, .. }| {
@@ -75,8 +76,8 @@ fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, observed: &mut Obs
     let port = policy_port(&flow.protocol, flow.port);
     let (verdict, policy) = ruling(cluster, network, from, to, domain, port);
 
-    // Without its domain, the flow can match no domain policy. Keep it allowed if such a policy
-    // admitted it.
+    // A flow whose domain was not recorded matches no domain policy, and so looks denied. If the
+    // kernel allowed it under a domain policy that still applies, keep that verdict.
     let matches_deny = matches!(verdict, FlowVerdict::Denied | FlowVerdict::Audited);
     if matches_deny && domain.is_none() && is_admitted(cluster, network, from, flow) {
         observed.current_verdict = Some(FlowVerdict::Allowed);
@@ -112,7 +113,8 @@ pub(super) fn is_to_recording_host(cluster: &Cluster, flow: &Flow) -> bool {
         .is_some_and(|host| own_addresses(host).any(|ip| ip == flow.destination.address))
 }
 
-/// Returns whether a flow with this policy has passed because of a learning policy.
+/// Returns whether `policy` is the name of a learning policy, which temporarily allows traffic so
+/// that it can be observed.
 pub(super) fn is_learning(policy: &Label) -> bool {
     *policy == NetworkPolicy::learning() || Policy::expiry(policy).is_some()
 }
@@ -138,8 +140,9 @@ fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flo
     NameRules::of(cluster, network, Some(from)).admitting.iter().any(|(name, _)| *name == policy)
 }
 
-/// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
-/// policy, because the agent sends them from the host once an egress policy exists.
+/// Returns whether `flow` carried the queries that weft's DNS server forwards upstream for `from`.
+/// Such a flow needs no policy: once an egress policy exists, the agent sends the queries from the
+/// host instead of the container.
 fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
     if flow.destination.kind != FlowEndKind::External || flow.verdict != FlowVerdict::Allowed {
         return false;
@@ -188,8 +191,8 @@ pub(super) fn ruling(
     domain: Option<&str>,
     port: Option<PolicyPort>,
 ) -> (FlowVerdict, Option<Label>) {
-    // DNS must first resolve the name. Domain policies then apply only to outside addresses,
-    // because they never admit a host's.
+    // A connection by name is denied if DNS refuses the name. Otherwise, consider the domain
+    // policies only for an outside address, because they never allow the address of a host.
     let ruling = match (to, domain) {
         (Target::Outside(ip) | Target::Host(ip), Some(name)) => {
             if let Some(policy) = refusing_name(cluster, network, from, name) {

@@ -14,7 +14,7 @@ use weft_control::{
 };
 use weft_model::{
     Capability, Domain, EndpointId, Label, NodeId, Policy, PolicyPort, PolicyRule, command,
-    is_admissible,
+    is_admissible, shell::ShellCommand,
 };
 
 use super::{Judge, MIN_DURATION};
@@ -89,8 +89,8 @@ impl DeniedEgress {
             let target = (destination, policy_port(&route.protocol, route.port));
 
             let by_target = self.0.entry(source.to_string()).or_default();
-            // Take out an existing series and keep its start, so that only a new one causes an
-            // eviction.
+            // If a series for this target exists, remove it and keep its start time. It is inserted
+            // again below, so the limit can evict another series only when the target is new.
             let first = by_target.remove(&target).map_or(last, |series| series.first.min(last));
             if by_target.len() >= MAX_SERIES {
                 evict_one(by_target);
@@ -184,13 +184,13 @@ impl Series {
 fn names_destination(deny: &PolicyRule, ip: IpAddr, name: Option<&str>) -> bool {
     let has_address =
         deny.ranges().iter().any(|range| range.net().prefix_len() > 0 && range.contains(ip));
-    // Ignore a policy for `*`, which names no specific domain. It is the only pattern that matches
-    // the empty name.
+    // Ignore a policy for `*`, which names no specific domain. Such a policy is recognised by
+    // testing the empty name, which no other pattern matches.
     let has_name = name.is_some_and(|name| deny.dismisses(name) && !deny.dismisses(""));
     has_address || has_name
 }
 
-/// The subject of one note.
+/// The denied attempts of one source to reach one destination, which one note reports.
 struct Denial<'a> {
     to: &'a Destination,
     policy: Label,
@@ -201,26 +201,10 @@ struct Denial<'a> {
 /// Describes one denial, with the command that would allow the traffic.
 fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Note {
     let Denial { to, policy, ports } = denial;
-    let cluster = judge.cluster;
     let network = &judge.network.name;
-    let from = exact(cluster, judge.network, source);
+    let from = exact(judge.cluster, judge.network, source);
 
-    let supports_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
-    let (destination, allow) = match to {
-        Destination::Domain(name) => (
-            name.to_string(),
-            command!("weft policy allow {} --from {} --to-domain {}", network, from, name),
-        ),
-        Destination::Address(ip, None) if supports_to_host && is_own(cluster, me, *ip) => (
-            "its own host".to_owned(),
-            command!("weft policy allow {} --from {} --to-host", network, from),
-        ),
-        Destination::Address(ip, name) => (
-            name.as_ref().map_or_else(|| ip.to_string(), |name| format!("{name} at {ip}")),
-            command!("weft policy allow {} --from {} --to-cidr {}", network, from, ip),
-        ),
-    };
-
+    let (destination, allow) = destination_and_allow_command(judge, me, &from, to);
     let (traffic, quoted_command) = match ports.as_slice() {
         [] => ("without TCP or UDP".to_owned(), format!("`{allow}`, which opens all ports")),
         _ => (
@@ -229,6 +213,7 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
         ),
     };
 
+    // The remedy starts with a condition, which warns the operator if the destination is risky.
     let condition = match to {
         _ if ports.iter().any(|denied| denied.port.get() == DNS_PORT) => {
             "weft's DNS needs no policy; only if it needs this server, which opens a DNS tunnel"
@@ -239,6 +224,7 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
         Destination::Address(..) | Destination::Domain(_) => "if it needs that",
     };
 
+    // For a service that contacts ever new domains, also offer to open the ports to all addresses.
     let alternative = match to {
         Destination::Domain(_) => open_egress::offer(network, &from, ports),
         Destination::Address(..) => String::new(),
@@ -254,6 +240,35 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
     }
 }
 
+/// Returns the name of the destination `to` for a message, and a `weft policy allow` command that
+/// lets `from` reach it on all ports.
+fn destination_and_allow_command(
+    judge: &Judge<'_>,
+    me: NodeId,
+    from: &str,
+    to: &Destination,
+) -> (String, ShellCommand) {
+    let cluster = judge.cluster;
+    let network = &judge.network.name;
+    let supports_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
+
+    match to {
+        Destination::Domain(name) => (
+            name.to_string(),
+            command!("weft policy allow {} --from {} --to-domain {}", network, from, name),
+        ),
+        Destination::Address(ip, None) if supports_to_host && is_own(cluster, me, *ip) => (
+            "its own host".to_owned(),
+            command!("weft policy allow {} --from {} --to-host", network, from),
+        ),
+        Destination::Address(ip, name) => (
+            name.as_ref().map_or_else(|| ip.to_string(), |name| format!("{name} at {ip}")),
+            command!("weft policy allow {} --from {} --to-cidr {}", network, from, ip),
+        ),
+    }
+}
+
+/// Returns whether `ip` is an address of the node `me`.
 fn is_own(cluster: &Cluster, me: NodeId, ip: IpAddr) -> bool {
     cluster.node(me).is_some_and(|node| own_addresses(node).any(|address| address == ip))
 }

@@ -7,12 +7,13 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     mem,
+    net::IpAddr,
     time::Duration,
 };
 
 use weft_api::types::{FLOW_HISTORY, FlowVerdict};
 use weft_control::{cluster::Cluster, projection::host_addresses};
-use weft_model::{EndpointId, is_admissible};
+use weft_model::{EndpointId, Label, is_admissible};
 use weft_vxlan::Flows;
 
 use super::{End, Journal, Key, MAX_ENTRIES, Route, Tally, duration};
@@ -21,7 +22,7 @@ use crate::observe::flows::{holders::Millis, verdicts::selector_text};
 /// The maximum number of service starts that a journal records. A limit is needed because each
 /// container with a generated name counts as a separate service.
 const MAX_STARTS: usize = 1024;
-/// How long the journal remembers an address's former holder. This is ample, because that
+/// How long the journal remembers an address's former holder. A minute is ample, because a
 /// container's flows are read within a second of its exit.
 const TENURE_RETENTION: Millis = 60_000;
 
@@ -64,22 +65,29 @@ impl Journal {
                 continue;
             }
 
-            // Merge the addresses of one domain, except host and link-local addresses, because no
-            // domain policy can admit those.
-            let Key { route: Route { from, to, protocol, port }, domain, verdict, policy } =
-                key.clone();
-            let domain_suffices =
-                domain.is_some() && is_admissible(to.address) && !hosts.contains(&to.address);
-            let source = self.service_or_address(from, cluster);
-            let destination = (!domain_suffices).then(|| self.service_or_address(to, cluster));
-            let merge_key = (source, domain, destination, protocol, port, verdict, policy);
-
+            // The entries come oldest first, so the merged entry ends up with the newest key.
+            let merge_key = self.merge_key(&key, cluster, &hosts);
             if let Some((_, earlier)) = merged.get(&merge_key) {
                 tally.add(*earlier);
             }
             merged.insert(merge_key, (key, tally));
         }
         self.entries.extend(merged.into_values());
+    }
+
+    /// Reduces `key` to the parts that old entries must share in order to be merged. `hosts` has the
+    /// addresses of the cluster's hosts.
+    fn merge_key(&self, key: &Key, cluster: &Cluster, hosts: &BTreeSet<IpAddr>) -> MergeKey {
+        let Key { route: Route { from, to, protocol, port }, domain, verdict, policy } =
+            key.clone();
+
+        // The domain alone identifies the destination, so that all its addresses are merged. Keep
+        // host and link-local addresses apart, because no domain policy can allow them.
+        let domain_suffices =
+            domain.is_some() && is_admissible(to.address) && !hosts.contains(&to.address);
+        let source = self.service_or_address(from, cluster);
+        let destination = (!domain_suffices).then(|| self.service_or_address(to, cluster));
+        MergeKey { source, domain, destination, protocol, port, verdict, policy }
     }
 
     /// Merges and deletes the old lookups of exited containers. All lookups of a running container
@@ -98,6 +106,8 @@ impl Journal {
                 continue;
             }
 
+            // Move an exited container's old lookup to the replica of its service that resolved the
+            // same domain most recently.
             let service = self.service_or_address(source, cluster);
             let latest = *latest_replicas.entry((service, domain.clone())).or_insert(source);
             if has_exited && is_older(last, Flows::RETENTION, now) {
@@ -128,7 +138,8 @@ impl Journal {
         }
     }
 
-    /// Deletes the oldest entries beyond [`MAX_ENTRIES`]. The denied ones have their own limit.
+    /// Deletes the oldest entries beyond [`MAX_ENTRIES`]. The limit applies separately to the
+    /// denied entries and to all other entries.
     pub(super) fn limit_entries(&mut self) {
         for counts_denied in [true, false] {
             // Apply the limit first to the denied entries, and then to all others.
@@ -154,8 +165,8 @@ impl Journal {
         }
     }
 
-    /// Deletes the lookups beyond [`MAX_ENTRIES`]. The containers with the most names lose their
-    /// oldest first, so a crawler displaces only its own.
+    /// Deletes the lookups beyond [`MAX_ENTRIES`]. It starts with the oldest lookups of the
+    /// containers that have the most, so that a web crawler displaces only its own lookups.
     pub(super) fn limit_lookups(&mut self) {
         let Some(excess) = self.lookups.len().checked_sub(MAX_ENTRIES) else { return };
         let mut by_time = Vec::from_iter(self.lookups.iter());
@@ -182,7 +193,21 @@ impl Journal {
     }
 }
 
-/// A lookup's place in the order of deletion. The greatest goes first.
+/// The parts of an entry's key that remain distinct once the entry is older than an hour.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct MergeKey {
+    /// The source's service, or its address if it has no service.
+    source: String,
+    domain: Option<String>,
+    /// The destination's service or address. `None` if `domain` identifies the destination.
+    destination: Option<String>,
+    protocol: String,
+    port: Option<u16>,
+    verdict: FlowVerdict,
+    policy: Option<Label>,
+}
+
+/// A lookup, ordered so that the greatest value is the first to be deleted.
 #[derive(Eq, Ord, PartialEq, PartialOrd)]
 struct RankedLookup {
     /// The number of names that the same container has looked up more recently.

@@ -39,9 +39,10 @@ pub(super) struct Group {
     /// Whether the cluster's policies may override a default deny. True if the operator named the
     /// cluster, or a learning policy allowed traffic between its members.
     pub(super) lifts_default: bool,
-    /// The services that may belong to a larger cluster than was recognised, because some of their
-    /// mutual calls were not enough proof. If any port is denied between such a service and
-    /// another, no further ports are opened for that pair.
+    /// The services that may belong to a larger cluster than was recognised, because they call
+    /// other services in a cycle that is too weak to prove membership. The suggestion is more
+    /// cautious with them: if a policy denies any port between such a service and another service,
+    /// it opens no further ports for that pair.
     pub(super) doubted: Members,
     pub(super) evidence: String,
 }
@@ -81,7 +82,7 @@ struct CallGraph<'a> {
     /// The calls that may be state transfers between members. They count when looking for cycles of
     /// calls, but do not prove membership themselves.
     transfers: Vec<Call<'a>>,
-    /// The links with a known image that are part of a cycle.
+    /// The entries of `links` whose image is known and that are part of a cycle of calls.
     mutual: Vec<Call<'a>>,
     /// The groups of services that the calls in `mutual` connect. Each may coordinate or monitor
     /// another cluster, as Sentinel does for Redis.
@@ -229,8 +230,9 @@ fn possible(calls: &[Call<'_>], certain: &[Members]) -> Vec<Group> {
         calls.iter().copied().filter(|call| is_possible_link(call, certain)).partition(|call| {
             call.from.kind.project == call.to.kind.project || call.has_one_stem()
         });
-    // Across projects, require a cycle: a proxy often has the image of another project's web
-    // server, but that server never calls it back.
+    // A call between projects counts only if it is part of a cycle. A proxy often has the same
+    // image as another project's web server, for example nginx, but that server never calls the
+    // proxy back.
     links.extend(in_cycles(across_projects, &links));
 
     let mut groups = Vec::new();

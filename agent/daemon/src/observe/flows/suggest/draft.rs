@@ -1,9 +1,11 @@
 //! Builds the suggested policies for one network, by deciding whether to allow or omit each
 //! observed flow.
 //!
-//! The flows are grouped into pairs of a source and a destination. A flow that a narrow policy
-//! already admits only counts as evidence for that policy. For the rest, each pair gets one new
-//! policy with the ports that are safe to allow, and its other ports are omitted with a reason.
+//! The flows are grouped by their pair of source and destination. A flow needs no new policy if a
+//! narrow one already admits it, which means a policy that names exactly that pair and lists its
+//! ports. The flow is then recorded as evidence that the policy is in use. For the remaining flows,
+//! each pair gets one new policy with the ports that are safe to allow. Its other ports are
+//! omitted, with a reason.
 
 mod output;
 mod shared_egress;
@@ -38,7 +40,8 @@ pub(super) struct Draft<'a> {
     pub(super) warnings: Vec<String>,
 }
 
-/// A new allow policy without its ports.
+/// A new allow policy for one pair. `policy` has no ports yet: they are taken from `flows` when the
+/// draft is turned into the suggested file.
 struct Allowed<'a> {
     policy: PolicyRule,
     flows: Group<'a>,
@@ -49,7 +52,8 @@ struct Allowed<'a> {
 #[derive(Default)]
 struct Needed<'a> {
     flows: Group<'a>,
-    /// The ports that already pass, each with the overly broad policy that admits it.
+    /// The ports that an existing but overly broad policy already allows, each with that policy's
+    /// name.
     broader: BTreeMap<Option<PolicyPort>, &'a Label>,
 }
 
@@ -98,48 +102,27 @@ impl<'a> Draft<'a> {
     /// broad.
     fn without_admitted(&mut self, pair: &Pair, flows: Group<'a>) -> Needed<'a> {
         let site = self.site;
-        let is_source = site.includes(&pair.from);
-        let is_destination = site.includes(&pair.to);
-        let admits = |policy: &PolicyRule| {
-            if policy.action != PolicyAction::Allow || !is_source(&policy.from) {
-                return false;
-            }
-            match policy.to() {
-                Some(selector) => pair.to.is_in_network() && is_destination(selector),
-                None => site.reaches(policy, &pair.to, &flows),
-            }
-        };
-
-        // Find the policies that select both ends of the pair: those in the cluster, and the narrow
-        // ones that this draft has added. Their ports are compared for each flow below.
-        let existing = Vec::from_iter(site.existing.iter().filter(|(_, policy)| admits(policy)));
-        let added = self.added.iter().map(|added| &added.policy);
-        let added =
-            Vec::from_iter(added.filter(|policy| admits(policy) && is_narrow(policy, pair)));
+        let candidates = Candidates::find(site, &self.added, pair, &flows);
 
         let mut needed = Needed::default();
         for flow in flows {
-            // Prefer a policy that needs no narrowing, and then the first by name.
-            let best = existing
-                .iter()
-                .filter(|(_, policy)| policy.ports.covers(port(flow)))
-                .map(|(name, policy)| (needs_narrowing(name, policy, pair), **name))
-                .min();
-            let Some((is_too_broad, name)) = best else {
-                if !added.iter().any(|policy| policy.ports.covers(port(flow))) {
+            let Some(Admitting { is_too_broad, name }) = candidates.best_existing(pair, flow)
+            else {
+                if !candidates.is_covered_by_added(flow) {
                     needed.flows.push(flow);
                 }
                 continue;
             };
 
-            // Avoid counting a flow twice. One to the source's own host is processed both for the
-            // host and for its address.
+            // A flow to the source's own host belongs to two pairs, one for the host and one for
+            // its address. Count it as evidence only once.
             let admitted = self.admitted.entry(name).or_default();
             let is_counted = site.is_to_own_host(flow) && admitted.contains(&flow);
             if !is_counted {
                 admitted.push(flow);
             }
 
+            // Give the flow a narrow policy, so that the operator can remove the broad one.
             if is_too_broad && has_passed(flow) {
                 needed.broader.insert(port(flow), name);
                 needed.flows.push(flow);
@@ -161,6 +144,7 @@ impl<'a> Draft<'a> {
             by_port.entry(port(flow)).or_default().push(flow);
         }
 
+        // Set aside the ports that are unsafe to allow, for example because a policy denies them.
         let mut safe = Group::new();
         let mut omitted_by_reason: BTreeMap<String, Group<'a>> = BTreeMap::new();
         for (port, port_flows) in by_port {
@@ -171,6 +155,7 @@ impl<'a> Draft<'a> {
             }
         }
 
+        // Set aside the ports that do not fit in one policy.
         let (fitting, excess) = self.propose_ranges(pair, &policy, safe);
         let too_many_ports = format!(
             "more than {} ports were used, as in a range or a port scan",
@@ -282,8 +267,9 @@ impl<'a> Draft<'a> {
         self.ranges.push(SuggestedPolicy { notes, ..wide.into() });
     }
 
-    /// Adds domain policies for the flows that are allowed by address, if their source has any
-    /// domain policy. DNS would otherwise refuse to resolve their domains for that source.
+    /// Adds domain policies for the flows of `from` that are allowed by address. This is needed
+    /// only if `from` has any domain policy, because DNS then refuses every name that no policy
+    /// lists.
     fn add_names(&mut self, from: &Side, flows: &Group<'a>) {
         let policies = self.policies_from(from);
         if !policies.iter().any(|policy| policy.has_domains()) {
@@ -323,6 +309,67 @@ impl<'a> Draft<'a> {
     }
 }
 
+/// The allow policies that select both ends of one pair. They may still lack a flow's port.
+struct Candidates<'a, 'd> {
+    /// The policies that the network already has, with their names.
+    existing: Vec<(&'a Label, &'a PolicyRule)>,
+    /// The narrow policies that the draft has added.
+    added: Vec<&'d PolicyRule>,
+}
+
+/// An existing policy that admits a flow. The least value is the best choice: a policy that needs
+/// no narrowing, and among those the first by name.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct Admitting<'a> {
+    is_too_broad: bool,
+    name: &'a Label,
+}
+
+impl<'a, 'd> Candidates<'a, 'd> {
+    /// Finds the candidates for `pair` among the network's policies and the draft's `added` ones.
+    fn find(
+        site: &'a Site<'a>,
+        added: &'d [SuggestedPolicy],
+        pair: &Pair,
+        flows: &[&ObservedFlow],
+    ) -> Self {
+        let is_source = site.includes(&pair.from);
+        let is_destination = site.includes(&pair.to);
+        let admits = |policy: &PolicyRule| {
+            if policy.action != PolicyAction::Allow || !is_source(&policy.from) {
+                return false;
+            }
+            match policy.to() {
+                Some(selector) => pair.to.is_in_network() && is_destination(selector),
+                None => site.reaches(policy, &pair.to, flows),
+            }
+        };
+
+        let existing = site.existing.iter().map(|(&name, &policy)| (name, policy));
+        let added = added.iter().map(|added| &added.policy);
+        Self {
+            existing: existing.filter(|(_, policy)| admits(policy)).collect(),
+            added: added.filter(|policy| admits(policy) && is_narrow(policy, pair)).collect(),
+        }
+    }
+
+    /// Returns the best existing policy that has the port of `flow`.
+    fn best_existing(&self, pair: &Pair, flow: &ObservedFlow) -> Option<Admitting<'a>> {
+        self.existing
+            .iter()
+            .filter(|(_, policy)| policy.ports.covers(port(flow)))
+            .map(|&(name, policy)| Admitting {
+                is_too_broad: needs_narrowing(name, policy, pair),
+                name,
+            })
+            .min()
+    }
+
+    fn is_covered_by_added(&self, flow: &ObservedFlow) -> bool {
+        self.added.iter().any(|policy| policy.ports.covers(port(flow)))
+    }
+}
+
 /// Returns the flows that need a policy on the site's network, by their source. They include the
 /// egress that its services have sent through other networks.
 fn by_source<'a>(
@@ -330,7 +377,8 @@ fn by_source<'a>(
     siblings: &Siblings,
     flows: &'a [ObservedFlow],
 ) -> BTreeMap<Side, Group<'a>> {
-    // Map the selector of each service here to the same service on its other networks.
+    // For each service on this network that also has other networks, `linked` lists its selectors
+    // on those networks.
     let linked = BTreeMap::from_iter(siblings.on(site.network));
 
     let mut by_source: BTreeMap<Side, Group<'a>> = BTreeMap::new();

@@ -1,5 +1,8 @@
-//! Prevents a suggested file from ending a learning policy while several are active, because the
-//! flows do not show which of them is complete.
+//! Keeps the learning policies in place if several are active.
+//!
+//! A learning policy temporarily allows a service's traffic so that its flows can be observed, and
+//! applying a suggested file normally removes it. With several such policies, the flows do not show
+//! which service has been observed for long enough, so the file removes none of them.
 
 use weft_api::types::Suggestion;
 use weft_control::cluster::Cluster;

@@ -17,7 +17,8 @@ pub(super) fn flows(cluster: &Cluster, report: &Observations) -> Vec<ObservedFlo
 
     let mut flows = report.flows.clone();
     for observed in &mut flows {
-        // Skip the addresses that no domain admits, because those are always allowed by address.
+        // Skip the addresses of hosts and special-purpose addresses. A domain policy never allows
+        // them, so the suggestion allows them by address in any case.
         let ip = observed.flow.destination.address;
         if !is_admissible(ip) || hosts.contains(&ip) {
             continue;
@@ -41,6 +42,7 @@ fn needs_range(
     let Some(name) = domain else { return false };
     let Some(network) = cluster.network(flow.network_id) else { return false };
 
+    // Collect the enforced egress policies that may apply to this container and port.
     let port = policy_port(&flow.protocol, flow.port);
     let (allows, denies): (Vec<&PolicyRule>, Vec<_>) = cluster
         .rules(network.id)
@@ -49,6 +51,7 @@ fn needs_range(
         .filter(|policy| policy.from.matches(cluster.identity(from)).is_possible())
         .partition(|policy| policy.action == PolicyAction::Allow);
 
+    // If nothing restricts the container's egress, a domain policy cannot give it more access.
     let is_restricted = !denies.is_empty()
         && !network.pools.iter().all(|pool| open_all_addresses(&allows, pool.subnet.family()));
     let is_allowed_by_address =

@@ -1,9 +1,14 @@
 //! Widens a suggestion for clusters, in which any member can take another's role.
 //!
+//! A cluster here is a replicated application, such as a database with a primary and its standbys.
 //! The observed flows show only the current roles. So that a failover works, members may reach each
-//! other on all ports, and a client of one member may use the same ports on every member. The
-//! members of a named cluster also share their destinations. Such a policy is only proposed, in a
-//! comment, if the cluster is uncertain or the policy would override a deny.
+//! other on all ports, and a client of one member may use the same ports on every member. If the
+//! operator named the cluster with `--cluster`, each member may also reach the destinations that
+//! the other members use.
+//!
+//! A policy is either added or proposed. A proposed policy appears in the suggested file as a
+//! comment, which the operator can enable. A policy is only proposed if the cluster is uncertain,
+//! or if the policy would override a deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,32 +89,26 @@ pub(super) fn widen(
     let observed = observed(section);
 
     for group in &groups {
-        let proposed_before = section.proposed.len();
         let mut writer = Writer { site, section, group };
+        let client_policies = writer.allow_failover(&observed, &groups);
 
-        writer.connect_members();
-        let clients = writer.client_policies(&observed, &groups);
-        for policy in &clients {
-            writer.add(policy.clone(), "A client of one member can need any other.");
-        }
-        if writer.section.proposed.len() > proposed_before {
-            writer.warn_of_proposals();
-        }
-
+        // The operator may have named services that differ, so check that the policies fit them.
         let is_named = named.iter().any(|members| group.members.is_subset(members));
         if is_named {
             writer.warn_of_unselectable();
-            for policy in &clients {
+            for policy in &client_policies {
                 writer.propose_own_ports(policy, servers);
             }
         }
     }
 
-    // Add the shared destinations last, because the policies added above already cover many of
-    // them.
+    // Let the members of each named cluster reach each other's destinations. This comes last,
+    // because the policies added above already cover many of those destinations.
     for group in &with_named(site, Vec::new(), named) {
         Writer { site, section, group }.share_destinations(&observed, flows);
     }
+
+    // For a cluster that was recognised but not named, only propose the members' destinations.
     for group in groups.iter().filter(|group| group.is_certain) {
         Writer { site, section, group }.propose_destinations(&observed);
     }
@@ -158,7 +157,8 @@ fn with_named(site: &Site<'_>, mut groups: Vec<Group>, named: &[Members]) -> Vec
         groups.insert(0, group);
     }
 
-    // Also drop a possible cluster that the operator has divided into several.
+    // Also drop an uncertain cluster if the operator has named some of its members and all of them
+    // now belong to certain clusters.
     let certain = groups.iter().filter(|group| group.is_certain);
     let certain_members: Members = certain.flat_map(|group| group.members.clone()).collect_tree();
     groups.retain(|group| {
@@ -191,6 +191,23 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Lets the members reach each other, and lets each client of one member reach all members.
+    /// Warns if any of these policies could only be proposed. Returns the clients' policies.
+    fn allow_failover(&mut self, observed: &[PolicyRule], groups: &[Group]) -> Vec<PolicyRule> {
+        let proposed_before = self.section.proposed.len();
+
+        self.connect_members();
+        let client_policies = self.client_policies(observed, groups);
+        for policy in &client_policies {
+            self.add(policy.clone(), "A client of one member can need any other.");
+        }
+
+        if self.section.proposed.len() > proposed_before {
+            self.warn_of_proposals();
+        }
+        client_policies
+    }
+
     /// Allows all ports between the cluster's members, and removes the flows that this allows from
     /// the list of omitted flows.
     fn connect_members(&mut self) {
@@ -413,7 +430,8 @@ impl Writer<'_> {
     }
 }
 
-/// Formats `selector` as it appears in flows, which is without the label that excludes projects.
+/// Formats `selector` in the way that flows name a service. That form omits the `NO_PROJECT` label,
+/// which restricts a selector to containers outside any project.
 fn service(selector: &Selector) -> String {
     let mut plain = selector.clone();
     plain.labels.retain(|key, value| (key.as_str(), value.as_str()) != NO_PROJECT);

@@ -17,7 +17,8 @@ pub(super) struct Service {
     pub(super) selector: String,
 }
 
-/// The services with several networks, of which at least one is requested.
+/// The services that are on several networks, including at least one network for which the user
+/// requested a suggestion.
 #[derive(Default)]
 pub(super) struct Siblings {
     /// For each service, the services that represent the same containers on their other networks.
@@ -28,8 +29,8 @@ pub(super) struct Siblings {
 
 impl Siblings {
     /// Finds the services whose containers are on several networks. A service goes into `linked` if
-    /// all those networks can get the same egress policies. It goes into `open` if one was not
-    /// requested and cannot safely restrict it.
+    /// all those networks can get the same egress policies. It goes into `open` if the user did not
+    /// request one of the networks, and the service's egress cannot safely be restricted there.
     pub(super) fn of(cluster: &Cluster, requested: &[&Network]) -> Self {
         let containers = containers_with_several_networks(cluster, requested);
         let shared = containers.iter().flatten().map(|attachment| attachment.endpoint.id).collect();
@@ -67,8 +68,8 @@ impl Siblings {
             .map(|(service, others)| (&service.selector, others))
     }
 
-    /// Iterates over the services of `network` whose egress must stay open, each with the network that
-    /// is the reason.
+    /// Iterates over the services of `network` whose egress must stay open. Each comes with the
+    /// name of the other network on which its egress cannot be restricted.
     pub(super) fn open_on(&self, network: &Network) -> impl Iterator<Item = (&String, &Label)> {
         self.open
             .iter()

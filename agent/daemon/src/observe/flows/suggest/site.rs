@@ -1,5 +1,6 @@
-//! The current state of one network, as a suggestion needs it: the selectors for the ends of its
-//! flows, and the traffic that its policies already allow or deny.
+//! A `Site` is the view of one network from which its policies are suggested. It chooses the
+//! selectors for the two ends of each flow, and tells which traffic the network's existing policies
+//! already allow or deny.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -58,7 +59,7 @@ pub(super) struct Site<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) network: &'a Network,
     pub(super) existing: BTreeMap<&'a Label, &'a PolicyRule>,
-    /// The owner of the suggested file.
+    /// The owner label that the policies of the suggested file will have.
     pub(super) owner: &'a Label,
     scope: Scope,
     containers: Containers<'a>,
@@ -88,9 +89,11 @@ impl<'a> Site<'a> {
     }
 
     /// Returns the sources or destinations that policies need for one `end` of a flow. `holder` is
-    /// the selector of the container at that address. A floating address also yields every
-    /// container that may claim it, because its traffic passes only if it is allowed for all of
-    /// them.
+    /// the selector of the container at that address.
+    ///
+    /// For a floating address, the result also has every container that may claim the address,
+    /// because the kernel lets its traffic pass only if the policies allow it for all those
+    /// containers.
     pub(super) fn sides(&self, end: &FlowEnd, holder: Option<String>) -> BTreeSet<Side> {
         let mut sides =
             BTreeSet::from([holder.map_or(Side::Unknown(end.address), Side::Containers)]);
@@ -195,7 +198,8 @@ impl<'a> Site<'a> {
         }
     }
 
-    /// Returns whether `selector` matches `endpoint`, and not just by the name of this one replica.
+    /// Returns whether `selector` matches `endpoint` and will also match its replacement. A
+    /// selector that has the name of this one replica, instead of its service's name, will not.
     fn keeps_matching(&self, selector: &Selector, endpoint: &Endpoint) -> bool {
         if !selector.matches(self.cluster.identity(endpoint)).is_certain() {
             return false;
@@ -282,33 +286,17 @@ impl<'a> Site<'a> {
     /// Returns whether `allow` would override an egress deny policy, apart from the default deny.
     /// The domains in `allow` are compared by the addresses that they had in `flows`.
     pub(super) fn would_override_egress(&self, allow: &PolicyRule, flows: &[ObservedFlow]) -> bool {
-        // First look for a deny policy that refuses the lookup of one of the domains.
-        let mut dismissals = self
-            .existing
-            .values()
-            .filter(|deny| deny.is_dismissal() && self.shares(&allow.from, &deny.from));
-        if dismissals
-            .any(|deny| allow.domains().iter().any(|name| deny.dismisses(&name.to_string())))
-        {
+        if self.refuses_lookup(allow) {
             return true;
         }
+        let opened = self.opened_ranges(allow, flows);
 
-        // Then collect the addresses that `allow` opens, and look for a denied range that overlaps.
-        let mut opened = Vec::from_iter(allow.ranges().iter().map(|range| range.net()));
-        if allow.is_to_host() {
-            opened.extend(self.hosts.iter().copied().map(IpNet::from));
-        }
-        for ObservedFlow { flow, domain, .. } in flows {
-            if domain.as_ref().is_some_and(|name| allow.covers_name(name)) {
-                opened.push(flow.destination.address.into());
-            }
-        }
-
-        // Also skip this suggestion's own deny policies on a network that was not requested,
-        // because there they act as the default deny.
+        // A network that the user did not request gets no default deny. There, this suggestion's
+        // own deny policies take its place, so they may be overridden in the same way.
         let is_own =
             |name: &Label| !self.is_whole() && Policy::owner(name) == Some(self.owner.as_str());
 
+        // Look for an explicit deny of an address range that overlaps an opened one.
         for (name, deny) in self.denies(&allow.from) {
             let acts_as_default = deny.is_default_deny() || is_own(name);
             if acts_as_default || !shares_a_port(allow, deny) {
@@ -321,6 +309,31 @@ impl<'a> Site<'a> {
             }
         }
         false
+    }
+
+    /// Returns whether a deny policy refuses the source of `allow` the lookup of one of its domains.
+    fn refuses_lookup(&self, allow: &PolicyRule) -> bool {
+        let mut lookup_denies = self
+            .existing
+            .values()
+            .filter(|deny| deny.is_dismissal() && self.shares(&allow.from, &deny.from));
+        lookup_denies
+            .any(|deny| allow.domains().iter().any(|name| deny.dismisses(&name.to_string())))
+    }
+
+    /// Returns the addresses that the egress policy `allow` opens: its ranges, the hosts' addresses
+    /// if it allows the host, and the addresses that its domains had in `flows`.
+    fn opened_ranges(&self, allow: &PolicyRule, flows: &[ObservedFlow]) -> Vec<IpNet> {
+        let mut opened = Vec::from_iter(allow.ranges().iter().map(|range| range.net()));
+        if allow.is_to_host() {
+            opened.extend(self.hosts.iter().copied().map(IpNet::from));
+        }
+        for ObservedFlow { flow, domain, .. } in flows {
+            if domain.as_ref().is_some_and(|name| allow.covers_name(name)) {
+                opened.push(flow.destination.address.into());
+            }
+        }
+        opened
     }
 
     /// Returns the domain policy that allowed an egress `flow` whose domain is unknown. That
@@ -373,7 +386,8 @@ impl<'a> Site<'a> {
             && self.selected(selector).all(|endpoint| service(self.cluster, endpoint).is_none())
     }
 
-    /// Returns the selectors of the containers whose egress no weft network observes.
+    /// Returns the selectors of this network's containers whose default route does not use any weft
+    /// network. weft cannot observe or restrict their egress.
     pub(super) fn with_other_gateway(&self) -> Vec<String> {
         if self.network.internal {
             return Vec::new();

@@ -35,13 +35,13 @@ pub(super) struct Kind<'a> {
     pub(super) ports: BTreeSet<PolicyPort>,
 }
 
-/// A direct flow between two candidates.
+/// An observed connection from one candidate to another's own address, not through a VIP.
 #[derive(Clone, Copy)]
 pub(super) struct Call<'a> {
     pub(super) from: &'a Candidate<'a>,
     pub(super) to: &'a Candidate<'a>,
     pub(super) port: PolicyPort,
-    /// Whether the source holds such a connection now.
+    /// Whether the source currently has an open connection to this address and port.
     pub(super) is_open: bool,
     pub(super) is_learnt: bool,
 }
@@ -84,14 +84,16 @@ pub(super) fn between<'a>(
         let Some(call) = Call::of(flow, candidates) else { continue };
         let Call { from, to, port, .. } = call;
 
-        // Count the closed ports that each source tries, to recognise scanners below.
+        // Count the closed ports that each source tries, to recognise port scanners below. Calls
+        // between a project's container and one outside any project are not counted.
         let is_only_one_in_project = from.kind.project.is_some() != to.kind.project.is_some();
         if !call.is_to_listening_port() && !is_only_one_in_project {
             closed_ports_tried.entry(from.endpoint.id).or_default().insert(port);
         }
 
-        // Count a call to a load-balanced backend as direct only if the client has a socket open to
-        // it. A flow through a VIP records the backend's address too.
+        // The flow of a connection through a VIP also has the backend's address, so it looks like a
+        // direct call. For a load-balanced backend, accept the call only if the client has a socket
+        // that is connected to the backend's own address.
         let is_direct = call.is_open || !balanced.contains(&to.endpoint.id);
         let is_to_itself = from.endpoint.id == to.endpoint.id;
         if !is_direct || is_to_itself {

@@ -1,4 +1,4 @@
-//! Turns a finished draft into the policies of the file.
+//! Turns a finished draft into the list of policies for the file that `weft policy suggest` writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -75,8 +75,8 @@ impl Draft<'_> {
 
         let mut policies = Vec::new();
         for (key, group) in mergeable {
-            // Split the group so that each policy fits both limits, even if all its domains are as
-            // long as the longest.
+            // Split the group so that no policy exceeds `MAX_DESTINATIONS` or `MAX_FIELD_BYTES`.
+            // For the byte limit, assume that every domain is as long as the longest in the group.
             let domains = group.iter().flat_map(|allowed| allowed.policy.domains());
             let longest = domains.map(|domain| domain.to_string().len()).max().unwrap_or(1);
             let per_policy = MAX_DESTINATIONS.min(MAX_FIELD_BYTES / longest);

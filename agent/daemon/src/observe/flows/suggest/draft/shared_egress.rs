@@ -27,6 +27,8 @@ impl Draft<'_> {
                 }
             }
 
+            // If the user did not request this network, it gets no default deny. Deny the remaining
+            // egress of just this service instead.
             if !site.is_whole() {
                 let note =
                     format!("{from} must not bypass its egress policies through this network.");
@@ -34,6 +36,8 @@ impl Draft<'_> {
             }
         }
 
+        // A requested network gets a default deny. Exempt the services whose other networks cannot
+        // be restricted.
         if site.is_whole() {
             for (service, other) in siblings.open_on(site.network) {
                 self.keep_egress_open(service, other);
@@ -56,7 +60,8 @@ impl Draft<'_> {
         self.add_if_new(egress(PolicyAction::Allow, from), note);
     }
 
-    /// Copies the policies that allow the egress of `sibling`, which is `from` on another network.
+    /// Copies the policies that allow the egress of `sibling` to this network. `sibling` and `from`
+    /// select the same service, on another network and on this one.
     fn copy_egress(&mut self, from: &Selector, sibling: &Service) {
         let site = self.site;
         let Some(network) = site.cluster.network(sibling.network) else { return };

@@ -16,7 +16,8 @@ const MAX_NAME_BYTES: usize = 254;
 /// Returns the records in the answer section that belong to the queried name or its CNAME chain.
 /// The result is empty if the reply is malformed or reports an error.
 ///
-/// A client connects to an IPv4-mapped address over IPv4, so those are converted.
+/// IPv4-mapped IPv6 addresses are returned as IPv4 addresses, because a client connects to them
+/// over IPv4.
 pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let Ok(message) = Message::from_slice(reply) else { return Answer::default() };
     if message.header().rcode() != Rcode::NOERROR {

@@ -1,4 +1,5 @@
-//! Remembers the queries whose answer was affected by another project, for `weft status`.
+//! Remembers the queries for short names, such as `db`, that several Compose projects use, so that
+//! `weft status` can report them.
 
 use std::{
     collections::BTreeMap,
@@ -22,8 +23,8 @@ type Queries = BTreeMap<(Collision, Label), (Instant, Instant)>;
 pub(crate) struct Collisions(Mutex<BTreeMap<ClientKey, Queries>>);
 
 impl Collisions {
-    /// Starts or extends the client's series of queries for a colliding name. A new name is ignored
-    /// if the client already has `MAX_NAMES`.
+    /// Records a query by `client` for a colliding name. A new name is ignored if `MAX_NAMES` names
+    /// are already stored for the client.
     pub(crate) fn record(&self, client: ClientKey, collision: (Collision, Label), now: Instant) {
         let mut clients = self.clients();
         if !clients.contains_key(&client) {

@@ -71,7 +71,8 @@ fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Dir
     })
 }
 
-/// Returns whether `name` is one of `names`, its `tasks.` form, or the client's link to it.
+/// Returns whether `name` refers to one of `names`: directly, as `tasks.NAME`, or as an alias that
+/// the client has defined with `--link`.
 fn refers_to_any(name: &str, names: &BTreeSet<String>, client: Option<&Client>) -> bool {
     let link = client.and_then(|client| client.links.get(&name.parse::<weft_model::Label>().ok()?));
     names.contains(name)

@@ -1,8 +1,9 @@
 //! Tracks the queries that keep failing, so that the agent can report them.
 //!
-//! A working server also fails for a domain whose own servers are down, so a probe for an unrelated
-//! name must confirm an outage. Only failing queries cause probes, because a host whose containers
-//! use no external names needs no upstream server.
+//! A failed query does not prove that the upstream server is down, because the servers of the
+//! queried domain may be at fault. An outage is therefore reported only after a probe, which is a
+//! query for an unrelated name, has failed as well. Probes are sent only after failed queries,
+//! because a host whose containers use no external names needs no upstream server.
 
 use std::{
     collections::BTreeMap,
@@ -49,7 +50,7 @@ pub(crate) enum Cause {
 #[derive(Debug, Default)]
 pub(crate) struct Failures(Mutex<BTreeMap<Cause, Streak>>);
 
-/// Failures without a success between them.
+/// A series of consecutive failures with the same cause.
 #[derive(Debug)]
 struct Streak {
     first: Instant,

@@ -42,7 +42,8 @@ pub trait Gate: fmt::Debug + Send + Sync {
     /// Returns whether the client may resolve an SRV name of `domain`, such as `_ldap._tcp.DOMAIN`.
     fn allows_srv_of(&self, client: (NetworkId, IpAddr), domain: &str) -> bool;
 
-    /// Records a query that [`route`](Self::route) has refused, or whose name exists upstream.
+    /// Records a query for an external name. The server calls this after [`route`](Self::route) has
+    /// refused the query, and after an upstream server has answered it with NOERROR.
     fn observe(&self, client: (NetworkId, IpAddr), query: Observed<'_>);
 }
 
@@ -63,7 +64,7 @@ pub struct Answer {
     pub addresses: Vec<IpAddr>,
     /// The targets of the name's CNAME chain.
     pub aliases: Vec<String>,
-    /// The hosts that its MX and SPF records name.
+    /// The mail servers that the reply's MX and SPF records refer to.
     pub mail_hosts: Vec<String>,
 }
 

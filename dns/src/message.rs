@@ -41,7 +41,7 @@ pub(crate) fn normalised(query: &[u8]) -> Vec<u8> {
     // record type 65 (HTTPS).
     let name = bytes.iter_mut().skip(HEADER_BYTES).take_while(|byte| **byte != 0);
     name.for_each(u8::make_ascii_lowercase);
-    bytes.split_off(2)
+    bytes.split_off(ID_BYTES)
 }
 
 /// Returns a query for a random name. No cache has it, so a stub resolver whose own upstream server
@@ -56,6 +56,7 @@ pub(crate) fn probe_query() -> Vec<u8> {
     query.finish()
 }
 
+const ID_BYTES: usize = 2;
 const HEADER_BYTES: usize = 12;
 
 #[cfg(test)]

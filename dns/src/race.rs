@@ -1,5 +1,9 @@
 //! Schedules staggered attempts across upstream servers and selects the reply. The caller supplies
 //! the time and performs the I/O.
+//!
+//! The servers are queried in order of preference, and the next one is added whenever an attempt
+//! fails or is slow. The first positive answer wins. A negative answer is held back while a more
+//! preferred server may still reply, because only that server may know a private name.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -82,6 +86,8 @@ impl Race {
         *self.open.entry(rank).or_default() += 1;
         self.expected.push_back((now + interval, rank));
 
+        // A server that was recently unresponsive will probably time out again, so do not let it
+        // delay the first attempt at another server.
         let at_once = is_first_time && self.unresponsive[rank] && self.has_untried_server();
         self.next_start = if at_once { now } else { now + interval };
         Some(rank)

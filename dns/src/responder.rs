@@ -176,8 +176,8 @@ impl Responder {
         let asker = Asker { network: self.network, address, transport, falls_through };
         let directory = self.shared.directory.borrow().clone();
 
-        // Queue each query that is not answered here. `forward` is `None` if it must be decided
-        // again later.
+        // A query that cannot be answered now is queued below. `forward` is `None` if it is not
+        // known yet whether the query will be answered locally or forwarded.
         let forward = match self.decide(packet, &asker, &directory) {
             Reply::Drop => {
                 self.counters.dropped.increment();
@@ -235,6 +235,7 @@ impl Responder {
             None => match time::timeout_at(deadline, self.wait_for_decision(&pending)).await {
                 Ok(Reply::Answer { message, outcome, truncated, withheld }) => {
                     self.count(outcome, truncated);
+                    // A withheld name exists in the cluster, but has no address to return now.
                     if withheld {
                         let directory = self.shared.directory.borrow().clone();
                         self.block_search_expansions(
@@ -293,8 +294,9 @@ impl Responder {
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
         let engine = self.engine.as_ref();
         let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
-        // After start-up, wait until the container engine has reported the sandbox's networks,
-        // because one of the engine's own may come first in the lookup order.
+        // While the directory is incomplete after the agent's start, wait until the container
+        // engine has reported the sandbox's networks. A network that the engine manages itself may
+        // precede weft's networks in the lookup order, and would then decide the answer.
         let is_unreported = networks.as_deref().is_some_and(<[_]>::is_empty);
         if directory.incomplete && is_unreported && self.networks_deadline().is_some() {
             return Reply::Wait;
@@ -355,8 +357,8 @@ impl Responder {
 
     /// Sends a permitted query upstream, and turns the outcome into the client's reply.
     ///
-    /// Negative answers for names that a container could take get a short TTL, because that
-    /// container may start at any moment.
+    /// A negative answer gets a short TTL if its name is also a valid container name, because a
+    /// container with that name may start at any moment.
     async fn resolve_upstream(
         &self,
         query: ExternalQuery<'_>,
@@ -372,8 +374,8 @@ impl Responder {
         let started = Instant::now();
         let resolved = self.shared.upstream.resolve(forward, asker.transport, servers).await;
 
-        // Do not track outages for single labels and reverse names, because working servers often
-        // fail to resolve them too.
+        // Do not track outages for single-label names and reverse lookups, because even a working
+        // server often fails to resolve those names.
         if !is_single_label && !name.ends_with(".arpa") {
             self.track_outage(forward, servers, client, name, &resolved, started.elapsed());
         }
@@ -421,8 +423,9 @@ impl Responder {
     /// would bounce the message or fail its SPF and DKIM checks. Other queries get NXDOMAIN,
     /// because musl abandons its search list after SERVFAIL.
     ///
-    /// A client that finds its servers through SRV may query an optional TXT record of the same
-    /// domain, and gives up after SERVFAIL. That query therefore gets an empty answer.
+    /// A client that finds its servers through SRV records may also query an optional TXT record of
+    /// the same domain, and would give up after SERVFAIL. If the client may resolve the SRV names
+    /// of a domain, its TXT query for that domain therefore gets an empty answer.
     fn refuse(&self, query: &[u8], asker: &Asker, name: &str) -> Vec<u8> {
         let gate = self.shared.gate.get();
         let client = (asker.network, asker.address);
@@ -578,8 +581,9 @@ impl Responder {
 /// The maximum time after a container's start for which its queries wait for the engine to report
 /// its aliases.
 const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a listener's start for which queries wait for the engine to report its networks.
-/// After a restart of the agent, all queries wait. Otherwise, only single-label queries do.
+/// The time after a listener's start for which queries wait for the engine to report its networks.
+/// While the directory is incomplete after a restart of the agent, all queries wait. Otherwise,
+/// only queries for single-label names wait.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum TTL of a negative answer for a name that a container could take.
+/// The maximum TTL of a negative answer for a name that a future container could have.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

@@ -1,8 +1,9 @@
 //! The scheduling of the UDP thread.
 //!
-//! A raised priority keeps single queries from waiting behind busy processes. At a high rate, it would
-//! also preempt a client on the same core for every query, so that no batch forms. The thread then
-//! uses `SCHED_BATCH`, which keeps its share of the core but does not preempt.
+//! The thread runs at a raised priority, so that a query does not wait behind busy processes. At a
+//! high query rate, however, the thread would preempt a client on the same core for every query,
+//! and would never receive queries in batches. It then switches to `SCHED_BATCH`, under which it
+//! keeps its share of the core but does not preempt other threads.
 
 #![expect(unsafe_code, reason = "no dependency wraps the system calls for scheduling policies")]
 
@@ -10,8 +11,8 @@ use std::time::{Duration, Instant};
 
 /// Nice value of the UDP thread.
 ///
-/// At a load average of 7, this value cuts p99 latency by 10 to 30% at the same throughput. Also
-/// shortening the time slice would cost 20% of the throughput.
+/// At a load average of 7, this value cuts p99 latency by 10 to 30% at the same throughput. The
+/// thread's time slice is left at its default, because a shorter slice costs 20% of the throughput.
 const PRIORITY: i32 = -10;
 const INTERVAL: Duration = Duration::from_millis(10);
 /// The mean time between queries (20,000 per second) at which the UDP thread stops preempting other
@@ -50,7 +51,8 @@ impl Scheduling {
         self.since = now;
         self.queries = 0;
 
-        // Leave the policy alone if it is not the one that we set, because the operator chose it.
+        // Do nothing if the wanted policy is already set. Also do nothing if the thread's policy
+        // differs from the last one set here, because an operator has then changed it.
         if wanted == self.policy || policy() != self.policy {
             return;
         }

@@ -214,7 +214,9 @@ impl Server {
         }
     }
 
-    /// Sends an empty datagram to `to` from each UDP socket of [`Server::listen_in_engine`].
+    /// Sends a heartbeat, which is an empty datagram, to `to` from each UDP socket of
+    /// [`Server::listen_in_engine`]. The heartbeats show the sandbox's firewall rules that the
+    /// agent is still running.
     #[doc(hidden)]
     pub fn send_heartbeats(&self, to: SocketAddr) {
         self.udp.send_heartbeats(to);

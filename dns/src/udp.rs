@@ -76,8 +76,8 @@ impl UdpThread {
         let is_engine = |served: &&Arc<Served>| served.responder.engine.is_some();
         let listeners: Vec<_> = self.0.served().values().filter(is_engine).cloned().collect();
         for served in listeners {
-            // Ignore the error. It is expected, because the firewall rule that receives the
-            // heartbeat then drops it.
+            // Ignore the error. The sandbox has a firewall rule that records each heartbeat and
+            // then drops it, which makes the send fail.
             let _ = served.socket.send_to(&[], to);
         }
     }

@@ -1,5 +1,5 @@
-//! Remembers the queries for cluster names that had no address. They show that a service without a
-//! ready backend has clients.
+//! Remembers the queries for cluster names that had no address. The agent uses these queries to
+//! detect that clients are trying to reach a service that has no ready backend.
 
 use std::{
     collections::BTreeMap,

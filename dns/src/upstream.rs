@@ -119,8 +119,8 @@ impl Upstream {
     /// Returns whether an upstream server for the query runs on this host. Forwarding the host's
     /// own queries to such a server could loop.
     pub(crate) fn may_loop(&self, forward: &Forward) -> bool {
-        // Test whether a server is local by binding to its address, which fails for any other
-        // host's.
+        // Test whether a server is local by binding to its address, which succeeds only for this
+        // host's addresses.
         self.servers(forward).0.iter().any(|s| std::net::UdpSocket::bind((s.ip(), 0)).is_ok())
     }
 
@@ -164,8 +164,8 @@ impl Upstream {
         let targets = servers.into_iter().map(Target::Host).collect();
         let asked = self.ask(forward, transport, targets);
         match self.inflight.share(key, asked).await {
-            // Report a timeout as a missing server if none was configured, because libc's default
-            // address (localhost) may have none.
+            // Without a configured server, the query went to libc's default address, localhost. A
+            // timeout then most likely means that no DNS server runs there.
             Resolved::TimedOut if is_implied => Resolved::NoServer,
             Resolved::Reply(reply) => Resolved::Reply(rewrite_for_client(reply, &forward.query)),
             other => other,
@@ -270,8 +270,8 @@ impl Upstream {
         }
     }
 
-    /// Returns the upstream servers for a query, and whether they are implied rather than
-    /// configured.
+    /// Returns the host's upstream servers for a query, without this agent's own addresses. The
+    /// flag is true if no default server is configured, so that libc's default (localhost) applies.
     pub(crate) fn servers(&self, forward: &Forward) -> (Vec<SocketAddr>, bool) {
         let resolvers = self.resolvers.borrow();
         let servers = if resolvers.domains.is_empty() {

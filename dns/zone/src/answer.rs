@@ -112,8 +112,8 @@ pub fn answer_with_collision(
     (reply(packet, asker, view.as_ref(), ttl, rng), view.and_then(View::into_collision))
 }
 
-/// Decides the reply to `packet`. `view` is `None` if the directory does not know the client's
-/// network yet, in which case a valid query waits.
+/// Decides the reply to `packet`. `view` holds the names that the client can see. It is `None` if
+/// the directory does not know the client's network yet, in which case a valid query waits.
 fn reply(
     packet: &[u8],
     asker: &Asker,
@@ -153,8 +153,8 @@ fn reply(
         Lookup::External(scope) if forwards => {
             Reply::Forward(query.forward(asker.transport, scope, view.exists(name.as_str())))
         }
-        // The query cannot be forwarded. Avoid NXDOMAIN if it would also deny cluster names below
-        // this name.
+        // The query cannot be forwarded. Return an empty answer if cluster names exist below this
+        // name, because NXDOMAIN would tell the client that those names do not exist either.
         Lookup::External(_) if view.exists(name.as_str()) => {
             response.empty(OptRcode::NOERROR, Outcome::NoData)
         }
@@ -388,7 +388,8 @@ impl ResponseBuilder<'_> {
         Reply::Answer { message, outcome: Outcome::Answered, truncated, withheld: false }
     }
 
-    /// Adds the records of `lookup` that have the queried type. Fails at the first that does not fit.
+    /// Adds the records of `lookup` that have the queried type. Fails at the first record that does
+    /// not fit into the answer.
     fn push_records(
         &self,
         answer: &mut AnswerBuilder<Target>,

@@ -1,4 +1,5 @@
-//! Released functions that the DNS server no longer calls.
+//! Public functions that the DNS server no longer calls. They are kept for compatibility with
+//! released versions of this crate.
 
 use std::time::Duration;
 

@@ -1,6 +1,8 @@
-//! The rule by which DNS and the load balancer choose among replicas.
+//! The rule by which DNS and the load balancer choose among replicas: only the replicas with the
+//! best rank receive traffic.
 
-/// The worst rank that is still in use among some replicas. Lower ranks are better.
+/// The best rank among the replicas added so far. Replicas of a worse rank are not used. Lower
+/// ranks are better.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cutoff<R>(Option<R>);
 
@@ -13,7 +15,8 @@ impl<R: Ord> Cutoff<R> {
         }
     }
 
-    /// Returns whether replicas of `rank` are in use, because no better one has been added.
+    /// Returns whether replicas of `rank` should receive traffic, which they do unless a replica of
+    /// a better rank has been added.
     pub fn admits(&self, rank: &R) -> bool {
         self.0.as_ref().is_none_or(|best| rank <= best)
     }
@@ -25,6 +28,7 @@ impl<R: Ord> Cutoff<R> {
 pub struct AddressRank {
     pub rank: usize,
     pub weight: u16,
-    /// Whether the address is behind a failed path or on a lost host.
+    /// Whether traffic may not reach the address, because its host is unreachable or the path to
+    /// that host has failed.
     pub is_impaired: bool,
 }

@@ -19,13 +19,14 @@ pub struct EngineView<'a> {
 #[derive(Clone, Debug)]
 pub enum EngineNetwork {
     Cluster(NetworkId),
-    /// A network of the engine's own, such as a Docker bridge. Queries for its names are forwarded
-    /// to the engine, unless the engine could answer with another project's container.
+    /// A network that the engine manages itself, such as a Docker bridge. Queries for its names are
+    /// forwarded to the engine, unless the engine could answer with another project's container.
     Own(Arc<NetworkNames>),
 }
 
 impl EngineNetwork {
-    /// Returns whether this is a network of the engine's own that has `name`, which is in lower case.
+    /// Returns whether the engine manages this network itself and a container on it is called
+    /// `name`. `name` must be in lower case.
     #[doc(hidden)]
     pub fn has_own_name(&self, name: &str) -> bool {
         match self {

@@ -64,8 +64,8 @@ impl FormerNames {
     }
 }
 
-/// Returns whether `key` looks like a short id. Short ids are numerous and never reused, so they
-/// are not reserved.
+/// Returns whether `key` looks like the 12-digit short id of a container or an endpoint. Short ids
+/// are numerous and never reused, so they are not reserved.
 pub(crate) fn is_short_id(key: &str) -> bool {
     key.len() == 12 && key.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

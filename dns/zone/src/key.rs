@@ -23,6 +23,7 @@ impl Key {
         let mut text = [b'.'; MAX_NAME];
         let mut start = MAX_NAME;
         for label in labels {
+            // Between two labels, skip one byte, which is already a dot.
             let end = if start == MAX_NAME { start } else { start - 1 };
             start = end - label.len();
             for (to, &byte) in text[start..end].iter_mut().zip(label) {

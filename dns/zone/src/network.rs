@@ -24,8 +24,9 @@ pub type SpanningServices = BTreeMap<Label, BTreeSet<Option<String>>>;
 
 /// An index of the DNS names in one network.
 ///
-/// The index consists of sorted tables over one shared string, so building it takes one pass and a
-/// sort, with no allocation per name.
+/// Each name is stored as a `Key`, which has the name's labels in reverse order. All keys are
+/// concatenated in one string, and sorted tables point into that string. Building the index thus
+/// takes one pass and a sort, with no allocation per name.
 #[derive(Clone, Debug)]
 pub struct NetworkNames {
     name: Label,
@@ -69,7 +70,8 @@ impl NetworkNames {
         Self::sharing(name, internal, subnets, entries.into_iter().map(Arc::new))
     }
 
-    /// Like [`new`](Self::new), for entries that successive indexes share.
+    /// Like [`new`](Self::new), but takes reference-counted entries, so that a rebuilt index can
+    /// reuse the entries of the previous index.
     #[doc(hidden)]
     pub fn sharing(
         name: Label,
@@ -94,7 +96,8 @@ impl NetworkNames {
             pointers.extend(entry.addresses.iter().map(|&ip| (ip, index)));
         }
 
-        // Sort both tables for searching. An address in several entries keeps the first.
+        // Sort both tables for searching. If several entries have the same address, only the first
+        // entry is kept for reverse lookups.
         spans.sort_unstable_by(|a, b| (a.key(&text), a.entry).cmp(&(b.key(&text), b.entry)));
         spans.dedup_by(|a, b| a.entry == b.entry && a.key(&text) == b.key(&text));
         pointers.sort_unstable();
@@ -134,7 +137,8 @@ impl NetworkNames {
         self
     }
 
-    /// Marks the services that answer for every project.
+    /// Sets the services that were declared without a project. Their names resolve for the clients
+    /// of every project.
     #[doc(hidden)]
     #[must_use]
     pub fn with_spanning(self, spanning: SpanningServices) -> Self {
@@ -173,7 +177,8 @@ impl NetworkNames {
         ips.retain(|ip| self.ranks.get(ip).is_none_or(|address| cutoff.admits(&address.rank)));
     }
 
-    /// Returns the projects of the backends of `name`, if that service answers for every project.
+    /// Returns the projects of the backends of the service `name`, if that service was declared
+    /// without a project and is therefore visible to all projects.
     pub(crate) fn spanned(&self, name: &Label) -> Option<&BTreeSet<Option<String>>> {
         self.spanning.get(name)
     }
@@ -246,8 +251,9 @@ impl NetworkNames {
         let (_, entry) = self.pointers[at];
         let owner = &self.entries[entry as usize];
 
-        // Count an entry without addresses as another container, because an unreachable replica has
-        // none but still shares the name.
+        // A name is unshared if every entry with that name resolves only to addresses of `owner`.
+        // An entry without addresses counts as another container, because an unreachable replica
+        // has no addresses but still shares the name.
         let leads_to_owner = |other: &Entry| {
             !other.addresses.is_empty()
                 && other.addresses.iter().all(|ip| owner.addresses.contains(ip))
@@ -328,8 +334,9 @@ impl Entry {
         Self { names, addresses: endpoint.ips().collect(), project, pending: false, named_ports }
     }
 
-    /// Creates an entry like [`Self::endpoint`] that also has the name `<name>-on-<node>`. It is unique
-    /// in the cluster, and survives a recreation of the container on its host.
+    /// Creates an entry like [`Self::endpoint`] that also has the name `<name>-on-<node>`. That
+    /// name is unique in the cluster, and stays the same when the container is recreated on the
+    /// same host.
     #[doc(hidden)]
     pub fn replica(endpoint: &Endpoint, node: Option<&Label>) -> Self {
         let mut entry = Self::endpoint(endpoint);
@@ -338,9 +345,9 @@ impl Entry {
         entry
     }
 
-    /// Returns whether the last name of this [replica](Self::replica) is exactly
-    /// `<name>-on-<node>`, so that the entry can be reused. The result is `false` if that name had
-    /// to be shortened.
+    /// Returns whether this entry, which [`Self::replica`] created, still has the right name for
+    /// `node`, so that the caller can reuse it. Returns `false` if `<name>-on-<node>` was too long
+    /// and had to be shortened.
     #[doc(hidden)]
     pub fn is_named_after(&self, node: Option<&Label>) -> bool {
         let Some(node) = node else { return false };

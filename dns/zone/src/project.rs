@@ -17,9 +17,10 @@ const DEFAULT_NAMESPACE: &str = "default";
 /// The effect that other projects have on the answer to a query.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub enum Collision {
-    /// The answer leads to more than one project.
+    /// The answer has addresses of containers in more than one project.
     Ambiguous,
-    /// The answer is empty, because only other projects run a service that the client's project has.
+    /// The answer is empty, because the client's project defines the service but does not run it
+    /// now. Other projects run a service of the same name, and their addresses were left out.
     Withheld,
 }
 
@@ -46,10 +47,12 @@ impl Distance {
     }
 }
 
-/// Returns whether another namespace may answer for `key`, given without the network's name.
+/// Returns whether an entry in another Nomad namespace may answer the query for `key`. `client` is
+/// the client's project, and `key` does not include the network's name.
 ///
-/// A Nomad job never gets another namespace's answer for `GROUP`, `tasks.GROUP` or a group of its
-/// own job. Otherwise production would use staging's database while its own is down.
+/// A Nomad job never gets another namespace's answer for the name of a task group: `GROUP`,
+/// `tasks.GROUP`, or `GROUP.JOB` with the client's own job. Otherwise production would use
+/// staging's database while its own database is down.
 pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
     let Some((_, job)) = client.and_then(job) else { return true };
     let key = key.strip_suffix(".tasks").unwrap_or(key);
@@ -60,7 +63,7 @@ pub(crate) fn may_leave_namespace(client: Option<&str>, key: &str) -> bool {
     let is_group_of_own_job = below(key, &job_key).is_some_and(|group| !group.contains('.'));
     let is_qualified = key.contains('.');
 
-    is_short_id(key) || is_qualified && !is_group_of_own_job
+    is_short_id(key) || (is_qualified && !is_group_of_own_job)
 }
 
 /// Splits the project of a Nomad job into its namespace and job ID.

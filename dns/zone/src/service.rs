@@ -86,10 +86,12 @@ impl<'a> SrvPort<'a> {
     }
 }
 
-/// Returns the ports of `backend` that match `wanted`, or all of them.
+/// Returns the ports of `backend` that match `wanted`, or all its ports if `wanted` is `None`.
+/// `named` are the ports that the backend's container has named with labels.
 ///
-/// The first of these that matches wins: the name of a port, a service port, a target port, and the
-/// number of a named port.
+/// `wanted` is compared with four things in turn, and the first comparison that finds any port
+/// decides: the names of the named ports, the service ports, the target ports, and the numbers of
+/// the named ports.
 pub(crate) fn ports_of(
     backend: &Backend,
     named: &[NamedPort],

@@ -43,7 +43,7 @@ pub(crate) struct View<'a> {
 
 /// A network that the client is attached to.
 struct Attached<'a> {
-    /// `None` for a network of the container engine's own.
+    /// The network's id, or `None` if the container engine manages the network itself.
     id: Option<NetworkId>,
     names: &'a NetworkNames,
 }
@@ -121,11 +121,11 @@ pub(crate) enum Lookup {
 /// The class of an external name, which determines its upstream timeout and negative TTL.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum Scope {
-    /// A name that a container could take at any time, such as `nas` or `tasks.web`. Upstream
-    /// servers rarely know such names.
+    /// A name that a new container or service could have at any time, such as `nas` or `tasks.web`.
+    /// Upstream servers rarely know such names.
     Single,
-    /// A name below a network that is named after a TLD, such as `go.dev`. A container could take
-    /// this name too.
+    /// A name below a network that is named after a TLD, such as `go.dev` if there is a network
+    /// `dev`. It may be a public name, but a new container `go` would also have it.
     Shared,
     Public,
 }
@@ -209,8 +209,8 @@ impl<'a> View<'a> {
         };
 
         match lookup {
-            // A public name never waits. Any other waits until the client's own aliases have
-            // arrived.
+            // A query for a public name never waits. Any other query from a client that has just
+            // started waits until the engine has reported the client's aliases and networks.
             Lookup::External(Scope::Public) => lookup,
             _ if self.is_starting => Lookup::Pending,
             // While the directory is incomplete, a missing name may still arrive from a peer.
@@ -262,7 +262,8 @@ impl<'a> View<'a> {
         let text = name.as_str();
         let labels = name.label_count();
 
-        // The network in `<name>.<network>` or `tasks.<name>.<network>`.
+        // Find the network that the name ends in, if the name has the form `<name>.<network>` or
+        // `tasks.<name>.<network>`. That network is then the zone of a negative answer.
         let network = self.names().find(|network| {
             let Some(rest) = below(text, network.name().as_str()) else { return false };
             let has_container_form = labels == 2 || rest.ends_with(".tasks");
@@ -276,8 +277,9 @@ impl<'a> View<'a> {
         self.without_entry(text, network, zone)
     }
 
-    /// Decides the answer for a name outside the cluster domain that no entry has. It is denied if it
-    /// belongs to the cluster, and otherwise forwarded. `network` is the network that the name ends in.
+    /// Decides the answer for a name that is outside the cluster domain and matches no entry. The
+    /// query gets a negative answer if the name belongs to the cluster, and is forwarded otherwise.
+    /// `network` is the network that the name ends in.
     fn without_entry(&self, key: &str, network: Option<&NetworkNames>, zone: usize) -> Lookup {
         // `_port._protocol.<name>` gets an empty answer instead of NXDOMAIN if `<name>` exists.
         if self.exists_without_port(key) {
@@ -293,6 +295,8 @@ impl<'a> View<'a> {
         if is_former {
             return Lookup::Missing { zone, former: true };
         }
+        // Wait while another project's container with this name is starting. If the query were
+        // forwarded now, the container engine could answer with that container.
         if self.is_starting_in_other_project(key) {
             return Lookup::Pending;
         }

@@ -18,13 +18,14 @@ use super::project_list::{ProjectList, ProjectNames};
 /// A local container of a project, running or not.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Container {
-    /// An ID that a restart keeps and a replacement does not.
+    /// An ID that stays the same when the container restarts, and changes when it is replaced.
     pub id: String,
     pub project: String,
     pub names: BTreeSet<Label>,
-    /// The services that the container depends on. They are not recorded in the history. Compose
-    /// creates a replacement before it removes the old container, so the replacement would
-    /// otherwise inherit them.
+    /// The services that the container depends on. They count as names of the project only while
+    /// this container exists, and are not recorded in the history. Otherwise the container's
+    /// replacement would inherit them, because Compose creates it before removing the old
+    /// container.
     #[serde(default)]
     pub dependencies: BTreeSet<Label>,
     /// Whether the container's project keeps its names for a while after the container disappears.
@@ -64,7 +65,8 @@ impl ProjectHistory {
     pub const LINGER_SECONDS: u64 = 60;
 
     /// Records the `containers` of this host and the names that exist anywhere in the `cluster`.
-    /// Returns the host's project list.
+    /// Returns, for each project on this host, the names of its local containers (`present`) and
+    /// its other remembered names (`seen`).
     pub fn update(
         &mut self,
         containers: &[Container],
@@ -89,9 +91,10 @@ impl ProjectHistory {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
 
-            // Collect the names that existed during the local containers' lifetime or that they
-            // depend on, except their own (`present`). Skip a project that has no current or
-            // lingering container.
+            // Skip a project that has no current or lingering container. For any other project,
+            // list the names that existed during the lifetime of its local containers and the names
+            // that those containers depend on. Names that are already in `present` are not listed
+            // twice.
             let Some(mut seen) = project.seen(now) else { continue };
             seen.extend(local.iter().flat_map(|container| &container.dependencies).cloned());
             seen.retain(|name| !present.contains(name));
@@ -204,8 +207,10 @@ impl Witness {
 /// The limit for the names of one project. Above it, the names that no longer exist are deleted,
 /// the oldest first.
 const MAX_NAMES: usize = 256;
-/// The limits for the missing containers of one project, and for projects without containers.
+/// The maximum number of missing containers that are remembered for one project. Also the maximum
+/// number of remembered projects whose containers are all missing.
 const MAX_MISSING: usize = 256;
+/// The time for which a missing container is remembered.
 const MISSING_SECONDS: u64 = 7 * 24 * 60 * 60;
 
 #[cfg(test)]

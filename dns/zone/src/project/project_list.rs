@@ -1,4 +1,5 @@
-//! The short names that belong to each project, even while no container answers for them.
+//! Lists the single-label names, such as `db`, that belong to each project. A name stays listed
+//! while its container is stopped, so that it does not resolve to another project's container.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,8 +4,10 @@
 //! A network with entries in the client's project is preferred, and then one with entries in its
 //! namespace.
 //!
-//! Entries of the client's own project always apply. Another project's `db` is hidden from a client
-//! whose project also has a `db`, even while that one is stopped.
+//! Entries of the client's own project are always visible. Another project's `db` is hidden from a
+//! client whose project also defines a `db`, even while the client's own `db` is stopped.
+//!
+//! A `key` is a name with its labels in reverse order, so `db.app` has the key `app.db`.
 
 use weft_model::Label;
 
@@ -20,7 +22,8 @@ use crate::{
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(super) enum Search {
     ClusterOnly,
-    /// Also the container engine's own networks, for a name outside the cluster domain.
+    /// The cluster's networks and those that the container engine manages itself. This applies to
+    /// names outside the cluster domain.
     WithEngine,
 }
 
@@ -72,8 +75,9 @@ impl<'a> View<'a> {
         let (distance, network) = self.closest(key, search)?;
         let is_cluster_network = network.id.is_some();
 
-        // Try to read the last label as a project's name. Skip this below the cluster domain, where
-        // that label is always the network, because a search domain appends it.
+        // In `db.shop`, `shop` may be a project as well as a network, so try the project first. Do
+        // not do so for a name below the cluster domain. There, the client's search domain may have
+        // appended `shop`, which then means only the network.
         if search == Search::WithEngine
             && is_cluster_network
             && let Some(source) = self.project_source(network.names, key)
@@ -87,7 +91,8 @@ impl<'a> View<'a> {
             distance,
             is_spanning: false,
         };
-        // The entries answer directly, unless they may belong to another project or to the engine.
+        // Use the entries as they are if they are on a cluster network and cannot belong to another
+        // project. Otherwise the rules in `scoped_source` decide whether the client may see them.
         let has_projects =
             self.project.is_some() || self.is_unidentified || network.names.has_projects();
         let may_collide = has_projects && distance != Distance::SameProject;
@@ -97,8 +102,8 @@ impl<'a> View<'a> {
         Some(self.scoped_source(key, network, selection))
     }
 
-    /// Applies the project scope to a `selection` from another project, or from one of the engine's
-    /// own networks.
+    /// Decides whether the client may use `selection`, whose entries belong to another project or
+    /// are on a network that the container engine manages itself.
     fn scoped_source(
         &self,
         key: &str,
@@ -111,12 +116,15 @@ impl<'a> View<'a> {
         let is_qualified = below_network.is_some();
         let bare = below_network.unwrap_or(key);
 
+        // Do not let a Nomad job resolve a task group's name to another namespace's containers.
         if selection.distance == Distance::OtherNamespace
             && !may_leave_namespace(self.project, bare)
         {
             return Source::Hidden;
         }
 
+        // Another project's entries for a short name may collide with a service of the client's own
+        // project, in which case they are hidden.
         if selection.distance != Distance::SameProject
             && let Some(name) = short_name(bare)
         {
@@ -187,8 +195,9 @@ impl<'a> View<'a> {
 
     /// Returns whether the engine answers for a name in one of its own networks.
     ///
-    /// The engine does not prefer the client's project. If another project has the name too, weft
-    /// therefore answers instead, provided that it knows the addresses.
+    /// The engine does not prefer the client's project. If both the client's project and another
+    /// project have the name, weft therefore answers itself, provided that it knows the addresses
+    /// of all entries.
     fn is_left_to_engine(&self, key: &str, selection: Selection<'a>) -> bool {
         if selection.distance != Distance::SameProject {
             return true;
@@ -212,7 +221,8 @@ impl<'a> View<'a> {
         let bare = below(key, project)?;
         let name = short_name(bare)?;
 
-        // Let a service for all projects answer with its VIP, if all its backends are in this project.
+        // If a service of this name is declared for all projects but has backends only in this
+        // project, use the usual lookup, which returns the VIP of that service.
         if network
             .spanned(&name)
             .is_some_and(|owners| owners.iter().all(|owner| owner.as_deref() == Some(project)))

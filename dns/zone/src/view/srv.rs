@@ -56,8 +56,9 @@ impl<'a> View<'a> {
         Some(targets)
     }
 
-    /// Returns the backends of the service `key` that `tasks.<service>` resolves to, so that both
-    /// record types have the same project scope.
+    /// Returns the network of the service `key` and the backends that the client may see. These are
+    /// the backends that an address query for `tasks.<service>` would return, so that SRV records
+    /// do not reveal another project's containers.
     ///
     /// A key has its labels in reverse order. For `tasks.web.shop`, `key` is `shop.web.tasks`, the
     /// service's key is `shop.web`, and its name is `web`. The `.tasks` suffix is optional. Returns

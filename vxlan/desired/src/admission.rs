@@ -4,15 +4,16 @@ use std::{collections::BTreeMap, net::IpAddr};
 
 use weft_model::Label;
 
-/// An address that an endpoint may connect to, because it is an answer for a name that a policy
-/// covers.
+/// An address that an endpoint may connect to, because DNS returned it for `name`, which the domain
+/// policy `policy` allows.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[doc(hidden)]
 pub struct Admission {
     pub address: IpAddr,
     pub name: String,
     pub policy: Label,
-    /// Whether this repeats an earlier answer. A replay does not count as a use of the address.
+    /// Whether the address comes from an earlier DNS answer that is being applied again, rather
+    /// than from a new query. Such a replay does not count as a use of the address.
     pub is_replay: bool,
 }
 

@@ -1,8 +1,10 @@
 //! The host's access to its own containers.
 //!
-//! The host connects from the gateway's address, and the released structs cannot gain fields. Its
-//! access is therefore stored in [`NetworkPolicy::allowed`], under the gateway's group, which no
-//! policy uses. A deny policy and the loss of access thus reach the kernel in one transaction.
+//! The addresses that the host may connect to are stored as entries of [`NetworkPolicy::allowed`],
+//! because that struct is public API and cannot gain fields. The entries use the gateway's policy
+//! group: the host connects from the gateway's address, and no policy uses that group. Being part
+//! of the policy, a loss of access also reaches the kernel in the same transaction as the deny
+//! policy that causes it.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -14,7 +16,8 @@ impl NetworkPolicy {
     /// not connect to any container.
     pub const HOST_ACCESS: Connection = from_host(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
-    /// Makes the host appear as the gateway, and lets it connect to the local addresses `open`.
+    /// Turns host access on, so that the host's connections get the gateway's address as their
+    /// source. `open` lists the addresses of the local containers that the host may connect to.
     pub fn admit_host(&mut self, open: impl IntoIterator<Item = IpAddr>) {
         self.allowed.insert(Self::HOST_ACCESS);
         self.allowed.extend(open.into_iter().map(from_host));
@@ -28,9 +31,10 @@ impl NetworkPolicy {
         self.allowed.contains(&from_host(ip))
     }
 
-    /// Returns whether the host may connect to any address.
+    /// Returns whether the host may connect to at least one address.
     pub fn admits_host(&self) -> bool {
-        // `HOST_ACCESS` sorts first in the gateway's group, so an open address directly follows it.
+        // The marker `HOST_ACCESS` sorts first in the gateway's group. If the host may connect to
+        // any address, the next entry is therefore in that group too.
         self.allowed
             .range(Self::HOST_ACCESS..)
             .nth(1)
@@ -42,7 +46,8 @@ impl NetworkPolicy {
         let Self { groups, denied, audited, allowed, allowed_by, egress, verdicts, record, owners } =
             self;
 
-        // The set is sorted by group, so any other group appears at one of its ends.
+        // `allowed` is sorted by group. If it has entries outside the gateway's group, its first or
+        // its last entry is therefore one of them.
         let mut ends = allowed.first().into_iter().chain(allowed.last());
         let allows_endpoints = ends.any(|entry| entry.group != Self::GATEWAY);
         let has_entries = allows_endpoints

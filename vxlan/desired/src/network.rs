@@ -190,9 +190,9 @@ pub struct HostRules {
     pub sealed_ports: BTreeSet<u16>,
     /// The UDP port for agent-to-agent traffic.
     pub agent_port: Option<u16>,
-    /// The prefixes from which uplink address pairs are allocated. If an address family has two,
-    /// the first is the range in which the host sees containers and services, and the second holds
-    /// the pairs.
+    /// The prefixes from which uplink address pairs are allocated. If an address family has two
+    /// prefixes, only the second provides these pairs. The first is then the alias range, whose
+    /// addresses stand for containers and services in the host's namespace.
     pub uplink_pools: Vec<IpNet>,
 }
 

@@ -74,11 +74,11 @@ pub struct VxlanPath {
     pub narrow: bool,
 }
 
-/// The peers whose VXLAN path carries no connections.
+/// The peers that containers cannot connect to over VXLAN, each with details of the fault.
 #[doc(hidden)]
 pub type PathFaults = BTreeMap<NodeId, PathFault>;
 
-/// The evidence about a VXLAN path that carries no connections.
+/// Diagnostic details of a VXLAN path over which connections fail.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct PathFault {

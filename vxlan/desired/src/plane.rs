@@ -1,5 +1,5 @@
-//! The data plane's whole input and output. They extend the released [`Desired`] and [`Status`],
-//! which cannot gain fields.
+//! The data plane's complete input and output. These types wrap [`Desired`] and [`Status`], which
+//! are public API and cannot gain fields.
 
 use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
 
@@ -34,7 +34,7 @@ pub type EgressSources = BTreeSet<(NetworkId, IpAddr)>;
 pub struct PlaneStatus {
     pub reconcilers: Arc<Status>,
     pub paths: Arc<VxlanPaths>,
-    /// The peers whose VXLAN path carries no connections, with the evidence.
+    /// The peers that containers cannot connect to over VXLAN, each with details of the fault.
     pub path_faults: Arc<PathFaults>,
     /// The reason why the VXLAN paths cannot be probed.
     pub probe_error: Option<String>,
@@ -43,8 +43,8 @@ pub struct PlaneStatus {
     /// The forwarding sysctls that another program has turned off recently.
     pub forwarding_resets: Vec<String>,
     pub aliases: AliasStatus,
-    /// The reason why the tunnel shortcut is off, so that all VXLAN packets pass through the host's
-    /// IP stack. Set only if some network could use the shortcut.
+    /// The reason why the tunnel shortcut is off. That eBPF shortcut lets VXLAN packets bypass the
+    /// host's IP stack. The reason is set only if some network could use the shortcut.
     pub tunnel_shortcut_off: Option<String>,
     /// The peers to which the tunnel shortcut is off, because their path requires a UDP checksum.
     pub checksummed: BTreeSet<weft_model::VtepAddr>,
@@ -53,7 +53,8 @@ pub struct PlaneStatus {
     pub full_proxies: BTreeSet<HostPort>,
 }
 
-/// How the host's firewall sees containers and services.
+/// The state of the aliases, which are the addresses that stand for containers and services in the
+/// host's namespace and its firewall rules.
 #[derive(Clone, Debug, Default)]
 #[doc(hidden)]
 pub struct AliasStatus {
@@ -61,9 +62,11 @@ pub struct AliasStatus {
     pub range: Option<IpNet>,
     /// The alias range of each family.
     pub ranges: Vec<IpNet>,
-    /// Whether the site can use the IPv4 range too, because weft affects only its own connections.
+    /// Whether other machines on the host's network may also use addresses in the IPv4 range,
+    /// because weft's rules for that range affect only weft's own connections.
     pub is_shared: bool,
-    /// A source address of each network's egress, in each family.
+    /// For each network and address family, one example of the source addresses that the host's
+    /// firewall sees on the network's egress traffic.
     pub sources: Vec<(NetworkId, IpAddr)>,
     /// The firewall chain with a forward rule that fails to match containers, because they have no
     /// alias.

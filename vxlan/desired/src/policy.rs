@@ -18,8 +18,9 @@ pub struct NetworkPolicy {
     /// The policy group of each source address. The same rules apply to all members of a group.
     /// Unlisted addresses in the network belong to [`UNKNOWN`](Self::UNKNOWN).
     pub groups: BTreeMap<IpAddr, u32>,
-    /// The denied connections, each with the name of the policy that denies it. If that name has an
-    /// expiry, the connections are audited until then.
+    /// The denied connections, each with the name of the policy that denies it. If the name
+    /// includes an expiry time, the connections are only audited until that time, and denied
+    /// afterwards.
     pub denied: BTreeMap<Connection, Label>,
     /// The connections that are allowed but recorded, each with the name of its audit policy.
     pub audited: BTreeMap<Connection, Label>,
@@ -31,7 +32,8 @@ pub struct NetworkPolicy {
     pub verdicts: BTreeMap<Label, Verdict>,
     /// Whether the kernel records [`Flows`](crate::Flows). Recording never affects a verdict.
     pub record: bool,
-    /// The endpoint that has each address. When it changes, the address's established flows end.
+    /// The endpoint that has each address. When an address moves to another endpoint, its
+    /// established connections are terminated.
     #[doc(hidden)]
     pub owners: BTreeMap<IpAddr, EndpointId>,
 }
@@ -65,11 +67,12 @@ pub struct EgressConnection {
     pub port: Option<PolicyPort>,
 }
 
-/// An aligned block of ports that one kernel entry covers. Its first port is a multiple of its
-/// size.
+/// An aligned block of ports, which one nftables element covers. Its first port is a multiple of
+/// its size.
 ///
-/// Such an entry has the block's tag in its [`Connection::group`] or [`EgressConnection::class`], and
-/// the first port in its `port`. Any range needs fewer than 200 entries, and none overlap.
+/// A port range is stored as a series of blocks, which do not overlap and number fewer than 200.
+/// The entry for a block has the block's first port in `port`. The block's size is encoded by
+/// adding `tag` to the entry's [`Connection::group`] or [`EgressConnection::class`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 #[doc(hidden)]
 pub struct PortBlock {
@@ -176,6 +179,7 @@ impl PortBlock {
     pub fn cover(range: PortRange) -> impl Iterator<Item = (Self, PolicyPort)> {
         let (first, last) = range.ends();
         let mut next = Some(first.port);
+        // Each step takes the largest block that starts at the next port and ends within the range.
         iter::from_fn(move || {
             let port = next.filter(|port| *port <= last.port)?;
             let fits = |block: &Self| {

@@ -66,8 +66,8 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Backend {
     pub ip: IpAddr,
-    /// The port that the backend listens on. Defaults to the frontend's port, as in a range of
-    /// frontends that share one pool.
+    /// The port that the backend listens on. `None` means the frontend's port, which lets the
+    /// frontends of a port range share one pool.
     pub port: Option<u16>,
     /// The backend's relative share of new connections. The normal weight is 1, and 0 receives
     /// none.
@@ -81,7 +81,8 @@ pub struct Backend {
 /// The published ports of the host.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct HostPublish {
-    /// The target of each published port: a frontend behind an uplink.
+    /// The target of each published port, which is the address of a frontend in a network's
+    /// namespace.
     pub ports: BTreeMap<HostPort, SocketAddr>,
     /// TCP ports served by a proxy that passes the client address to the backend with PROXY
     /// protocol version 2. Disjoint from `ports`.

@@ -1,7 +1,8 @@
 //! Batched UDP IO for the workers, using `sendmmsg`, `recvmmsg` and UDP GSO and GRO.
 //!
-//! quinn-udp is similar, but makes one send per system call and uses more control messages. In its
-//! place, throughput was 5% lower for 64-byte packets and 11% lower for a single TCP flow.
+//! The quinn-udp crate is similar, but makes one send per system call and uses more control
+//! messages. With quinn-udp instead of this module, throughput was 5% lower for 64-byte packets and
+//! 11% lower for a single TCP flow.
 
 #![expect(unsafe_code, reason = "no safe wrapper for sendmmsg and recvmmsg reuses its arrays")]
 
@@ -92,6 +93,7 @@ impl SendBatch {
             header.msg_namelen = to.len();
             header.msg_iov = ptr::from_mut(iov);
             header.msg_iovlen = 1;
+            // If the run has several packets, tell the kernel the size at which to split it.
             if bytes.len() > run.size {
                 *control = Control::segment(run.size);
                 header.msg_control = ptr::from_mut(control).cast();

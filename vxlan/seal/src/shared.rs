@@ -57,7 +57,8 @@ pub(crate) struct Shared {
 #[derive(Debug)]
 pub(crate) struct Receivers {
     pub(crate) control: ControlInbox,
-    /// The receivers for steered packets, one per queue.
+    /// The channels on which the opening workers receive packets that other threads pass on to
+    /// them, one per queue.
     pub(crate) steered: Vec<SteeredPackets>,
 }
 
@@ -213,7 +214,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The capacity of each worker's channel for steered packets.
+/// The capacity of the channel on which a worker receives packets from other threads.
 const MAX_STEERED: usize = 1024;
 
 /// The maximum number of stored warnings.

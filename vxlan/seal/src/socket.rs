@@ -151,8 +151,9 @@ pub fn never_fragment(socket: &impl AsRawFd, own: IpAddr) -> io::Result<()> {
 }
 
 fn forbid_fragments(socket: BorrowedFd<'_>, own: IpAddr) -> io::Result<()> {
-    // `IP_PMTUDISC_PROBE` sets DF and leaves path MTU discovery to the tunnel, so one peer's
-    // path MTU does not latch an error on the shared socket (ip(7)).
+    // `IP_PMTUDISC_PROBE` sets DF but ignores the kernel's cached path MTU (ip(7)). The tunnel
+    // discovers each path's MTU itself, so an ICMP error about one peer must not make sends on the
+    // shared socket fail.
     match own {
         IpAddr::V4(_) => Ok(set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::PROBE)?),
         IpAddr::V6(_) => Ok(set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::PROBE)?),

@@ -16,7 +16,10 @@ use weft_model::{NetworkId, NodeId, Sealing};
 pub use crate::config::{MAX_QUEUES, StartError, TunnelConfig};
 use crate::{
     Counters, Forwarding, Members, RelayPath, Tap, TapError, TapQueues, TunnelStatus, control,
-    inbox::Event, shared::Shared, status::PathLoss, worker,
+    inbox::Event,
+    shared::{Receivers, Shared},
+    status::PathLoss,
+    worker,
 };
 
 /// A handle on the running data path of one node.
@@ -52,24 +55,12 @@ impl Tunnel {
         }
 
         let (shared, ends) = Shared::open(config)?;
-        let started = ends
-            .steered
-            .into_iter()
-            .enumerate()
-            .try_for_each(|(queue, steered)| {
-                worker::spawn(&shared, queue, steered, || tracker.token())
-            })
-            .and_then(|()| {
-                control::spawn(&shared, ends.control, members, tracker.token(), stop.clone())
-            });
-
-        match started {
-            Ok(()) => Ok(Self { shared }),
-            Err(error) => {
-                shared.stop.set();
-                Err(error)
-            }
+        if let Err(error) = spawn_threads(&shared, ends, members, tracker, stop) {
+            // End the threads that have already started.
+            shared.stop.set();
+            return Err(error);
         }
+        Ok(Self { shared })
     }
 
     /// Returns the tunnel parameters to publish in this node's record.
@@ -160,4 +151,18 @@ impl Tunnel {
     pub fn relay_path(&self) -> Option<RelayPath> {
         self.shared.take_relay_path()
     }
+}
+
+/// Starts the workers of each queue, and then the control thread.
+fn spawn_threads(
+    shared: &Arc<Shared>,
+    receivers: Receivers,
+    members: watch::Receiver<Arc<Members>>,
+    tracker: &TaskTracker,
+    stop: &CancellationToken,
+) -> Result<(), StartError> {
+    for (queue, steered) in receivers.steered.into_iter().enumerate() {
+        worker::spawn(shared, queue, steered, || tracker.token())?;
+    }
+    control::spawn(shared, receivers.control, members, tracker.token(), stop.clone())
 }

@@ -105,8 +105,8 @@ impl ControlLoop {
             Event::PeerSeen { peer, socket, from } => {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
-                // Mark the path as used, so that the peer is probed more often. The peer tolerates
-                // the loss of its own probes only while it keeps receiving this node's.
+                // Mark the path as used, so that this node probes the peer more often. Those probes
+                // show the peer that the path still works, even if some of its own probes are lost.
                 self.path_table.used(now, peer);
             }
             Event::PeerUsed { peer } => self.path_table.used(now, peer),
@@ -213,12 +213,13 @@ impl ControlLoop {
         };
         self.opened_counters().carried(1, body.len() as u64);
 
-        // Schedule an update of the unconfirmed session roots if this packet used one, because the
-        // first authentic packet confirms its root.
+        // A session root is the secret from which the keys of a session are derived. The first
+        // authentic packet under a root confirms it, so `unconfirmed` must then be updated.
         let peer = session.peer;
         let unconfirmed = self.unconfirmed.get(&peer);
         self.roots_changed |= unconfirmed.is_some_and(|roots| roots.contains(&session.root.id()));
 
+        // Each arm handles one kind of message, and yields whether the message was well formed.
         let valid = match meta.content {
             Content::Probe => self.reply_to_probe(now, &session, via, body, packet.len()),
             Content::ProbeReply => self.take_reply(now, peer, via, body),
@@ -254,7 +255,8 @@ impl ControlLoop {
         true
     }
 
-    /// Records the address at which `peer` sees queue 0, if `via` is the path in use.
+    /// Records the source address that `peer` reports for this node's packets, from which this node
+    /// learns its public address. Only a reply on socket 0, over the path in use, counts.
     fn note_observed(&mut self, peer: NodeId, via: Via, reply: &Reply) {
         let is_used = self.path_table.route(peer).is_some_and(|route| route.via() == Some(via));
         if is_used && let Via::Udp(UdpPath { socket: 0, .. }) = via {

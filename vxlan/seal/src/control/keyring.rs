@@ -1,3 +1,8 @@
+//! The control thread's keys.
+//!
+//! Each session with a peer has a *root*, the secret from which its packet keys are derived. A root
+//! is *confirmed* once an authentic packet under it has arrived, which proves that the peer has it.
+
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
@@ -61,8 +66,9 @@ impl Keyring {
         for (&peer, keys) in &self.peers {
             for root in &keys.roots {
                 let session = match known.get(&root.id()) {
-                    // Reuse the session only for the very same `Root` object. Two objects with the
-                    // same secret have separate counters, so they must not both stay in use.
+                    // Reuse the session only if it refers to the very same `Root` object. Each
+                    // object has its own counters, so two objects with the same secret must never
+                    // be in use together.
                     Some(session) if Arc::ptr_eq(&session.root, root) => Arc::clone(session),
                     _ => Arc::new(Session::new(peer, Arc::clone(root))),
                 };

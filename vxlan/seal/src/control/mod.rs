@@ -61,9 +61,7 @@ async fn run(
     let mut members_live = true;
 
     loop {
-        let is_idle = shared.networks.snapshot().load().all.is_empty();
-        let next_refresh =
-            last_refresh + if is_idle { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL };
+        let next_refresh = last_refresh + report_interval(shared);
         let due = control.deadline().map(time::Instant::from);
         let sleep = async {
             match due {
@@ -99,6 +97,7 @@ async fn run(
                 }
             }
             Wake::Datagram(to, datagram) => control.relay_datagram(now, to, &datagram),
+            // `run_due` below handles the timer.
             Wake::Due => {}
             Wake::Report => {
                 last_refresh = now.into();
@@ -109,6 +108,14 @@ async fn run(
     }
 }
 
+/// Returns the time between two refreshes of the status, which is longer while the tunnel carries
+/// no network.
+fn report_interval(shared: &Shared) -> Duration {
+    let is_idle = shared.networks.snapshot().load().all.is_empty();
+    if is_idle { IDLE_REPORT_INTERVAL } else { REPORT_INTERVAL }
+}
+
+/// The reason why the event loop woke up.
 enum Wake {
     Stop,
     Members,

@@ -12,8 +12,9 @@ use weft_model::NodeId;
 pub(super) struct Observed(BTreeMap<NodeId, IpAddr>);
 
 impl Observed {
-    /// Records that `peer` sees the socket `local` at `seen`. A NAT that changes the port is ignored,
-    /// because other peers could not use its mapping.
+    /// Records that packets from the socket `local` reach `peer` with the source address `seen`.
+    /// Only a translated IP address with an unchanged port is kept. If a NAT changes the port,
+    /// other peers could not use its mapping.
     pub(super) fn note(&mut self, peer: NodeId, local: SocketAddr, seen: Option<SocketAddr>) {
         match seen.filter(|seen| seen.ip() != local.ip() && seen.port() == local.port()) {
             Some(seen) => self.0.insert(peer, seen.ip()),

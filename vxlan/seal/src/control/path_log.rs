@@ -10,8 +10,8 @@ use weft_model::NodeId;
 /// The time at which each peer's path first worked.
 ///
 /// Changes are logged at debug level until the path has settled, because a new path changes several
-/// times as its queues come up and its MTU is measured. A path that never works is reported as a
-/// finding instead.
+/// times as its queues come up and its MTU is measured. A path that never works also stays at debug
+/// level, because `weft status` reports it.
 #[derive(Debug, Default)]
 pub(super) struct PathLog(BTreeMap<NodeId, Instant>);
 

@@ -98,28 +98,23 @@ impl<K: Copy + Eq> Coalescer<K> {
             return Err(Malformed::TooLong { len: bytes.len(), most: MAX_FRAME });
         }
 
-        // Anything other than plain TCP or UDP passes through unchanged.
+        // A frame that is not plain TCP or UDP passes through unchanged. It cannot be a segment or
+        // have a partial checksum, so reject it if its metadata says so.
         let Some(l4) = headers.l4() else {
             if part.partial || part.segment {
                 return Err(Malformed::Unusual);
             }
-            emit(Built {
-                key,
-                vnet: VnetHeader::default(),
-                packets: 1,
-                head: &VnetHeader::default().to_bytes(),
-                arena,
-                pieces: &[Piece::from(start..start + bytes.len())],
-            });
+            emit_unchanged(arena, key, start..start + bytes.len(), emit);
             return Ok(());
         };
 
+        // Try to append the packet to the frame that is being built for its flow.
         let candidate = Candidate { key, counter, part, l4, frame: bytes, start };
         let is_eligible = self.wants(&candidate);
         if let Some(slot) = self.slots.iter_mut().find(|slot| slot.is_flow(key, &l4, bytes)) {
             let is_appended = is_eligible && slot.append(&candidate);
-            // If the packet does not continue its flow's pending frame, emit that frame first to
-            // keep the flow in order.
+            // Emit the pending frame if it is now full. Also emit it if the packet did not fit, so
+            // that the packet does not overtake earlier packets of its flow.
             let is_finished = !is_appended || slot.is_complete();
             if is_finished && let Some(built) = slot.take(arena) {
                 emit(built);
@@ -129,7 +124,8 @@ impl<K: Copy + Eq> Coalescer<K> {
             }
         }
 
-        // Hold the packet back only if later ones could be appended to it.
+        // Start a new pending frame with the packet if later packets could be appended to it.
+        // Otherwise there is no reason to delay it.
         if is_eligible && candidate.may_begin() && !part.last {
             self.begin(arena, &candidate, &mut emit);
         } else {
@@ -179,6 +175,23 @@ impl<K: Copy + Eq> Coalescer<K> {
     fn oldest(&mut self) -> Option<&mut Slot<K>> {
         self.slots.iter_mut().filter(|slot| !slot.is_free()).min_by_key(|slot| slot.begun)
     }
+}
+
+/// Emits the frame at `frame` in the arena as it is, after an empty vnet header.
+fn emit_unchanged<K>(
+    arena: &[u8],
+    key: K,
+    frame: Range<usize>,
+    mut emit: impl FnMut(Built<'_, K>),
+) {
+    emit(Built {
+        key,
+        vnet: VnetHeader::default(),
+        packets: 1,
+        head: &VnetHeader::default().to_bytes(),
+        arena,
+        pieces: &[Piece::from(frame)],
+    });
 }
 
 /// Emits a packet as a single frame, without coalescing.

@@ -1,8 +1,8 @@
 use super::{
     checksum::{complete, sum},
     headers::{
-        DONT_FRAGMENT, ETHERNET_LEN, Headers, IPV4_LEN, MORE_FRAGMENTS, Malformed, Network,
-        OFFSET_MASK,
+        DONT_FRAGMENT, ETHERNET_LEN, Headers, IPV4_CHECKSUM_AT, IPV4_FRAGMENT_AT, IPV4_LEN,
+        IPV4_TOTAL_LEN_AT, MORE_FRAGMENTS, Malformed, Network, OFFSET_MASK,
     },
     split::{put, word},
 };
@@ -56,7 +56,7 @@ impl<'a> Fragments<'a> {
             _ => return Err(Malformed::Unusual),
         };
         // This word of the IPv4 header holds the flags and the fragment offset.
-        let position = word(frame, ip.offset + 6);
+        let position = word(frame, ip.offset + IPV4_FRAGMENT_AT);
         // Round the payload of a fragment down, because offsets count in units of eight bytes.
         let size = mtu.saturating_sub(ip.payload - ip.offset) & !7;
         if position & DONT_FRAGMENT != 0 || size == 0 {
@@ -105,17 +105,18 @@ impl<'a> Fragments<'a> {
             clear_uncopied_options(&mut headers[ETHERNET_LEN + IPV4_LEN..]);
         }
 
-        // The original may itself be a fragment, so add its offset and end with its MF flag.
+        // The original packet may itself be a fragment. Its offset is therefore added to every
+        // offset, and the last new fragment inherits its "more fragments" flag.
         let offset = (self.position & OFFSET_MASK) + (index * self.size / 8) as u16;
         let more =
             if index + 1 < self.count() { MORE_FRAGMENTS } else { self.position & MORE_FRAGMENTS };
 
         // Rewrite the total length, the flags and fragment offset, and the header checksum.
-        put(headers, ETHERNET_LEN + 2, (len - ETHERNET_LEN) as u16);
-        put(headers, ETHERNET_LEN + 6, more | (offset & OFFSET_MASK));
-        put(headers, ETHERNET_LEN + 10, 0);
+        put(headers, ETHERNET_LEN + IPV4_TOTAL_LEN_AT, (len - ETHERNET_LEN) as u16);
+        put(headers, ETHERNET_LEN + IPV4_FRAGMENT_AT, more | (offset & OFFSET_MASK));
+        put(headers, ETHERNET_LEN + IPV4_CHECKSUM_AT, 0);
         let checksum = !sum(&headers[ETHERNET_LEN..]);
-        put(headers, ETHERNET_LEN + 10, checksum);
+        put(headers, ETHERNET_LEN + IPV4_CHECKSUM_AT, checksum);
         len
     }
 }

@@ -96,8 +96,10 @@ impl Headers {
         let ethernet = frame
             .first_chunk::<ETHERNET_LEN>()
             .ok_or(Malformed::Truncated { header: "Ethernet", len: frame.len() })?;
+        // The header consists of the destination address, the source address and the EtherType.
         let [d0, d1, d2, d3, d4, d5, s0, s1, s2, s3, s4, s5, t0, t1] = *ethernet;
 
+        // Skip the VLAN tags. Each has four bytes and ends with the next EtherType.
         let mut kind = u16::from_be_bytes([t0, t1]);
         let mut offset = ETHERNET_LEN;
         let mut tags = 0;
@@ -115,7 +117,8 @@ impl Headers {
             IPV4 => Network::Ip(Ip::parse_v4(frame, offset)?),
             IPV6 => Network::Ip(Ip::parse_v6(frame, offset)?),
             ARP => match at::<ARP_LEN>(frame, offset, "ARP")? {
-                // Ethernet and IPv4, with addresses of 6 and 4 bytes.
+                // Accept only hardware type 1 (Ethernet) and protocol type 0x0800 (IPv4), with
+                // address lengths of 6 and 4 bytes.
                 [0, 1, 8, 0, 6, 4, ..] => Network::Arp { offset },
                 _ => Network::Other(ARP),
             },
@@ -173,6 +176,7 @@ impl Ip {
             _ => Fragment::Later,
         };
 
+        // The fixed header ends with the source and the destination address.
         let [.., a, b, c, d, e, f, g, h] = *header;
         let mut ip = Self {
             source: Ipv4Addr::new(a, b, c, d).into(),
@@ -226,31 +230,21 @@ impl Ip {
     fn skip_extensions(&mut self, frame: &[u8]) -> Result<(), Malformed> {
         let packet = &frame[..self.end];
         for _ in 0..MAX_EXTENSIONS {
-            let unit_bytes = match self.protocol {
-                HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS | FRAGMENT => 8,
-                AUTHENTICATION => 4,
-                _ => return Ok(()),
-            };
+            let is_extension = matches!(
+                self.protocol,
+                HOP_BY_HOP | ROUTING | DESTINATION_OPTIONS | FRAGMENT | AUTHENTICATION
+            );
+            if !is_extension {
+                return Ok(());
+            }
 
+            // Every extension header starts with the type of the next header and a length field.
             let extension = at::<8>(packet, self.payload, "IPv6 extension")?;
             let next = extension[0];
-            // The length field leaves out the first eight bytes.
-            let len_field = usize::from(extension[1]);
-            let len = match self.protocol {
-                FRAGMENT => {
-                    let position = u16::from_be_bytes([extension[2], extension[3]]);
-                    let offset = position >> 3;
-                    let has_more_fragments = position & 1 == 1;
-                    self.fragment = match (offset, has_more_fragments) {
-                        (0, false) => self.fragment,
-                        (0, true) => Fragment::First,
-                        _ => Fragment::Later,
-                    };
-                    8
-                }
-                AUTHENTICATION => (len_field + 2) * unit_bytes,
-                _ => (len_field + 1) * unit_bytes,
-            };
+            let len = extension_len(self.protocol, extension[1]);
+            if self.protocol == FRAGMENT {
+                self.note_fragment_header(extension);
+            }
             if self.payload + len > self.end {
                 return Err(Malformed::Truncated { header: "IPv6 extension", len: frame.len() });
             }
@@ -258,11 +252,25 @@ impl Ip {
             self.payload += len;
             self.protocol = next;
             self.extended = true;
+            // A later fragment continues with payload bytes instead of further headers.
             if self.fragment == Fragment::Later {
                 return Ok(());
             }
         }
         Err(Malformed::Extensions)
+    }
+
+    /// Sets `fragment` from an IPv6 Fragment header (RFC 8200 §4.5).
+    fn note_fragment_header(&mut self, header: &[u8; 8]) {
+        // This word has the fragment offset in its upper 13 bits, and the M flag in its lowest bit.
+        let position = u16::from_be_bytes([header[2], header[3]]);
+        let offset = position >> 3;
+        let has_more_fragments = position & 1 == 1;
+        self.fragment = match (offset, has_more_fragments) {
+            (0, false) => self.fragment,
+            (0, true) => Fragment::First,
+            _ => Fragment::Later,
+        };
     }
 
     /// Parses the TCP or UDP header. Returns `Other` if it is missing, or if its length field does
@@ -347,6 +355,16 @@ pub enum Malformed {
     TooLong { len: usize, most: usize },
 }
 
+/// Returns the length in bytes of an IPv6 extension header of type `protocol`.
+fn extension_len(protocol: u8, len_field: u8) -> usize {
+    // The length field does not count the first eight bytes. Its unit depends on the type.
+    match protocol {
+        FRAGMENT => 8,
+        AUTHENTICATION => 8 + usize::from(len_field) * 4,
+        _ => 8 + usize::from(len_field) * 8,
+    }
+}
+
 /// Returns the `N` bytes at `offset`, or an error that names the truncated `header`.
 fn at<'a, const N: usize>(
     frame: &'a [u8],
@@ -365,6 +383,18 @@ pub(super) const IPV6_LEN: usize = 40;
 pub(super) const TCP_LEN: usize = 20;
 pub(super) const UDP_LEN: usize = 8;
 pub(super) const ARP_LEN: usize = 28;
+
+// The offsets in bytes of fields within their own header.
+pub(super) const IPV4_TOTAL_LEN_AT: usize = 2;
+pub(super) const IPV4_ID_AT: usize = 4;
+pub(super) const IPV4_FRAGMENT_AT: usize = 6;
+pub(super) const IPV4_CHECKSUM_AT: usize = 10;
+pub(super) const IPV4_SOURCE_AT: usize = 12;
+pub(super) const IPV6_PAYLOAD_LEN_AT: usize = 4;
+pub(super) const IPV6_NEXT_HEADER_AT: usize = 6;
+pub(super) const TCP_SEQUENCE_AT: usize = 4;
+pub(super) const TCP_FLAGS_AT: usize = 13;
+pub(super) const UDP_LEN_AT: usize = 4;
 
 pub(super) const IPV4: u16 = 0x0800;
 pub(super) const ARP: u16 = 0x0806;

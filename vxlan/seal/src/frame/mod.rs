@@ -10,8 +10,9 @@
 //! 2. [`answer`] replies to ARP and NDP locally.
 //! 3. The caller looks up the peer by [`Headers::destination`].
 //! 4. [`Splitter::new`] yields the segments, each with a [`Part`] for its metadata.
-//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`resegment()`] cuts TCP smaller. Other
-//!    frames travel in [`pieces`]. For a peer that cannot join those, [`too_big()`] selects a remedy.
+//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`resegment()`] cuts TCP into smaller
+//!    segments, and other frames are sent in [`pieces`]. If the peer cannot reassemble pieces,
+//!    [`too_big()`] chooses between IP fragmentation, an ICMP error and a drop.
 //!
 //! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
 //! each packet, then [`Coalescer::flush`] at the end of the batch.

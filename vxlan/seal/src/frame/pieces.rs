@@ -26,7 +26,8 @@ pub struct Piece<'a> {
 
 /// Cuts `frame` into pieces of at most `max_len` bytes, or returns `None` if it would take too many.
 ///
-/// The pieces have nearly equal lengths, so that those of many frames can share one UDP GSO send.
+/// The pieces have nearly equal lengths, because UDP GSO sends several packets in one call only if
+/// they have the same length.
 pub fn cut(frame: &[u8], max_len: usize) -> Option<impl Iterator<Item = Piece<'_>>> {
     if frame.is_empty() || frame.len() > max_len * MAX_PIECES {
         return None;
@@ -41,7 +42,7 @@ pub fn cut(frame: &[u8], max_len: usize) -> Option<impl Iterator<Item = Piece<'_
     }))
 }
 
-/// Identifies a frame among those of one peer. All of its pieces have the same ID.
+/// Identifies one frame from a peer. All pieces of the frame have the same ID.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub struct FrameId {
     pub session: u32,
@@ -198,7 +199,8 @@ impl PartialFrame {
     }
 }
 
-/// Enough pieces for the largest frame on the narrowest relayed path.
+/// The maximum number of pieces per frame. It is enough for the largest frame on a relayed path
+/// with the smallest MTU.
 const MAX_PIECES: usize = 64;
 
 /// The memory for one peer's incomplete frames: about 200 frames of an ordinary size.

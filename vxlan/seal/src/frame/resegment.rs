@@ -12,7 +12,7 @@ use super::{
     vnet::{Checksum, Gso, GsoKind, VnetHeader},
 };
 
-/// Plans segments of at most `mtu` bytes, without their Ethernet header.
+/// Plans how to cut a TCP frame into IP packets of at most `mtu` bytes.
 ///
 /// Returns `None` if the frame is not TCP with the [standard layout](Headers::l4), or if cutting
 /// would change its meaning.
@@ -43,8 +43,8 @@ pub fn resegment(
     Splitter::new(frame, headers, VnetHeader { gso, ..vnet }).ok()
 }
 
-/// Returns whether the TCP options stay valid when they are copied to every segment. A signature
-/// covers the whole payload, so it does not.
+/// Returns whether the TCP options stay valid when they are copied to every segment. An MD5 or
+/// TCP-AO signature does not stay valid, because it covers the whole payload.
 fn are_repeatable(mut options: &[u8]) -> bool {
     loop {
         options = match *options {
@@ -78,9 +78,9 @@ const UNREPEATABLE_FLAGS: u8 = SYN | RST | URG;
 
 const END_OF_OPTIONS: u8 = 0;
 const NO_OPERATION: u8 = 1;
-/// RFC 2385.
+/// The kind of the TCP MD5 signature option (RFC 2385).
 const MD5_SIGNATURE: u8 = 19;
-/// TCP-AO, RFC 5925.
+/// The kind of the TCP Authentication Option (RFC 5925).
 const AUTHENTICATION: u8 = 29;
 
 #[cfg(test)]

@@ -1,8 +1,18 @@
+//! Builds one GSO frame from consecutive packets of a flow, for the coalescer.
+//!
+//! A [`Slot`] keeps a copy of the first packet's headers and the position of each packet's payload
+//! in the receive buffer, so payloads are never copied. A checksum is *partial* if its field holds
+//! only the sum of the pseudo-header, and the kernel is left to complete it.
+
 use std::{io::IoSlice, num::NonZeroU16, ops::Range};
 
 use super::{
     checksum::{has_valid_header_checksum, has_valid_transport_checksum, pseudo_header, sum},
-    headers::{ETHERNET_LEN, IPV6_LEN, L4},
+    headers::{
+        DONT_FRAGMENT, ETHERNET_LEN, IPV4_CHECKSUM_AT, IPV4_FRAGMENT_AT, IPV4_ID_AT,
+        IPV4_SOURCE_AT, IPV4_TOTAL_LEN_AT, IPV6_LEN, IPV6_NEXT_HEADER_AT, IPV6_PAYLOAD_LEN_AT, L4,
+        TCP_FLAGS_AT, UDP_LEN_AT,
+    },
     split::{ACK, CWR, ECE, FIN, PSH, Part, put, word},
     vnet::{Checksum, Gso, GsoKind, VNET_LEN, VnetHeader},
 };
@@ -128,6 +138,7 @@ pub(super) struct Slot<K> {
     counter: u64,
     /// The payload length in bytes of the first packet. Only the last packet may be shorter.
     size: usize,
+    /// The total payload length in bytes of all packets so far.
     payload: usize,
     /// The FIN and PSH flags of the last packet.
     closing: u8,
@@ -233,18 +244,22 @@ impl<K: Copy + Eq> Slot<K> {
         let next_headers = &next.frame[..next.l4.payload];
         let same = |range: Range<usize>| first[range.clone()] == next_headers[range];
 
+        // `at` converts an offset in the IP header to an offset in the frame.
+        let at = |offset| ETHERNET_LEN + offset;
         let is_same_ip = if self.l4.v6 {
             // Compare everything except the payload length.
-            same(0..ETHERNET_LEN + 4) && same(ETHERNET_LEN + 6..ETHERNET_LEN + IPV6_LEN)
+            same(0..at(IPV6_PAYLOAD_LEN_AT)) && same(at(IPV6_NEXT_HEADER_AT)..at(IPV6_LEN))
         } else {
-            let at = |offset| ETHERNET_LEN + offset;
             // The identification must count up, unless DF makes it meaningless (RFC 6864).
-            let expected_id = word(first, at(4)).wrapping_add(self.packets as u16);
-            let dont_fragment = first[at(6)] & 0x40 != 0;
-            let is_id_valid = dont_fragment || word(next_headers, at(4)) == expected_id;
+            let expected_id = word(first, at(IPV4_ID_AT)).wrapping_add(self.packets as u16);
+            let dont_fragment = word(first, at(IPV4_FRAGMENT_AT)) & DONT_FRAGMENT != 0;
+            let is_id_valid = dont_fragment || word(next_headers, at(IPV4_ID_AT)) == expected_id;
 
             // Compare everything except the total length, the identification and the checksum.
-            is_id_valid && same(0..at(2)) && same(at(6)..at(10)) && same(at(12)..self.l4.offset)
+            is_id_valid
+                && same(0..at(IPV4_TOTAL_LEN_AT))
+                && same(at(IPV4_FRAGMENT_AT)..at(IPV4_CHECKSUM_AT))
+                && same(at(IPV4_SOURCE_AT)..self.l4.offset)
         };
         let ports = self.l4.offset..self.l4.offset + 4;
         is_same_ip && same(ports) && self.same_transport(next, same)
@@ -287,8 +302,7 @@ impl<K: Copy + Eq> Slot<K> {
         let headers = &mut self.head[VNET_LEN..VNET_LEN + headers_len];
         if let Some(tcp) = tcp {
             // Add the FIN or PSH of the last packet to the flags of the first.
-            let flags_at = transport_start + 13;
-            headers[flags_at] = tcp.flags | self.closing;
+            headers[transport_start + TCP_FLAGS_AT] = tcp.flags | self.closing;
         }
 
         let alone = self.packets == 1;
@@ -326,15 +340,15 @@ impl<K: Copy + Eq> Slot<K> {
 fn write_lengths(headers: &mut [u8], l4: &L4, payload: usize) {
     let network = l4.payload - ETHERNET_LEN + payload;
     if l4.v6 {
-        put(headers, ETHERNET_LEN + 4, (network - IPV6_LEN) as u16);
+        put(headers, ETHERNET_LEN + IPV6_PAYLOAD_LEN_AT, (network - IPV6_LEN) as u16);
     } else {
-        put(headers, ETHERNET_LEN + 2, network as u16);
-        put(headers, ETHERNET_LEN + 10, 0);
+        put(headers, ETHERNET_LEN + IPV4_TOTAL_LEN_AT, network as u16);
+        put(headers, ETHERNET_LEN + IPV4_CHECKSUM_AT, 0);
         let checksum = !sum(&headers[ETHERNET_LEN..l4.offset]);
-        put(headers, ETHERNET_LEN + 10, checksum);
+        put(headers, ETHERNET_LEN + IPV4_CHECKSUM_AT, checksum);
     }
     if l4.tcp.is_none() {
-        put(headers, l4.offset + 4, (l4.payload - l4.offset + payload) as u16);
+        put(headers, l4.offset + UDP_LEN_AT, (l4.payload - l4.offset + payload) as u16);
     }
 }
 

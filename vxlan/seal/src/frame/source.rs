@@ -37,6 +37,8 @@ pub fn check_source(
         return Err(Spoofed::Mac { mac: source });
     }
 
+    // An endpoint may use only its own addresses. A router forwards for others, so it may use any
+    // address that does not belong to an endpoint on another node.
     let check_ip = |ip: IpAddr| {
         if ip.is_unspecified() || ip == IpAddr::V6(link_local(source)) {
             return Ok(());
@@ -52,6 +54,7 @@ pub fn check_source(
             announced(frame, &ip).map_or(Ok(()), check_ip)
         }
         Network::Arp { offset } => {
+            // Bytes 8 to 13 hold the sender's MAC address, and bytes 14 to 17 its IPv4 address.
             let message = &frame[offset..offset + ARP_LEN];
             let sender_mac = &message[8..14];
             if *sender_mac != source.octets() {

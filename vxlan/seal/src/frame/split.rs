@@ -3,8 +3,9 @@ use std::ops::Range;
 use super::{
     checksum::{complete, fold, pseudo_header, sum, without},
     headers::{
-        ETHERNET_LEN, Fragment, Headers, IPV4_LEN, IPV6_LEN, Ip, Malformed, Network, TCP, Tcp,
-        Transport, UDP, UDP_LEN,
+        ETHERNET_LEN, Fragment, Headers, IPV4_CHECKSUM_AT, IPV4_ID_AT, IPV4_LEN, IPV4_TOTAL_LEN_AT,
+        IPV6_LEN, IPV6_PAYLOAD_LEN_AT, Ip, Malformed, Network, TCP, TCP_FLAGS_AT, TCP_SEQUENCE_AT,
+        Tcp, Transport, UDP, UDP_LEN, UDP_LEN_AT,
     },
     vnet::{Checksum, Gso, GsoKind, VnetHeader},
 };
@@ -70,11 +71,16 @@ enum Form {
 /// The parameters shared by all segments of a GSO frame.
 #[derive(Clone, Copy, Debug)]
 struct Run {
+    /// The offset of the IP header.
     network: usize,
+    /// The offset of the TCP or UDP header.
     transport: usize,
+    /// The offset of the payload, which is also the total length of the headers.
     payload: usize,
     v6: bool,
+    /// The TCP header fields, or `None` for UDP.
     tcp: Option<Tcp>,
+    /// The payload length in bytes of every segment except the last.
     size: usize,
     segments: usize,
     /// The sum of the IPv4 header, excluding the length, identification and checksum fields.
@@ -171,8 +177,9 @@ impl Splitter {
 }
 
 impl Form {
-    /// Plans a frame that is sent as one packet. A partial checksum stays partial only if it is
-    /// where the receiver will look for it.
+    /// Plans a frame that is sent as one packet. A partial checksum stays partial only if it is the
+    /// ordinary TCP or UDP checksum, because the receiver is not told its position. Any other
+    /// checksum is completed before sending.
     fn single(frame: &[u8], headers: &Headers, checksum: Checksum) -> Result<Self, Malformed> {
         let Checksum::Partial { start, offset } = checksum else {
             return Ok(Self::Whole { partial: false });
@@ -203,15 +210,18 @@ impl Form {
         checksum: Checksum,
     ) -> Result<Self, Malformed> {
         let Network::Ip(ip) = headers.network else { return Err(Malformed::KindMismatch) };
+        // The GSO type must match the frame's transport protocol and IP version.
         let (tcp, header_len) = match (gso.kind, ip.transport, ip.source.is_ipv6()) {
             (GsoKind::Tcp4, Transport::Tcp(tcp), false)
             | (GsoKind::Tcp6, Transport::Tcp(tcp), true) => (Some(tcp), tcp.header_len),
             (GsoKind::Udp, Transport::Udp, _) => (None, UDP_LEN),
             _ => return Err(Malformed::KindMismatch),
         };
-        if ip.fragment != Fragment::Whole || ip.end != frame.len() {
+        let is_padded = ip.end != frame.len();
+        if ip.fragment != Fragment::Whole || is_padded {
             return Err(Malformed::Unusual);
         }
+
         let payload = ip.payload + header_len;
         let size = usize::from(gso.size.get());
         if frame.len() - payload <= size {
@@ -227,7 +237,7 @@ impl Form {
             size,
             segments: (frame.len() - payload).div_ceil(size),
             header_sum: header_sum(frame, &ip),
-            identification: word(frame, ip.offset + 4),
+            identification: word(frame, ip.offset + IPV4_ID_AT),
             sums: Sums::of(frame, headers, &ip, tcp.is_some(), checksum)?,
         }))
     }
@@ -254,8 +264,10 @@ impl Sums {
             return Ok(if absent { Self::Absent } else { Self::Partial { pseudo } });
         }
 
-        // A routing header changes the pseudo-header's destination (RFC 8200 §8.1), so reuse the
-        // kernel's sum and subtract the length.
+        // The frame has VLAN tags or IPv6 extension headers. Its pseudo-header cannot be built from
+        // the IP header, because a routing header would change the destination address (RFC 8200
+        // §8.1). Take the kernel's sum from the checksum field instead, and subtract the whole
+        // frame's transport length from it.
         match checksum {
             Checksum::Partial { start, offset: at }
                 if usize::from(start) == ip.payload && usize::from(at) == checksum_offset =>
@@ -281,7 +293,7 @@ impl Run {
         self.write_ip(index, headers, payload.len());
         match self.tcp {
             Some(tcp) => self.write_tcp(tcp, index, headers),
-            None => put(headers, self.transport + 4, (UDP_LEN + payload.len()) as u16),
+            None => put(headers, self.transport + UDP_LEN_AT, (UDP_LEN + payload.len()) as u16),
         }
         self.write_checksum(headers, payload);
         start..end
@@ -290,20 +302,20 @@ impl Run {
     fn write_ip(&self, index: usize, headers: &mut [u8], payload: usize) {
         let total = headers.len() - self.network + payload;
         if self.v6 {
-            put(headers, self.network + 4, (total - IPV6_LEN) as u16);
+            put(headers, self.network + IPV6_PAYLOAD_LEN_AT, (total - IPV6_LEN) as u16);
             return;
         }
         let total = total as u16;
         let identification = self.identification.wrapping_add(index as u16);
         let sum = [self.header_sum, total, identification].map(u64::from).iter().sum();
-        put(headers, self.network + 2, total);
-        put(headers, self.network + 4, identification);
-        put(headers, self.network + 10, !fold(sum));
+        put(headers, self.network + IPV4_TOTAL_LEN_AT, total);
+        put(headers, self.network + IPV4_ID_AT, identification);
+        put(headers, self.network + IPV4_CHECKSUM_AT, !fold(sum));
     }
 
     fn write_tcp(&self, tcp: Tcp, index: usize, headers: &mut [u8]) {
         let sequence = tcp.sequence.wrapping_add((index * self.size) as u32);
-        headers[self.transport + 4..self.transport + 8].copy_from_slice(&sequence.to_be_bytes());
+        headers[self.transport + TCP_SEQUENCE_AT..][..4].copy_from_slice(&sequence.to_be_bytes());
         let mut flags = tcp.flags;
         if index > 0 {
             flags &= !CWR;
@@ -311,7 +323,7 @@ impl Run {
         if index + 1 < self.segments {
             flags &= !(FIN | PSH);
         }
-        headers[self.transport + 13] = flags;
+        headers[self.transport + TCP_FLAGS_AT] = flags;
     }
 
     fn write_checksum(&self, headers: &mut [u8], payload: &[u8]) {

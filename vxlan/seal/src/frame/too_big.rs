@@ -10,7 +10,7 @@ use etherparse::{
 use weft_model::MacAddr;
 
 use super::{
-    headers::{DONT_FRAGMENT, Fragment, Headers, ICMP, ICMPV6, Ip, Network},
+    headers::{DONT_FRAGMENT, Fragment, Headers, ICMP, ICMPV6, IPV4_FRAGMENT_AT, Ip, Network},
     split::word,
 };
 
@@ -65,7 +65,7 @@ pub fn too_big(
 ) -> Remedy {
     let Network::Ip(ip) = headers.network else { return Remedy::Drop };
     let packet = &frame[ip.offset..ip.end];
-    if ip.source.is_ipv4() && word(packet, 6) & DONT_FRAGMENT == 0 {
+    if ip.source.is_ipv4() && word(packet, IPV4_FRAGMENT_AT) & DONT_FRAGMENT == 0 {
         return if headers.tags == 0 { Remedy::Fragment } else { Remedy::Drop };
     }
     // An IPv6 sender never goes below the minimum MTU, so an ICMP error would not help.
@@ -73,8 +73,8 @@ pub fn too_big(
         return Remedy::Carry;
     }
 
-    // Drop the frame without an ICMP error unless both MAC addresses are unicast. Any other address
-    // is `None`.
+    // Send an ICMP error only if both MAC addresses are unicast. `headers` has `None` in place of a
+    // multicast or broadcast address.
     let (Some(source), Some(_)) = (headers.source, headers.destination) else {
         return Remedy::Drop;
     };
@@ -99,7 +99,8 @@ fn icmp_error(
         (IpAddr::V4(to), Some(from), _) => {
             let next_hop_mtu = mtu.min(usize::from(u16::MAX)) as u16;
             let header = Ipv4Header {
-                // Precedence "internetwork control" (RFC 1812 §4.3.2.5).
+                // ICMP errors should have the precedence "internetwork control", which is CS6 (RFC
+                // 1812 §4.3.2.5).
                 dscp: IpDscp::CS6,
                 time_to_live: TTL,
                 protocol: IpNumber::ICMP,
@@ -163,7 +164,8 @@ impl TokenBucket {
 fn may_send_icmp_error(ip: &Ip, packet: &[u8], header_len: usize) -> bool {
     let is_unicast = |ip: IpAddr| match ip {
         IpAddr::V4(ip) => {
-            // Also excludes 240.0.0.0/4, which contains the broadcast address.
+            // The test of the first octet excludes multicast (224.0.0.0/4) and the reserved range
+            // 240.0.0.0/4, which contains the broadcast address.
             !(ip.is_unspecified() || ip.is_loopback() || ip.octets()[0] >= 224)
         }
         IpAddr::V6(ip) => !(ip.is_unspecified() || ip.is_loopback() || ip.is_multicast()),

@@ -52,6 +52,8 @@ impl VnetHeader {
     /// Fails if `bytes` is shorter than [`VNET_LEN`], the GSO type is unsupported or the segment
     /// size is zero.
     pub fn parse(bytes: &[u8]) -> Result<Self, InvalidVnet> {
+        // After the flags and the GSO type come four 16-bit fields: the header length, the segment
+        // size, the checksum's start and the checksum's offset.
         let Some(&[flags, kind, h0, h1, s0, s1, c0, c1, o0, o1]) = bytes.first_chunk::<VNET_LEN>()
         else {
             return Err(InvalidVnet::Short { len: bytes.len() });

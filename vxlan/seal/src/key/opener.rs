@@ -101,6 +101,8 @@ impl Opener {
             state.forgeries += 1;
             return Err(Refused::Auth);
         };
+
+        // Only now that the packet is authentic may it change the replay window and the epoch.
         state.window.commit(header.counter);
         if header.epoch > state.current {
             state.advance(now, header.epoch);

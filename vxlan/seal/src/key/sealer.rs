@@ -17,8 +17,9 @@ pub struct Limits {
     /// The number of bytes per key, including headers and tags, up to
     /// [`MAX_BYTES`](Self::MAX_BYTES). A key always seals at least one packet.
     pub bytes: u64,
-    /// The lifetime of a key. The control queue keeps each key for at least an hour, because it
-    /// sends little and its receiver has no other way to learn a missed epoch.
+    /// The lifetime of a key. The control queue keeps each key for at least an hour. That queue
+    /// sends few packets, so with short-lived keys its receiver could miss too many epochs and
+    /// never catch up.
     pub age: Duration,
 }
 
@@ -198,7 +199,8 @@ impl Sealer {
         self.rekeys
     }
 
-    /// Rotates to the next epoch's key.
+    /// Rotates to the next epoch's key and resets the usage limits. `len` is the length of the
+    /// packet about to be sealed, which the new key always has room for.
     #[cold]
     fn renew(&mut self, now: Instant, len: u64) -> Result<(), Unsealed> {
         if now >= self.root.expires() {
@@ -206,8 +208,10 @@ impl Sealer {
             self.packets_left = 0;
             return Err(Unsealed::Expired);
         }
-        let (epoch, key) = match self.state.as_mut().and_then(|state| state.step(self.header.suite))
-        {
+
+        // The session is exhausted if it has used all epochs, or if the counter could overflow.
+        let next = self.state.as_mut().and_then(|state| state.step(self.header.suite));
+        let (epoch, key) = match next {
             Some(next) if self.header.counter < MAX_COUNTER => next,
             _ => {
                 self.key = None;
@@ -216,6 +220,7 @@ impl Sealer {
             }
         };
 
+        // The first key of a sealer does not count as a rotation.
         self.rekeys += u64::from(self.key.is_some());
         self.key = Some(key);
         self.header.epoch = epoch;

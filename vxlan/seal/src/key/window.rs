@@ -50,8 +50,9 @@ impl Window {
     /// Advances the window so that `counter` is the newest entry.
     #[inline]
     fn slide(&mut self, counter: u64) {
-        // Clear the words that enter the window, from the first that lies entirely ahead of it to
-        // the one for `counter`. The bitmap is a ring, so at most `WORDS` need clearing.
+        // The bitmap is a ring, so the words that enter the window still hold the bits of old
+        // counters. Clear them, from the first word that has no committed counter up to the word
+        // for `counter`. After a long jump, clearing all `WORDS` words once is enough.
         let first = self.next.div_ceil(64);
         let last = counter / 64;
         if first <= last {

@@ -193,7 +193,8 @@ impl PathCandidate {
         self.probes.push_back(Sent { id, at: now });
     }
 
-    /// Applies a probe reply. Returns `false` if `id` is not one of this path's recent probes.
+    /// Applies a probe reply: updates the round-trip time, marks the path as live and schedules the
+    /// next probe after `cadence`. Returns `false` if `id` is not one of this path's recent probes.
     pub(super) fn reply(&mut self, now: Instant, id: u32, cadence: Duration) -> bool {
         let Some(at) = self.probes.iter().position(|sent| sent.id == id) else { return false };
         let sent = self.probes.remove(at).expect("the index was just found in the probe list").at;

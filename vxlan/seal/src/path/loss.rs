@@ -10,7 +10,7 @@ use crate::PathLoss;
 #[derive(Debug, Default)]
 #[doc(hidden)]
 pub struct LossMeter {
-    /// Oldest first.
+    /// The last `HISTORY` probes, oldest first.
     probes: VecDeque<Outcome>,
 }
 
@@ -50,14 +50,16 @@ impl LossMeter {
         let recently_lost = recent.filter(|probe| !probe.is_answered).count();
         let percent = (100 * recently_lost / decided.min(RECENT)) as u8;
 
-        // Count consecutive losses once, so that a short outage weighs no more than one lost probe.
+        // Count each run of consecutive lost probes as one gap, so that a single short outage does
+        // not look like persistent loss.
         let pairs = self.probes.iter().zip(self.probes.iter().skip(1));
         let gaps = pairs.filter(|(probe, next)| !probe.is_answered && next.is_answered).count();
 
         Some(PathLoss { percent, is_lasting: percent > 0 && gaps >= LASTING_GAPS })
     }
 
-    /// Returns the number of probes up to the last answered one.
+    /// Returns the number of probes up to and including the last answered probe. The later probes
+    /// do not count yet, because their replies may still arrive.
     fn decided(&self) -> usize {
         self.probes.iter().rposition(|probe| probe.is_answered).map_or(0, |last| last + 1)
     }

@@ -1,16 +1,18 @@
 //! Path MTU discovery that distinguishes a size limit from packet loss.
 //!
-//! A lost probe proves little: a policer counts bytes, so it drops large packets and passes small
-//! ones, as a narrow link does. Probes therefore go out in rounds, back to back:
+//! A lost probe does not prove that it was too large. A rate limiter that counts bytes also drops
+//! large packets and passes small ones, just like a link with a small MTU. Probes are therefore
+//! sent in rounds. A round consists of these probes, sent back to back:
 //!
 //! 1. A probe of the current size. One reply to it cancels a decrease.
-//! 2. During a search, a probe of the size in question.
-//! 3. After a loss, control probes of the minimum size. If they deliver as many bytes as the lost
-//!    probe had, the path had room for it, and the loss counts against its size.
+//! 2. During a search, a probe of the size that is being tested.
+//! 3. After a loss, several *control probes* of the minimum size. If they deliver as many bytes as
+//!    the lost probe had, the path had enough bandwidth, so that probe's size is the likely cause.
 
 use std::time::{Duration, Instant};
 
-/// The minimum timeout of an MTU probe. The small probe sent with it should have a reply by then.
+/// The minimum timeout of an MTU probe. The caller sends a small probe with each MTU probe, and
+/// this time is enough for the reply to the small one.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The number of consecutive lost probes after which a search treats a size as too large.
@@ -54,7 +56,7 @@ pub struct Mtu {
     /// The current maximum packet size.
     packet: u16,
     /// The number of rounds that have timed out since a probe of `packet` bytes got a reply, or
-    /// `None` if none has.
+    /// `None` if that size has not been confirmed.
     rounds_since_proof: Option<u32>,
     /// The number of rounds that have timed out while the path was up, since a probe of `packet`
     /// bytes last got a reply.
@@ -116,7 +118,7 @@ impl PendingProbe {
 
 /// The likely reason why an MTU probe got no reply.
 enum LossCause {
-    /// Not even a small probe has been answered since it was sent.
+    /// No probe at all, not even a small one, has been answered since the MTU probe was sent.
     PathDown,
     /// Too many control probes were lost as well, although they fit the path.
     Congestion,
@@ -124,8 +126,9 @@ enum LossCause {
     Size,
 }
 
-/// A probe of the current size whose round ended early, because a smaller probe was answered first.
-/// Until it times out, its reply still cancels the decrease.
+/// A probe of the current size whose round ended early, because the round's smaller probe was
+/// answered first. If its reply arrives before `until`, the current size fits after all, and any
+/// decrease is cancelled.
 #[derive(Debug)]
 struct OvertakenProbe {
     id: u32,
@@ -205,8 +208,9 @@ impl Mtu {
             LossCause::PathDown => self.next = now + TIMEOUT,
             LossCause::Congestion => {
                 self.failed_rounds = self.failed_rounds.saturating_add(1);
-                // Congestion may also explain the earlier losses, so discount one. Stay above zero,
-                // because only a round that follows a loss has control probes.
+                // Congestion may also have caused the earlier losses, so take one off their count.
+                // Keep the count above zero, because the next round would otherwise have no control
+                // probes.
                 self.size_losses = self.size_losses.saturating_sub(1).max(1);
                 self.next = now + TIMEOUT;
             }
@@ -273,8 +277,9 @@ impl Mtu {
         });
     }
 
-    /// Sends the probe requested by [`due`](Self::due) with the rest of its round, instead of
-    /// [`sent`](Self::sent). `send` takes the size of a probe and returns its id.
+    /// Sends the probe requested by [`due`](Self::due) and the other probes of its round. Call this
+    /// instead of [`sent`](Self::sent). `send` sends one probe of the given size and returns its
+    /// id.
     #[doc(hidden)]
     pub fn send_round(
         &mut self,
@@ -302,12 +307,14 @@ impl Mtu {
 
     /// Applies a probe reply. Returns `false` if `id` is not a pending MTU probe.
     pub fn reply(&mut self, now: Instant, id: u32) -> bool {
+        // A late reply from a round that has already ended shows that the former size still fits.
         self.overtaken.retain(|probe| now < probe.until);
         if let Some(probe) = self.overtaken.iter().find(|probe| probe.id == id) {
             self.cancel_decrease(now, probe.size);
             return true;
         }
 
+        // Otherwise the reply may belong to one of the three kinds of probe in the current round.
         let Some(probe) = &mut self.probe else { return false };
         if probe.id == id {
             // The probed size fits. If it is below the current size, a late reply to the probe of
@@ -327,6 +334,7 @@ impl Mtu {
                 self.accept(now, self.packet);
             }
         } else if probe.controls.contains(&id) {
+            // A control probe got through. `controls` keeps only the unanswered ones.
             probe.controls.retain(|control| *control != id);
         } else {
             return false;

@@ -1,3 +1,11 @@
+//! Path selection for one peer.
+//!
+//! A *candidate* is one way to reach the peer: a local socket and a remote address, or a relay.
+//! Every candidate is probed regularly, and is *live* while its probes get replies. [`Peer::step`]
+//! sends the probes that are due, and builds the route from the live direct candidates or, if there
+//! are none, from a live relay. It also measures the route's MTU, and probes under each new session
+//! root (the secret behind a session's keys) until the peer has confirmed that root.
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -118,7 +126,8 @@ pub(super) struct Peer {
     wake: Instant,
     /// The time at which a frame was last reported as sent to the peer.
     used: Option<Instant>,
-    /// The lower bounds on probe intervals at the last step.
+    /// The lower bounds on probe intervals that applied at the last step. They are zero while the
+    /// peer has traffic.
     slowdown: Rotation,
 }
 
@@ -278,8 +287,8 @@ impl Peer {
         let cadence = self.cadence();
         let mut is_path_probe = false;
         for candidate in &mut self.candidates {
-            // Any address but the peer's local one may be behind a NAT, so probe it often enough to
-            // keep the mapping open.
+            // Only the peer's local address (`Source::Record`) is known to have no NAT in front of
+            // it. Probe every other address often enough to keep a NAT mapping open.
             let min_interval = if candidate.source == Source::Record {
                 self.slowdown.small
             } else {
@@ -294,6 +303,7 @@ impl Peer {
         }
         self.loss.replied(id);
 
+        // MTU probes take the path in use, so a reply also shows that this path works.
         let is_mtu_probe = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
         let in_use = self.route.as_ref().and_then(Route::via);
         if is_mtu_probe
@@ -374,9 +384,9 @@ impl Peer {
         }
     }
 
-    /// Adds the source address of a peer's packet as a candidate path. Skips this if the socket has
-    /// a live path from the peer's record, because the source is then just another of the peer's
-    /// sockets.
+    /// Adds the source address of a peer's packet as a candidate path. Does nothing if the
+    /// receiving socket already has a live path to an address in the peer's record, because the
+    /// packet then merely came from another of the peer's sockets.
     fn observe(&mut self, now: Instant, path: UdpPath) {
         let same_socket = |candidate: &PathCandidate| match candidate.via {
             Via::Udp(known) => known.socket == path.socket,
@@ -395,8 +405,8 @@ impl Peer {
             .filter(|candidate| candidate.is_live())
             .for_each(|candidate| candidate.reprobe(now));
 
-        // At the limit, evict the address that has been down the longest. If all are live, ignore
-        // the new one.
+        // If the socket has `MAX_OBSERVED` observed addresses, evict the address that has been down
+        // the longest. If all are live, ignore the new address.
         let observed = on_socket.iter().filter(|candidate| candidate.source == Source::Observed);
         if observed.clone().count() >= MAX_OBSERVED {
             let silent = observed.filter(|candidate| !candidate.is_live());
@@ -620,14 +630,18 @@ impl Peer {
     ) -> Route {
         let now = context.now;
 
-        // Start again if the scope has changed, for example from a direct path to a relay.
+        // Discard the measurement if it was made for another scope, for example for a direct path
+        // when the route now uses a relay.
         let (scope, initial) = Self::initial_mtu(context, &route);
         self.mtu.take_if(|(measured_scope, _)| *measured_scope != scope);
         let (_, mtu) = self.mtu.get_or_insert((scope, initial));
 
-        if !route.up || self.route.as_ref().and_then(Route::via) != route.via() {
+        // Earlier replies prove nothing about a route that is down or takes a different path.
+        let previous_via = self.route.as_ref().and_then(Route::via);
+        if !route.up || previous_via != route.via() {
             mtu.path_changed(now);
         }
+
         let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
         let cadence = cadence.max(self.slowdown.full_size);
         if cadence > ACTIVE_PROBE_INTERVAL {
@@ -636,22 +650,13 @@ impl Peer {
             mtu.doubt();
         }
 
+        // Probe only a working route, over its first path or its relay.
         if route.up
             && let Some(via) = route.via()
             && let Some(candidate) =
                 self.candidates.iter_mut().find(|candidate| candidate.via == via)
         {
-            mtu.expire(now, candidate.answered());
-            if let Some(size) = mtu.due(now, cadence) {
-                // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
-                // path.
-                let small = out.probe(candidate.via, SMALL, None);
-                candidate.track_probe(now, small);
-                self.loss.sent(small);
-                mtu.send_round(now, size, candidate.rtt(), |size| {
-                    out.probe(candidate.via, size, None)
-                });
-            }
+            send_mtu_probes(now, cadence, mtu, candidate, &mut self.loss, out);
         }
         self.safe_packet = Some(mtu.safe_packet());
         Route { packet: mtu.packet(), ..route }
@@ -666,7 +671,8 @@ impl Peer {
                 continue;
             }
             let Some(via) = via else {
-                // Without a route, rely on the path probes, which fall back to the newest root.
+                // There is no route to send this probe over. The ordinary path probes can confirm
+                // the root meanwhile, because they use the newest root while none is confirmed.
                 backoff.next = now + RELAY_AFTER;
                 continue;
             };
@@ -698,4 +704,24 @@ impl Peer {
         // Always wait at least 1 ms, because the current step has done all work that was due.
         first.unwrap_or(now + IDLE_PROBE_INTERVAL).max(now + Duration::from_millis(1))
     }
+}
+
+/// Ends a round of MTU probes that has timed out, and sends the next round over `path` if it is
+/// due.
+fn send_mtu_probes(
+    now: Instant,
+    cadence: Duration,
+    mtu: &mut Mtu,
+    path: &mut PathCandidate,
+    loss: &mut LossMeter,
+    out: &mut ProbeRequests<'_>,
+) {
+    mtu.expire(now, path.answered());
+    let Some(size) = mtu.due(now, cadence) else { return };
+
+    // Pair the large probe with a small probe, to distinguish an MTU limit from a dead path.
+    let small = out.probe(path.via, SMALL, None);
+    path.track_probe(now, small);
+    loss.sent(small);
+    mtu.send_round(now, size, path.rtt(), |size| out.probe(path.via, size, None));
 }

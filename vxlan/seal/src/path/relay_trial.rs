@@ -18,7 +18,8 @@ use super::route::Via;
 pub(super) struct RelayTrials {
     /// The relay in use at the last step.
     current: Option<Via>,
-    /// The relay that the current one replaced after a failure. It is tried first.
+    /// The relay that was in use until it failed. It is the first to be tried once it is available
+    /// again.
     failed: Option<Via>,
     /// The relays that have already been tested. The set is cleared once every promising relay is
     /// in it.
@@ -29,7 +30,8 @@ pub(super) struct RelayTrials {
     trial: Option<Trial>,
 }
 
-/// A series of probes, each sent after the reply to the last. A lost probe ends it.
+/// The trial of one relay: a series of `PROBES` probes, each sent after the reply to the previous
+/// one. A lost probe ends the trial without a result.
 #[derive(Debug)]
 struct Trial {
     candidate: PathCandidate,
@@ -49,13 +51,15 @@ impl RelayTrials {
         offers: &BTreeMap<NodeId, Offer>,
         send: impl FnOnce(Via) -> u32,
     ) {
-        // If the caller has switched relays, the previous one has failed, so start afresh.
+        // If the caller has switched to another relay, the previous relay has failed. Discard the
+        // trial and the round-trip times, which were measured against that relay.
         if self.current != Some(current.via) {
             self.failed = self.current.replace(current.via);
             self.trial = None;
             self.recent_rtts.clear();
         }
 
+        // Start one trial per `INTERVAL`. It replaces any trial that has stalled on a lost probe.
         let next_trial = *self.next.get_or_insert(now + INTERVAL);
         if now >= next_trial {
             self.next = Some(now + INTERVAL);
@@ -87,9 +91,10 @@ impl RelayTrials {
         is_known
     }
 
-    /// Starts the trial of the next relay. A failed relay that is on offer again goes first, and
-    /// the others take turns, nearest first. A relay is skipped if just the round trip to it is too
-    /// slow.
+    /// Chooses the next relay to test and returns its trial. Only *promising* relays are tested:
+    /// those for which the round trip from this node to the relay alone is clearly faster than the
+    /// current path. If the relay that failed last is promising again, it goes first. Otherwise the
+    /// promising relays take turns, nearest first.
     ///
     /// Returns `None` if no relay qualifies, or if the current one has no new measurement.
     fn start(
@@ -134,8 +139,8 @@ fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
 }
 
 const INTERVAL: Duration = Duration::from_secs(60);
-/// The number of intervals over which the current relay's fastest round trip is kept. One is not
-/// enough, because a long transfer keeps the queues full throughout.
+/// The number of intervals over which the current relay's fastest round trip is kept. A single
+/// interval is not enough, because a long transfer can keep the relay's queues full for all of it.
 const REMEMBERED_INTERVALS: usize = 10;
 const PROBES: u32 = 3;
 const MIN_GAIN: Duration = Duration::from_millis(10);

@@ -1,4 +1,7 @@
-//! The probe budget for peers without traffic.
+//! Limits the probe traffic to idle peers.
+//!
+//! With more than a few peers, the probe interval of each idle peer grows with the number of peers,
+//! so that the total probe rate stays about constant.
 
 use std::time::Duration;
 
@@ -7,26 +10,30 @@ use super::{action::Config, candidate::IDLE_PROBE_INTERVAL};
 /// The lower bounds on the probe intervals of a peer without traffic.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Rotation {
+    /// The minimum interval between small probes, which test whether a path works.
     pub(super) small: Duration,
+    /// The minimum interval between full-size probes, which test the path MTU.
     pub(super) full_size: Duration,
 }
 
 impl Rotation {
-    /// No bounds, for a peer that is probed at the full rate.
+    /// Zero intervals, which leave a peer to be probed at the full rate.
     pub(super) const NONE: Self = Self { small: Duration::ZERO, full_size: Duration::ZERO };
 
-    /// Returns the intervals at which the probes to `peers` peers fit the budget.
+    /// Returns the intervals for a node with `peers` peers. Across all peers, they allow one small
+    /// probe per `PATH_TURN`, and `FULL_SIZE_BYTES_PER_SECOND` of full-size probes.
     pub(super) fn of(peers: usize, config: &Config) -> Self {
         if peers <= MAX_FULL_RATE_PEERS {
             return Self::NONE;
         }
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
+        // Each peer adds this much to the intervals. It has one path for each local socket.
         let small_per_peer = PATH_TURN * u32::from(config.sockets);
         let full_size_per_peer =
             Duration::from_secs(config.underlay_mtu.into()) / FULL_SIZE_BYTES_PER_SECOND;
 
-        // Cap the interval of small probes, because only this host's own packets keep the mappings
-        // open in a NAT or firewall in front of it.
+        // Cap the interval of small probes. A NAT or firewall in front of this host would otherwise
+        // expire its mappings, which only this host's outgoing packets refresh.
         let max_small = IDLE_PROBE_INTERVAL.max(LARGE_CLUSTER_TURN.saturating_mul(peers));
         Self {
             small: small_per_peer.saturating_mul(peers).min(max_small),

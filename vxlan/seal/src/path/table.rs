@@ -85,8 +85,8 @@ impl PathTable {
     /// Records that a frame was sent to the peer or received from it. Call this at least every few
     /// seconds while frames flow.
     ///
-    /// The peer and its relay become active. Other peers are probed in rotation, which bounds the
-    /// probe rate.
+    /// The peer and its relay then count as active, and are probed at the full rate. Idle peers are
+    /// probed less often as their number grows.
     pub fn used(&mut self, now: Instant, peer: NodeId) {
         let relay = self.route(peer).and_then(|route| route.relay);
         for id in relay.into_iter().chain([peer]) {
@@ -151,8 +151,9 @@ impl PathTable {
         self.peers.get(&peer)?.route()
     }
 
-    /// Returns the packet size at which to cut frames for the peer. It is the minimum while
-    /// [`Route::packet`] lacks a recent proof: on a new or idle path, and after lost probes.
+    /// Returns the packet size at which to cut frames for the peer. This is [`Route::packet`] if a
+    /// recent probe has confirmed that size. On a new or idle path, and after lost probes, it is
+    /// the minimum size instead.
     pub(crate) fn safe_packet(&self, peer: NodeId) -> Option<u16> {
         self.peers.get(&peer)?.safe_packet()
     }
@@ -225,6 +226,7 @@ impl PathTable {
         let mut out = ProbeRequests { peer: id, ids: &mut self.ids, actions: &mut self.actions };
         let safe_packet = peer.safe_packet();
         let changed = peer.step(&context, &mut out);
+
         self.resized |= peer.safe_packet() != safe_packet;
         self.due.insert((peer.wake(), id));
         if changed {

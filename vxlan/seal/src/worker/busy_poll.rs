@@ -6,8 +6,9 @@ use std::{
 /// Adaptive busy polling before a worker sleeps.
 ///
 /// A round trip between two hosts wakes four workers, and waking an idle core takes longer than
-/// processing the packet. After an unsuccessful poll, polling pauses for [`PAUSE_FACTOR`] times as
-/// long. A worker therefore wastes at most 6% of a core, and an idle worker wastes nothing.
+/// processing the packet. A worker therefore polls briefly before it sleeps. If that finds no
+/// packet, the worker does not poll again for [`PAUSE_FACTOR`] times as long as it has just polled.
+/// It thus wastes at most 6% of a core, and an idle worker wastes nothing.
 ///
 /// On a contended core, a sleeping worker is rescheduled sooner than a yielding worker, so polling
 /// then pauses for [`BUSY_PAUSE`].
@@ -53,6 +54,8 @@ impl BusyPoll {
                 }
             }
 
+            // Polling found nothing, so suspend it. If it took far longer than planned, another
+            // thread is competing for the core, and the pause is much longer.
             let spent = start.elapsed();
             let pause =
                 if spent < CONTENTION_THRESHOLD { spent * PAUSE_FACTOR } else { BUSY_PAUSE };

@@ -140,6 +140,7 @@ impl Encap {
         let headers = Headers::parse(bytes).map_err(|_| DropReason::Malformed)?;
         let forwarding = &*network.forwarding;
 
+        // Answer ARP and neighbour discovery locally, so that they never cross the underlay.
         match answer(bytes, &headers, |ip| forwarding.neighbours.get(&ip).copied()) {
             Answer::Forward => {}
             Answer::Quiet => return Ok(()),
@@ -154,6 +155,7 @@ impl Encap {
         let buffer = &mut read[VNET_LEN - META..];
         let mut frame = Frame { network, vnet, headers, buffer };
         match headers.destination {
+            // The destination is a broadcast or multicast address.
             None => self.flood(routes, &frame),
             Some(mac) => {
                 let endpoint = forwarding
@@ -161,6 +163,7 @@ impl Encap {
                     .get(&mac)
                     .filter(|endpoint| may_receive(&headers, endpoint, forwarding));
                 let node = endpoint.ok_or(DropReason::UnknownDestination)?.node;
+                // Report the peer's traffic, so that the control thread probes it at the full rate.
                 if self.used.insert(node) {
                     self.shared.notify_control(Event::PeerUsed { peer: node });
                 }
@@ -329,9 +332,9 @@ fn unsealed(error: Unsealed) -> DropReason {
 
 /// Returns whether `endpoint` may receive the packet, based on the destination IP address.
 ///
-/// IP addresses are allocated, whereas MAC addresses are only claimed. This check stops a node from
-/// receiving another endpoint's traffic by claiming its MAC address. A router may receive any
-/// packet that is not addressed to an endpoint on another node.
+/// The cluster allocates IP addresses, but any node can announce any MAC address. This check stops
+/// a node from receiving another endpoint's traffic by announcing that endpoint's MAC address. A
+/// router may receive any packet that is not addressed to an endpoint on another node.
 #[inline]
 fn may_receive(headers: &Headers, endpoint: &RemoteEndpoint, forwarding: &Forwarding) -> bool {
     let Network::Ip(ip) = headers.network else { return true };

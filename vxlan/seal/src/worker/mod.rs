@@ -60,8 +60,9 @@ pub(crate) fn start(
     let body = {
         let name = name.clone();
         move || {
-            // Shutdown waits for this token. Declare it first, so that it is dropped after the
-            // sockets are closed.
+            // Shutdown waits until `token` is dropped, and the sockets must be closed by then.
+            // Locals are dropped in reverse order, so move the captured values into locals, with
+            // the token first.
             let _token = token;
             let shared = shared;
             let mut work = work;

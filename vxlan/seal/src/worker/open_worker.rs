@@ -34,9 +34,10 @@ use crate::{
 
 /// The worker that decrypts packets from one queue's socket and writes the frames to the TAPs.
 ///
-/// Each peer queue is opened by exactly one worker, so a replay cannot pass through a second replay
-/// window. Peer queue N belongs to worker N modulo the local queue count, and packets that arrive
-/// on another socket are steered to that worker.
+/// Each of a peer's sending queues is decrypted by exactly one worker. With two workers, each would
+/// have its own replay window, and a replayed packet could be accepted twice. The peer's queue N
+/// belongs to worker N modulo the local queue count. A packet that arrives on another worker's
+/// socket is *steered*, that is, passed to its worker through a channel.
 pub(super) struct OpenWorker {
     shared: Arc<Shared>,
     queue: usize,
@@ -231,7 +232,8 @@ impl OpenWorker {
         let joined = reassembler.push(now, peer, id, piece).map_err(|_| DropReason::Malformed)?;
         let Some(frame) = joined else { return Ok(()) };
 
-        // The coalescer refers to one buffer at a time, so empty it before and after this frame.
+        // The reassembled frame is outside the receive buffer, and the coalescer can hold offsets
+        // into only one buffer at a time. Flush it before and after this frame.
         coalescer.flush(receives.arena(), |built| writer.write(&built));
         let part = Part { partial: part.partial, ..Part::default() };
         let whole = Arrival { key, counter, part, frame: 0..frame.len() };
@@ -326,7 +328,8 @@ fn part(meta: Meta) -> Result<Part, DropReason> {
     })
 }
 
-/// The openers that one worker has checked out from session roots.
+/// One worker's openers. An opener decrypts one of a peer's queues in one session. The session's
+/// `Root` lends it to only one thread at a time.
 #[derive(Default)]
 struct Openers {
     by_root: BTreeMap<(RootId, QueueId), OpenerEntry>,
@@ -385,20 +388,12 @@ impl Openers {
                 refused = DropReason::NoKey;
                 continue;
             };
-            let opener = &mut entry.opener;
 
-            let mut result = opener.open(now, packet).map(drop);
-            if result == Err(Refused::Epoch) {
-                // Whole epochs may have been lost. Catch up to the epoch from the peer's latest
-                // probe and retry.
-                opener.catch_up(session.epoch(header.queue));
-                result = opener.open(now, packet).map(drop);
-            }
-
-            match result {
+            match open_or_catch_up(&mut entry.opener, session, header.queue, now, packet) {
                 Ok(()) => {
                     let report_seen = entry.take_report(now);
-                    // Add the index to distinguish sessions whose tags collide.
+                    // The tag serves as the session's identifier. Add the index, so that sessions
+                    // with the same tag get different identifiers.
                     let number = header.tag.wrapping_add(index as u32);
                     return Ok(Opened { session: number, peer: session.peer, report_seen });
                 }
@@ -432,6 +427,24 @@ impl Openers {
             sessions.by_tag.values().flatten().map(|session| session.root.id()).collect_tree();
         self.by_root.retain(|(root, _), _| valid.contains(root));
     }
+}
+
+/// Decrypts `packet` in place. If its key epoch is out of range, all packets of the epochs in
+/// between may have been lost, so skips to the epoch from the peer's latest probe and retries.
+#[inline]
+fn open_or_catch_up(
+    opener: &mut Opener,
+    session: &Session,
+    queue: QueueId,
+    now: Instant,
+    packet: &mut [u8],
+) -> Result<(), Refused> {
+    let result = opener.open(now, packet).map(drop);
+    if result != Err(Refused::Epoch) {
+        return result;
+    }
+    opener.catch_up(session.epoch(queue));
+    opener.open(now, packet).map(drop)
 }
 
 pub(crate) fn reason(refused: Refused) -> DropReason {

@@ -15,7 +15,8 @@ use crate::{
     socket::QueueSocket,
 };
 
-/// The queue of sealed packets to send, grouped into runs that each take one UDP GSO send.
+/// The queue of sealed packets to send. Consecutive packets with the same size and destination form
+/// a *run*, which one UDP GSO send transmits.
 pub(super) struct Outbox {
     shared: Arc<Shared>,
     queue: usize,
@@ -128,14 +129,17 @@ impl Outbox {
             syscalls.add(1);
             match self.sends.send(socket, &self.buffer, waiting) {
                 Ok(sent) => {
+                    // Count the sent runs that used UDP GSO, and continue with the unsent runs.
                     let sent = runs.start..runs.start + sent;
                     let segmented =
                         self.runs[sent.clone()].iter().filter(|pending| pending.run.packets() > 1);
                     used.add(segmented.count() as u64);
                     runs.start = sent.end;
                 }
+                // Retry if the full socket has room again, or if a signal interrupted the call.
                 Err(Errno::EAGAIN) if wait_writable(socket) => {}
                 Err(Errno::EINTR) => {}
+                // Any other error applies to the first run only.
                 Err(errno) => {
                     self.send_refused(runs.start, errno, socket, syscalls);
                     runs.start += 1;

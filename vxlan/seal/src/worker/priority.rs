@@ -39,8 +39,8 @@ impl Priority {
 
     /// Starts a new sampling interval. Returns the new nice value if it must change.
     fn decide(&mut self, now: Instant) -> Option<i32> {
-        // Compare the count, not the rate: an interval runs long only if the worker was idle during
-        // it.
+        // The packet count can stand in for the rate. An interval lasts much longer than
+        // `SAMPLE_INTERVAL` only if the worker was idle during it.
         let raised = self.packets < BULK_THRESHOLD;
         let changed = raised != self.raised;
         *self = Self { since: now, packets: 0, raised };

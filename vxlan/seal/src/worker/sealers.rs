@@ -8,7 +8,8 @@ use crate::{
     routes::{Route, Routes},
 };
 
-/// The sealers that one worker has checked out from session roots.
+/// One worker's sealers. A sealer encrypts the worker's queue in one session. The session's `Root`
+/// lends it to only one thread at a time.
 pub(super) struct Sealers {
     queue: QueueId,
     limits: Limits,
@@ -34,8 +35,8 @@ impl Sealers {
         }
     }
 
-    /// Releases the sealers that no route uses any more. Their counters return to their session
-    /// roots.
+    /// Drops the sealers that no route uses any more. Each hands its packet counter back to its
+    /// `Root`, so that a later sealer never reuses a nonce.
     pub(super) fn retain(&mut self, routes: &Routes) {
         let used: BTreeSet<_> = routes
             .peers

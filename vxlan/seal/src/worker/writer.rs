@@ -73,6 +73,7 @@ impl Writer {
         }
         self.note_offloads();
 
+        // Copy the frame into one buffer, so that it can be cut into segments in place.
         let mut whole = built.to_vec();
         let lost = |packets| {
             let counters = &network.traffic.opening[self.queue];

@@ -1,8 +1,9 @@
 //! Sends the frames that fit the network's MTU but exceed the path's.
 //!
-//! TCP is cut into smaller segments, which every release accepts. Any other frame travels in pieces.
-//! Releases before 0.7.0 cannot join those, so for them the tunnel acts as a router: it fragments
-//! the packet or returns an ICMP error.
+//! TCP is cut into smaller segments, which every weft version accepts. Any other frame is cut into
+//! pieces that the receiving tunnel reassembles. Versions before 0.7.0 cannot reassemble pieces.
+//! Towards such a peer, the tunnel acts like a router: it fragments the IP packet or returns an
+//! ICMP error.
 
 use std::net::IpAddr;
 

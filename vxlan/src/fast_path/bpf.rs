@@ -129,10 +129,13 @@ impl Map {
         // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
         // of both info structs.
         unsafe {
+            // Ask the kernel to write the ids of the program's maps to `ids`.
             let nr_map_ids = ids.len() as u32;
             let map_ids = ids.as_mut_ptr() as u64;
             let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program).ok()?;
             describe(&program, bpf_prog_info { nr_map_ids, map_ids, ..zeroed() }).ok()?;
+
+            // Open each of those maps, and keep the first whose parameters equal `spec`.
             ids.into_iter().find_map(|id| {
                 let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id).ok()?;
                 let map = describe(&fd, zeroed::<bpf_map_info>()).ok()?;
@@ -320,5 +323,6 @@ const BPF_MAP_TYPE_HASH: u32 = 1;
 const BPF_MAP_TYPE_ARRAY: u32 = 2;
 /// The size of the verifier's log. Before Linux 6.4, a longer log loses its end.
 const LOG_BYTES: usize = 8 << 20;
-/// The reason for a rejection is at the end of the log, and journald splits lines at 48 KiB.
+/// The number of bytes kept from the end of the verifier's log, which has the reason for a
+/// rejection. The limit keeps the log message below 48 KiB, at which journald splits lines.
 const KEPT_LOG_BYTES: usize = 16 << 10;

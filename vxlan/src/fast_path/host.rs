@@ -20,7 +20,8 @@ use crate::sys::{
     netlink::{Netlink, NetlinkError},
 };
 
-/// A handle to the programs, which are loaded while in use.
+/// A handle to the eBPF programs that all networks share. They are loaded on first use, and
+/// unloaded when no network or interface uses them.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedPrograms {
     pub(crate) is_enabled: bool,
@@ -35,15 +36,17 @@ pub(crate) struct SharedPrograms {
     pub(crate) links: Option<BTreeSet<u32>>,
 }
 
-/// The tcx attachments. They are deliberately detached when the agent exits: if a qdisc is added
-/// later, only a running agent can move the programs behind that qdisc's filters.
+/// The descriptors that keep the programs attached to tcx hooks. They are not pinned, so the
+/// programs are detached when the agent exits. That is intended: a program on tcx bypasses the
+/// filters of any qdisc that is added later, and only a running agent can correct that.
 type Attachments = BTreeMap<Tcx, Arc<OwnedFd>>;
 
 #[derive(Debug, Default)]
 struct Shared {
     loaded: Weak<Loaded>,
     checksummed: BTreeSet<VtepAddr>,
-    /// The tables of the networks whose state was dropped while their programs kept running.
+    /// The tables of networks whose programs are still attached although their `FastPath` was
+    /// dropped, for example by a panic. The network's next `FastPath` takes them over.
     parked: BTreeMap<NetworkId, Tables>,
 }
 
@@ -116,7 +119,8 @@ impl SharedPrograms {
     }
 
     /// Attaches the programs to the Ethernet interfaces among `names`, and detaches them from all
-    /// others, which ends the tunnel shortcut there. Must run in the namespace of `netlink`.
+    /// other interfaces. VXLAN packets on those other interfaces then pass through the host's IP
+    /// stack again. Must run in the namespace of `netlink`.
     pub(crate) fn attach(
         &mut self,
         netlink: &mut Netlink,
@@ -161,7 +165,8 @@ impl SharedPrograms {
         }
         if has_filter(netlink, Hook::Egress(index), "weft_sent")? {
             netlink.remove_filter(Hook::Egress(index))?;
-            // Adding or deleting the qdisc pauses the interface, so it stays for the next attach.
+            // Adding or deleting a qdisc briefly stops the interface's traffic. Keep the qdisc for
+            // the next attach, unless the fast path is disabled.
             if !self.is_enabled {
                 netlink.remove_unused_qdisc(index)?;
             }
@@ -200,13 +205,15 @@ fn attach_to(
         return attach_filter(netlink, tc_ingress, &loaded.received, name);
     }
 
+    // Without a qdisc, there are no tc filters to bypass, so both programs can use tcx.
     if qdisc.is_none() {
         attach_last(tcx, tcx_ingress, &loaded.received)?;
         attach_last(tcx, tcx_egress, &loaded.sent)?;
         return Ok(());
     }
 
-    // Remove the filter of release 0.3.0. Keep its qdisc, because deleting that loses packets.
+    // Version 0.3.0 attached the sending program as a tc filter, so remove any such filter. Keep
+    // the qdisc, because deleting a qdisc loses packets.
     if has_filter(netlink, tc_egress, "weft_sent")? {
         netlink.remove_filter(tc_egress)?;
     }

@@ -40,10 +40,12 @@ pub(super) struct Links {
     pub(super) trunk: Option<u32>,
     pub(super) uplink: Option<u32>,
     pub(super) transit: Option<Transit>,
-    /// Whether packets may skip the transmit path of ports and the uplink. That path has the qdisc
-    /// of a bandwidth limit, and older kernels count a container's packets only there.
+    /// Whether the programs may redirect packets straight to the peer end of a port or the uplink.
+    /// That skips the link's transmit path, so it is not allowed if a link has a qdisc that limits
+    /// bandwidth, or if the kernel would not count the redirected packets.
     pub(super) may_enter: bool,
-    /// Whether packets may skip the VXLAN device, which may have a qdisc too.
+    /// Whether the programs may build VXLAN packets themselves, bypassing the VXLAN device. This is
+    /// not allowed if that device has a qdisc.
     pub(super) may_encapsulate: bool,
 }
 
@@ -85,8 +87,9 @@ impl Links {
     }
 }
 
-/// Returns whether the programs can build the tunnel packets of `network`. They cannot compute the
-/// UDP checksum that IPv6 requires, and path probes must take the VXLAN device's path.
+/// Returns whether the programs can build the VXLAN packets of `network`. They cannot do so over an
+/// IPv6 underlay, which requires a UDP checksum. The network for path probes, which sets
+/// `dont_fragment`, is also excluded, because its probes must test the VXLAN device.
 pub(crate) fn has_tunnel_shortcut(network: &OverlayNetwork) -> bool {
     matches!(network.transport, Transport::Vxlan { local, dont_fragment: false, .. } if local.ip().is_ipv4())
 }

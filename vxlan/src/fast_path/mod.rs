@@ -11,8 +11,13 @@
 //!   weft_received  weft_transit ── weft_sent ── underlay
 //! ```
 //!
-//! The slow path defines the behaviour, and a network works without the programs. They leave any
-//! unusual packet to the slow path.
+//! The slow path defines the behaviour, and a network works without the programs. The programs
+//! leave any unusual packet to the slow path.
+//!
+//! All links of a network share two tc filter *blocks*, one for ingress and one for egress, so each
+//! program is installed only once per network. The *transit link* is a veth pair that carries VXLAN
+//! packets between the network's programs and the host's. A *permit* lets the packets to or from
+//! one peer bypass the host's firewall for 100 ms, after one of them has passed it.
 //!
 //! | Source in `programs` | Shortcut | Steered by |
 //! |---|---|---|
@@ -62,9 +67,9 @@ use crate::{
 
 /// The fast path of one network.
 ///
-/// A pass calls [`reconcile`](Self::reconcile) after the network's rules, and surrounds the update
-/// of the service tables with [`before_services`](Self::before_services) and
-/// [`after_services`](Self::after_services).
+/// The network's reconciler calls [`reconcile`](Self::reconcile) after it has updated the nftables
+/// rules. It calls [`before_services`](Self::before_services) before it updates the load balancer's
+/// nftables tables, and [`after_services`](Self::after_services) afterwards.
 #[derive(Debug)]
 pub(crate) struct FastPath {
     network: NetworkId,
@@ -74,14 +79,15 @@ pub(crate) struct FastPath {
     links: Option<Links>,
     /// The indexes of the links that are known to have the filter blocks.
     attached: BTreeSet<u32>,
-    /// The count of other programs' nftables transactions at the last check, and a table in which
-    /// they had rules.
+    /// The result of the last check for other programs' nftables rules: the number of their
+    /// transactions at that time, and the name of a table in which they had rules, if any.
     foreign: Option<(u32, Option<String>)>,
     services: MappedServices,
     /// The backends in the map. `None` until the service tables have been read.
     backends: Option<Backends>,
-    /// The addresses that the rules refuse. The endpoint table omits them, so that their SYNs take
-    /// the slow path. After a change, [`reconcile`](Self::reconcile) needs the whole network.
+    /// The addresses to which the nftables rules refuse connections. They are left out of the eBPF
+    /// endpoint table, so that SYNs to them take the slow path and meet those rules. After this set
+    /// changes, [`reconcile`](Self::reconcile) must be given the whole network as changed.
     pub(crate) refused: Option<Arc<BTreeSet<IpAddr>>>,
     off: Option<Failure>,
 }
@@ -102,7 +108,8 @@ pub(crate) struct Kernel<'a> {
     pub(crate) inside: &'a mut Netlink,
     pub(crate) host: &'a mut Netlink,
     pub(crate) nft: &'a mut Nft,
-    /// The names of weft's nftables tables. A rule in any other turns the fast path off.
+    /// The names of weft's nftables tables. A rule in any other table turns the fast path off,
+    /// because the fast path's packets would bypass that rule.
     pub(crate) own_tables: &'a [&'a str],
 }
 
@@ -176,7 +183,8 @@ impl FastPath {
         self.conclude(outcome, kernel);
     }
 
-    /// Prepares for a change of the service tables to `services`.
+    /// Updates the eBPF maps before the load balancer's nftables tables change to `services`, so
+    /// that the fast path never bypasses the NAT of a new service.
     pub(crate) fn before_services(
         &mut self,
         kernel: Kernel<'_>,
@@ -218,7 +226,8 @@ impl FastPath {
         self.tables.is_some() && self.off.is_none() && self.backends.is_none()
     }
 
-    /// Applies the `backends` of the service tables, and [invalidates](Self::invalidate) the cache.
+    /// Writes the `backends` that the load balancer's nftables tables now have to the eBPF map, and
+    /// [invalidates](Self::invalidate) the flow cache.
     pub(crate) fn after_services(&mut self, kernel: Kernel<'_>, backends: Backends) {
         if self.off.is_some() {
             return;
@@ -231,8 +240,8 @@ impl FastPath {
         self.conclude(outcome.map_err(Failure::Map), kernel);
     }
 
-    /// Makes the next packet of each cached flow take the slow path. Must follow any change to the
-    /// state that decided its path, such as a conntrack entry.
+    /// Makes the next packet of each cached flow take the slow path. Call this after changing
+    /// anything that the slow path's decision depends on, such as a conntrack entry.
     pub(crate) fn invalidate(&mut self, kernel: Kernel<'_>) {
         if self.off.is_some() {
             return;
@@ -268,8 +277,9 @@ impl FastPath {
         }
     }
 
-    /// Resets the counters. They must reset together with the nftables counters, because a partial
-    /// drop in the sum would be mistaken for new traffic.
+    /// Resets the fast path's traffic counters. Call this whenever the nftables counters are reset.
+    /// Readers see the sum of both, and if only one part were reset, they would count the other
+    /// part again as new traffic.
     pub(crate) fn reset_counters(&self) {
         self.tables.iter().for_each(Tables::reset_counters);
     }
@@ -284,8 +294,8 @@ impl FastPath {
     ) -> Result<(), Failure> {
         let Kernel { namespace, inside, host, nft, own_tables } = kernel;
         if !self.shared.is_enabled {
-            // Delete the transit link only from the second pass on. During the first, the previous
-            // agent's permits still redirect packets to it.
+            // Keep the transit link during the first pass, in which `off` is still `None`. The
+            // previous agent's programs on the underlay may still be redirecting packets to it.
             if self.off.is_some() {
                 delete_transit(inside)?;
             }
@@ -294,31 +304,28 @@ impl FastPath {
 
         let tables = match &mut self.tables {
             Some(tables) => tables,
-            empty_slot => {
-                let predecessor =
-                    inside.filter(INGRESS)?.map(|filter| (filter.program, filter.network));
-                let loaded = self.shared.load();
-                let loaded =
-                    loaded.map_err(|LoadError { source, log }| Failure::Load { source, log })?;
-                empty_slot.insert(Tables::new(loaded, predecessor)?)
-            }
+            empty_slot => empty_slot.insert(new_tables(&self.shared, inside)?),
         };
         let (links, are_links_fresh) = match self.links {
             Some(links) => (links, false),
             None => (Links::ensure(network, namespace, inside, host)?, true),
         };
 
-        // Add the blocks even if the programs stay off. Adding them later would interrupt live traffic.
+        // Add the filter blocks to all links before the check that may keep the programs off.
+        // Adding a block briefly stops a link's traffic, so it is best done while the link is new.
         let wanted = ports.values().map(|port| port.index).chain(links.trunk).chain(links.uplink);
         let may_lack_filters = add_blocks(inside, &mut self.attached, wanted.collect_tree())?;
 
         check_foreign_rules(nft, own_tables, &mut self.foreign)?;
 
         tables.set_network(network, changed, links, self.refused.as_deref())?;
+
+        // Install the programs, now that their maps are filled.
         let programs = &tables.loaded;
         let number = tables.number;
-        // Give the transit link its own filters instead of the shared blocks. They survive a
-        // rollback, and keep delivering the packets that the host's programs still decapsulate.
+        // The transit link gets its own filters instead of the shared blocks. After a rollback, an
+        // older agent replaces the filters in the blocks, but the transit link must keep delivering
+        // the packets that the host's programs still decapsulate.
         if let Some(transit) = links.transit
             && (are_links_fresh || may_lack_filters)
         {
@@ -371,8 +378,9 @@ impl FastPath {
     }
 }
 
-/// Parks the tables for the network's next `FastPath`. A pass that panics drops the network's
-/// state, but the attached programs still use the network's part of the maps.
+/// Stores the tables for the network's next `FastPath` to take over. If a reconcile pass panics,
+/// the network's state is dropped, but the attached programs keep using the network's entries in
+/// the maps.
 impl Drop for FastPath {
     fn drop(&mut self) {
         if let Some(mut tables) = self.tables.take() {
@@ -382,6 +390,15 @@ impl Drop for FastPath {
             self.shared.park(self.network, tables);
         }
     }
+}
+
+/// Loads the programs if no other network has, and allocates the network's part of their maps. The
+/// traffic counters carry over from the previous agent's program, if that is still attached.
+fn new_tables(shared: &SharedPrograms, inside: &mut Netlink) -> Result<Tables, Failure> {
+    let predecessor = inside.filter(INGRESS)?.map(|filter| (filter.program, filter.network));
+    let loaded =
+        shared.load().map_err(|LoadError { source, log }| Failure::Load { source, log })?;
+    Ok(Tables::new(loaded, predecessor)?)
 }
 
 /// Fails if a table other than `own_tables` has rules. Reuses the result in `last_check` unless
@@ -405,8 +422,9 @@ fn check_foreign_rules(
 
 /// Adds the shared filter blocks to the `wanted` links, and records those as `attached`.
 ///
-/// Returns whether the blocks may lack their filters. That is so if no known link remains, because
-/// the kernel deletes a block and its filters together with the block's last link.
+/// Returns whether the blocks may have no filters. That is the case if none of the `wanted` links
+/// was `attached` before, because the kernel deletes a block and its filters together with the
+/// block's last link.
 fn add_blocks(
     inside: &mut Netlink,
     attached: &mut BTreeSet<u32>,

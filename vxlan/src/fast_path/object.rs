@@ -18,7 +18,8 @@ use super::{
 /// building weft does not require clang.
 pub(super) const OBJECT: &[u8] = include_bytes!("programs/program.o");
 
-/// The programs, and the maps that the agent uses. A restarted agent loads new ones.
+/// The loaded programs, and those of their maps that the agent reads or writes. A restarted agent
+/// does not reuse them, but loads new programs and maps.
 #[derive(Debug)]
 pub(super) struct Loaded {
     pub(super) forward: Program,
@@ -40,6 +41,7 @@ impl Loaded {
         // Copy to the heap, because the ELF parser needs aligned data.
         let mut parsed = aya_obj::Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
 
+        // Create the maps, and patch their descriptors into the instructions that refer to them.
         let definitions: BTreeMap<_, _> = parsed.maps.drain().collect_tree();
         let mut maps = BTreeMap::new();
         for (name, definition) in &definitions {

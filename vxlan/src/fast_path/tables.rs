@@ -1,4 +1,7 @@
-//! One network's part of the maps that all networks share.
+//! One network's entries in the eBPF maps.
+//!
+//! All networks of a host share the same maps. Each network has a number, which is part of its
+//! keys.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +29,8 @@ use crate::{
     tables::scope::{Part, Scope},
 };
 
-/// The TCP ports of each address that are the target of a service. Port 0 stands for all.
+/// The addresses and TCP ports to which services forward connections. Port 0 stands for all ports
+/// of the address.
 pub(crate) type Backends = BTreeSet<(IpAddr, u16)>;
 
 /// A network's entries in the shared maps. Dropping this leaves them in place, because the programs
@@ -64,8 +68,9 @@ impl Tables {
 
     /// Writes the settings with a new epoch. The next packet of each flow then takes the slow path.
     pub(super) fn write_settings(&mut self) -> io::Result<()> {
-        // Draw epochs from one counter, so that a network that reuses a number cannot match the
-        // cache entries of that number's previous owner.
+        // Cache entries are valid only for the epoch in which they were written. All networks draw
+        // their epochs from one counter, so that a network that reuses a number cannot match the
+        // cache entries of that number's previous owner. Epochs are odd, and therefore never 0.
         static EPOCHS: AtomicU32 = AtomicU32::new(0);
         self.settings.epoch = EPOCHS.fetch_add(2, Ordering::Relaxed) | 1;
         self.loaded.settings.put(&u32::from(self.number), &self.settings)
@@ -88,6 +93,7 @@ impl Tables {
         set(map, self.number, &mut self.endpoints, changed.scope, endpoints)?;
         set(map, self.number, &mut self.routers, &Scope::All, routers(network))?;
 
+        // In the settings, 0 stands for a missing link and for the absence of VXLAN.
         let (vni, vtep, port) = match network.transport {
             Transport::Vxlan { vni, local, port, .. } => (vni.into(), vtep(local.ip()), port),
             Transport::Sealed | Transport::Local | Transport::Macvlan { .. } => (0, 0, 0),
@@ -282,7 +288,8 @@ fn mac(mac: MacAddr) -> Mac {
     Mac { words: std::array::from_fn(|at| u16::from_ne_bytes(mac.octets().as_chunks().0[at])) }
 }
 
-/// The limits for one network, which may fill a quarter of each map.
+/// The maximum number of addresses of one network. This limit and the next let a network fill at
+/// most a quarter of each shared map.
 const MAX_ADDRESSES: usize = 16_384;
 const MAX_FRONTENDS: usize = 32_768;
 

@@ -36,7 +36,8 @@ pub(super) enum Hook {
 /// The qdisc that holds a link's ingress filters.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Qdisc {
-    /// Whether it also has egress filters, unlike the older `ingress` qdisc.
+    /// Whether the qdisc is a `clsact` qdisc, which can also hold egress filters. The older
+    /// `ingress` qdisc cannot.
     pub(super) is_clsact: bool,
     pub(super) has_blocks: bool,
 }
@@ -97,7 +98,8 @@ impl Netlink {
         Ok(qdiscs.collect_tree())
     }
 
-    /// Returns the links that have a root qdisc other than their default, which has no handle.
+    /// Returns the indexes of the links to which a root qdisc has been added, for example to limit
+    /// bandwidth. The default qdisc is recognised by its handle of 0.
     pub(super) fn shaped_links(&mut self) -> Result<Vec<u32>, NetlinkError> {
         let headers = self.qdiscs()?.into_iter().map(|qdisc| qdisc.header);
         let added =
@@ -126,8 +128,8 @@ impl Netlink {
         }
     }
 
-    /// Deletes a link's `clsact` qdisc if it has no filters. It would stop the operator from adding
-    /// an `ingress` qdisc.
+    /// Deletes a link's `clsact` qdisc if it has no filters, because that qdisc prevents the
+    /// operator from adding an `ingress` qdisc.
     pub(super) fn remove_unused_qdisc(&mut self, link: u32) -> Result<(), NetlinkError> {
         for hook in [Hook::Ingress(link), Hook::Egress(link)] {
             if !self.filters(hook.filters())?.is_empty() {
@@ -140,6 +142,7 @@ impl Netlink {
     /// Reads the filter that has weft's priority on `hook`. It may belong to another program.
     pub(super) fn filter(&mut self, hook: Hook) -> Result<Option<Filter>, NetlinkError> {
         let mut selector = hook.filters();
+        // The upper half of `info` selects a priority.
         selector.header.info = PRIORITY << 16;
         let messages = self.filters(selector)?;
         if messages.is_empty() {
@@ -221,7 +224,7 @@ fn clsact(link: u32) -> TcMessage {
 /// The priority of weft's filters. They run after filters added without an explicit priority, to
 /// which the kernel assigns lower numbers.
 const PRIORITY: u32 = 50_000;
-/// From `include/uapi/linux/pkt_sched.h` and `rtnetlink.h`.
+/// These constants are from `include/uapi/linux/pkt_sched.h` and `rtnetlink.h`.
 const CLSACT_INGRESS: u32 = 0xffff_fff2;
 const CLSACT_EGRESS: u32 = 0xffff_fff3;
 const TCA_INGRESS_BLOCK: u16 = 13;

@@ -135,5 +135,5 @@ fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {
 
 /// The interface index that matches all links in a dump.
 const EVERY_LINK: u32 = 0;
-/// From `include/net/addrconf.h`.
+/// The lifetime of an address that never expires (`include/net/addrconf.h`).
 const INFINITY_LIFE_TIME: u32 = u32::MAX;

@@ -22,7 +22,7 @@ use nix::{
 pub(crate) fn of_current() -> io::Result<u64> {
     let socket = socket(AddressFamily::Unix, SockType::Datagram, SockFlag::SOCK_CLOEXEC, None)?;
     match getsockopt(&socket, NetnsCookie) {
-        // `SO_NETNS_COOKIE` needs Linux 5.14.
+        // Kernels before Linux 5.14 lack `SO_NETNS_COOKIE`, so use another unique number there.
         Err(Errno::ENOPROTOOPT) => Ok(loopback_inode()?),
         cookie => Ok(cookie?),
     }
@@ -30,9 +30,10 @@ pub(crate) fn of_current() -> io::Result<u64> {
 
 /// Returns the sysfs inode number of the calling thread's loopback interface.
 ///
-/// The interface lives as long as its namespace, and sysfs does not reuse inode numbers. A sysfs
-/// mount shows the namespace of the thread that created it, so this function creates one that is
-/// attached nowhere.
+/// This number replaces the cookie on older kernels: the interface lives as long as its namespace,
+/// and sysfs does not reuse inode numbers. A sysfs mount shows the interfaces of the namespace in
+/// which it was created. This function therefore creates its own mount, without attaching it to any
+/// directory.
 fn loopback_inode() -> nix::Result<u64> {
     let owned = |fd: libc::c_long| {
         // SAFETY: the system call returned a new descriptor, which nothing else owns.

@@ -1,7 +1,9 @@
 //! Finds a mount that only a container engine's mount namespace has.
 //!
 //! An engine such as Ubuntu's Docker snap shares `/run` with the host, but its mounts do not
-//! propagate. The agent then sees only the empty file below a sandbox's mount.
+//! propagate to the host. Where the engine has mounted a sandbox's network namespace, the agent
+//! then sees only an empty file. The mount is still reachable through `/proc/PID/root` of the
+//! engine's process.
 
 use std::{
     collections::BTreeSet,
@@ -19,12 +21,15 @@ const CAP_SYS_ADMIN: u64 = 1 << 21;
 
 /// Calls `open` with the location of `path` in each engine's mount namespace, until it succeeds.
 pub(super) fn find<T>(path: &Path, open: impl Fn(&Path) -> Option<T>) -> Option<T> {
-    // Resolve links here, because an absolute one, such as `/var/run`, would leave the engine's root.
+    // Resolve symbolic links first. Below `/proc/PID/root`, an absolute link such as `/var/run`
+    // would lead back to the agent's own root directory.
     let path = fs::canonicalize(path).ok()?;
     let own_net = namespace("thread-self", "net");
     let own_user = namespace("thread-self", "user");
     let mut seen = BTreeSet::from([namespace("thread-self", "mnt")?]);
 
+    // Tries `path` in the mount namespace of one process. `seen` lists the mount namespaces that
+    // need no further attempt, starting with the agent's own.
     let try_process = |pid: u32| {
         let process = pid.to_string();
         let mounts = namespace(&process, "mnt")?;
@@ -32,7 +37,9 @@ pub(super) fn find<T>(path: &Path, open: impl Fn(&Path) -> Option<T>) -> Option<
             return None;
         }
 
-        // A process with these rights could enter any sandbox itself, so its mounts are trusted.
+        // Treat a process as an engine only if it has `CAP_SYS_ADMIN` and shares the agent's
+        // network and user namespaces. Such a process could enter any sandbox anyway, so its mounts
+        // can be trusted.
         let is_engine = namespace(&process, "net") == own_net
             && namespace(&process, "user") == own_user
             && may_mount(pid);

@@ -324,7 +324,8 @@ impl Netlink {
     /// Sets a link's MTU in bytes and disables its automatic IPv6 link-local address.
     pub(crate) fn set_mtu(&mut self, name: &str, mtu: u32) -> Result<(), NetlinkError> {
         self.change_link(name, vec![LinkAttribute::Mtu(mtu)])?;
-        // Use two requests, because a link whose MTU was below 1280 only now has IPv6 settings.
+        // Use a second request, because the kernel has no IPv6 settings for a link while its MTU is
+        // below 1280.
         if mtu >= MIN_MTU_V6.into()
             && let Some(attribute) = no_address_generation()
         {
@@ -362,6 +363,7 @@ impl Netlink {
             let _ = result.send(deleted);
         });
 
+        // Return when the link disappears or the thread finishes, whichever comes first.
         loop {
             match self.index(name) {
                 Err(NetlinkError::NoInterface { .. }) => return Ok(()),

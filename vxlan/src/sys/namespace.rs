@@ -212,7 +212,8 @@ fn open_nsfs(path: &Path) -> io::Result<Option<File>> {
 
 fn on_new_thread<T: Send>(f: impl FnOnce() -> T + Send) -> T {
     let mut result = None;
-    // Boxed, so that the code that starts a thread is compiled only once.
+    // Pass the closure as a trait object, so that the code that starts a thread is compiled only
+    // once instead of for each closure type.
     run_thread(Box::new(|| result = Some(f())));
     result.expect("the thread has finished")
 }

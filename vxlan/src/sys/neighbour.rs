@@ -25,7 +25,8 @@ pub(crate) struct Neighbour {
     /// The neighbour's address, or the VTEP of an FDB entry.
     pub(crate) ip: Option<IpAddr>,
     pub(crate) octets: Vec<u8>,
-    /// Whether an FDB entry belongs to the bridge, and not to its port.
+    /// Whether an FDB entry is in the bridge's own table, as opposed to the table of a port such as
+    /// the VXLAN device.
     pub(crate) is_bridged: bool,
     /// The time since the entry was last used.
     pub(crate) idle: Option<Duration>,

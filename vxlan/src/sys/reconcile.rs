@@ -61,7 +61,8 @@ pub(crate) fn reconcile<T: KernelTable>(
         }
     };
     let ops = plan(&actual);
-    // Drop the state now. It may share a cache, which `apply` would otherwise have to copy.
+    // Drop the state before applying the operations. It may be an `Arc` that is shared with the
+    // table's cache, and `apply` would then have to copy that cache to update it.
     drop(actual);
 
     let mut pass = Pass::default();

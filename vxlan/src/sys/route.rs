@@ -176,8 +176,9 @@ impl Netlink {
         Ok(self.routes_of(family(ip), None)?.iter().any(|route| route.is_local_for(ip)))
     }
 
-    /// Returns the IPv4 and IPv6 unicast routes of the main table, one for each next hop. For a
-    /// family without a default route there, it adds the default routes of the other tables.
+    /// Returns the IPv4 and IPv6 unicast routes of the main table, one for each next hop. If the
+    /// main table has no default route for a family, the result also includes that family's default
+    /// routes from the other tables.
     pub(crate) fn routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut routes = self.unicast_routes()?;
         let defaults = routes.iter().filter(|route| route.is_main() && route.is_default());
@@ -228,7 +229,8 @@ impl Netlink {
             // A high metric keeps the loopback interface's own route preferred for other traffic.
             .priority(LOOPBACK_METRIC)
             .build();
-        // No `NLM_F_EXCL`, because other uplinks have the same route.
+        // Omit `NLM_F_EXCL`, with which the kernel would reject the route because other uplinks
+        // already have a route to `::1`.
         ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
     }
 

@@ -49,7 +49,7 @@ impl Netlink {
         Ok(rules.collect())
     }
 
-    /// Like [`rule_messages`](Self::rule_messages), but decoded.
+    /// Like [`rule_messages`](Self::rule_messages), but returns each rule as a [`Rule`].
     pub(crate) fn rules(&mut self, family: AddressFamily) -> Result<Vec<Rule>, NetlinkError> {
         Ok(self.rule_messages(family)?.iter().map(Rule::decode).collect())
     }

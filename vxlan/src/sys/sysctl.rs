@@ -61,6 +61,7 @@ pub(crate) fn network(id: NetworkId) -> Settings {
         // Expire a reset connection after one second, before the client retransmits its SYN. The
         // old entry would otherwise send that SYN to the same backend.
         ("net/netfilter/nf_conntrack_tcp_timeout_close", "1"),
+        // Keep bridged frames out of the IP and ARP firewalls.
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),
@@ -76,6 +77,8 @@ pub(crate) fn network(id: NetworkId) -> Settings {
 /// They are the kernel's defaults, except that "destination unreachable" is unlimited while the
 /// gateway `is_refusing` connections. A client would otherwise get only one refusal a second.
 pub(crate) fn icmp_rate_limits(is_refusing: bool) -> [(String, String); 2] {
+    // The IPv4 value has one bit for each ICMP type, and 6160 is 6168 without type 3. The IPv6
+    // value lists the types, and "destination unreachable" is type 1.
     let (v4, v6) = if is_refusing { ("6160", "0,3-127") } else { ("6168", "0-1,3-127") };
     [("net/ipv4/icmp_ratemask", v4), ("net/ipv6/icmp/ratemask", v6)]
         .map(|(path, value)| (path.to_owned(), value.to_owned()))

@@ -28,6 +28,7 @@ impl NetlinkSerializable for GetPolicies {
 /// socket.
 pub(crate) fn has_policies(namespace: &Namespace) -> Result<bool, NetlinkError> {
     let mut socket = match namespace.run(|| Socket::open(NETLINK_XFRM)) {
+        // A kernel without IPsec support has no policies.
         Err(NetlinkError::Socket(error))
             if error.raw_os_error() == Some(Errno::EPROTONOSUPPORT as i32) =>
         {
@@ -36,8 +37,9 @@ pub(crate) fn has_policies(namespace: &Namespace) -> Result<bool, NetlinkError> 
         opened => opened?,
     };
     socket.dump(&GetPolicies, |found: &mut bool, policy: Message<'_>| {
-        *found |=
-            policy.payload().get(DIRECTION).is_none_or(|direction| *direction < XFRM_POLICY_MAX);
+        let direction = policy.payload().get(DIRECTION);
+        let is_for_one_socket = direction.is_some_and(|direction| *direction >= XFRM_POLICY_MAX);
+        *found |= !is_for_one_socket;
     })
 }
 

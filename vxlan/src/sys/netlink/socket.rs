@@ -66,11 +66,14 @@ impl Socket {
         &mut self,
         requests: impl ExactSizeIterator<Item = (&'a M, u16)>,
     ) -> Vec<Result<(), NetlinkError>> {
+        // Each request's result is `None` until its acknowledgement arrives.
         let mut results: Vec<_> = (0..requests.len()).map(|_| None).collect();
         let (first, bytes) =
             self.encode(requests.map(|(message, flags)| (message, flags | NLM_F_ACK)));
         let mut failure = self.send(&bytes).err();
 
+        // An acknowledgement is an `NLMSG_ERROR` message, even after success. The requests have
+        // consecutive sequence numbers from `first`, so the number identifies the request.
         while failure.is_none() && results.iter().any(Option::is_none) {
             let received = self.receive(0, |message| {
                 let index = message.sequence_number().wrapping_sub(first) as usize;
@@ -97,12 +100,15 @@ impl Socket {
     ) -> Result<(), (usize, NetlinkError)> {
         let (first, bytes) = self.encode(requests);
         let last = self.sequence.wrapping_sub(first);
+        // The whole datagram must fit into the socket's send buffer.
         if self.send_buffer_bytes < bytes.len() {
             self.send_buffer_bytes = bytes.len() + SEND_MARGIN_BYTES;
             let _ = setsockopt(&self.inner, sockopt::SndBufForce, &self.send_buffer_bytes);
         }
         self.send(&bytes).map_err(|error| (0, error))?;
 
+        // The kernel has now processed every request, and has queued a response for each failure.
+        // Keep the first error, and skip late responses to earlier calls.
         let mut result = Ok(());
         loop {
             let received = self.receive(libc::MSG_DONTWAIT, |message| {
@@ -229,7 +235,8 @@ impl Socket {
         }
     }
 
-    /// Returns the sequence number of the first request, and the datagram.
+    /// Encodes `requests` into one datagram, with consecutive sequence numbers. Returns the first
+    /// of those numbers and the datagram.
     fn encode<'a, M: NetlinkSerializable + 'a>(
         &mut self,
         requests: impl Iterator<Item = (&'a M, u16)>,
@@ -331,8 +338,8 @@ fn retry_on_eintr<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     }
 }
 
-/// Acknowledged requests per datagram. Measured fastest between 64 and 128; larger batches outgrow
-/// the CPU caches.
+/// The maximum number of acknowledged requests per datagram. Sizes from 64 to 128 were the fastest
+/// in measurements, because larger batches outgrow the CPU caches.
 pub(crate) const BATCH: usize = 64;
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
 const DUMP_ATTEMPTS: usize = 5;

@@ -36,16 +36,19 @@ impl Subscription {
         })
     }
 
-    /// Drops, in the kernel, the notifications caused by the sockets with these port ids. Those of a
-    /// large nftables transaction would otherwise overflow the queue.
+    /// Makes the kernel drop the notifications that the netlink sockets with these port ids cause.
+    /// The notifications of a large nftables transaction would otherwise overflow the queue.
     ///
     /// The filter checks only the first message, because a datagram belongs to one transaction.
     pub(crate) fn ignore_ports(&self, ports: [u32; 2]) -> Result<(), NetlinkError> {
         ignore_ports(self.0.socket_ref(), ports)
     }
 
-    /// Waits for a notification that `classify` accepts, then empties the queue and returns the
-    /// greatest class found. Notifications that the kernel dropped count as `lost`.
+    /// Waits for a relevant notification, then reads all queued notifications.
+    ///
+    /// `classify` maps a notification to a value that ranks its importance, or to `None` if it is
+    /// irrelevant. The greatest such value is returned. If the kernel has dropped notifications,
+    /// they count as the value `lost`.
     ///
     /// Cancel-safe: cancelling discards only notifications that `classify` rejected.
     pub(crate) async fn next<T: Copy + Ord>(
@@ -54,21 +57,32 @@ impl Subscription {
         mut classify: impl FnMut(Message<'_>) -> Option<T>,
     ) -> T {
         loop {
-            let first = poll_fn(|context| {
-                let mut buffer = ReceiveBuffer::take();
-                let mut free = &mut buffer[..];
-                if ready!(self.0.poll_recv(context, &mut free)).is_err() {
-                    return Poll::Ready(Some(lost));
-                }
-                let unused = free.len();
-                let datagram = &buffer[..buffer.len() - unused];
-                Poll::Ready(messages(datagram).filter_map(&mut classify).max())
-            });
-            let first = first.await;
+            let first = self.next_datagram(lost, &mut classify).await;
             if let Some(class) = first.max(drain(self.0.socket_ref(), lost, &mut classify)) {
                 return class;
             }
         }
+    }
+
+    /// Waits for one datagram and returns the greatest value that `classify` gives its messages.
+    /// Returns `lost` after a receive error, which is how the kernel reports dropped notifications.
+    async fn next_datagram<T: Copy + Ord>(
+        &self,
+        lost: T,
+        mut classify: impl FnMut(Message<'_>) -> Option<T>,
+    ) -> Option<T> {
+        poll_fn(|context| {
+            let mut buffer = ReceiveBuffer::take();
+            // `poll_recv` advances `free` past the bytes that it writes.
+            let mut free = &mut buffer[..];
+            if ready!(self.0.poll_recv(context, &mut free)).is_err() {
+                return Poll::Ready(Some(lost));
+            }
+            let unused = free.len();
+            let datagram = &buffer[..buffer.len() - unused];
+            Poll::Ready(messages(datagram).filter_map(&mut classify).max())
+        })
+        .await
     }
 }
 
@@ -77,9 +91,12 @@ pub(crate) fn ignore_ports(
     socket: &netlink_sys::Socket,
     [one, other]: [u32; 2],
 ) -> Result<(), NetlinkError> {
+    // This classic BPF program loads the sender's port id. It returns 0, which drops the datagram,
+    // if the id is `one` or `other`. `jt` and `jf` are the numbers of instructions that a
+    // comparison skips when it is true and when it is false. Classic BPF loads words as big-endian,
+    // so the ids are converted too.
     let instruction = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
     let program = [
-        // Classic BPF loads `nlmsg_pid` as a big-endian word.
         instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, NLMSG_PID_OFFSET),
         instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, 0, one.to_be()),
         instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, other.to_be()),

@@ -1,8 +1,10 @@
 //! The reconciler that all of weft's tables share: reads them, compares them with the wanted
 //! objects, and applies the difference over netlink.
 //!
-//! A table's fixed part is a [`Ruleset`], which the caller loads as text whenever the comparison
-//! finds it outdated. All other objects are [`Objects`].
+//! A table has two parts. Its fixed chains and set declarations are a [`Ruleset`], which the caller
+//! loads as an `nft` script whenever the comparison finds it outdated. The set elements, and any
+//! chains and sets that come and go, are [`Objects`], which this module updates. weft labels each
+//! of its rules with a comment, so rules are compared by their labels.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -113,9 +115,9 @@ impl ActualRules {
         }
     }
 
-    /// Returns the change that leaves only `ruleset` and `wanted` in the tables, or `None` if the
-    /// ruleset differs and must be loaded first. The sets that `keeps` selects keep their surplus
-    /// elements.
+    /// Returns the change after which the tables contain exactly `ruleset` and `wanted`. Returns
+    /// `None` if the kernel does not have `ruleset` intact, which must then be loaded first. In the
+    /// sets for which `keeps` is true, elements that are not wanted stay in place.
     pub(crate) fn compare(
         &self,
         ruleset: &Ruleset,
@@ -166,7 +168,7 @@ impl ActualRules {
         expected_labels.eq(actual_labels.iter().cloned())
     }
 
-    /// Updates the elements with an applied change.
+    /// Updates the recorded set elements after `change` has been applied to the kernel.
     pub(super) fn record(&mut self, change: &Change) {
         for (set, edits) in &change.edits {
             let contents = self.elements.entry(set.clone()).or_default();
@@ -203,6 +205,24 @@ impl Change {
         *self == Self::default()
     }
 
+    /// Returns the requests that create the new chains and sets. Chains are created before the maps
+    /// that point to them, and constant maps are filled before the rules that use them are added.
+    fn creations(&self) -> Vec<Request> {
+        let mut requests =
+            Vec::from_iter(self.new_chains.keys().map(|(table, name)| new_chain(*table, name)));
+        for ((table, name), EncodedSet { declaration, constants }) in &self.new_sets {
+            requests.push(declaration.clone());
+            requests.extend(add_elements(*table, name, constants));
+        }
+        for ((table, name), rules) in &self.new_chains {
+            requests.push(flush_chain(*table, name));
+            requests.extend(rules.iter().enumerate().map(|(index, rule)| {
+                new_rule(*table, name, rule).labelled(&rule_label(name, index))
+            }));
+        }
+        requests
+    }
+
     /// Adds the edits from `actual` to `wanted`. Surplus elements stay if `keep` is set.
     fn edit(&mut self, set: Name, actual: &Contents, wanted: &Contents, keep: bool) {
         let differing = differences(actual, wanted).filter(|(.., new)| new.is_some() || !keep);
@@ -225,29 +245,18 @@ impl Nft {
         self.apply_in_steps(change, change.edits.clone(), usize::MAX)
     }
 
-    /// Applies `change` with `steps` in place of its edits. Starts a new transaction before a step
-    /// that would take the current one over `limit` edits.
+    /// Applies `change`, but takes the element edits from `steps`, in their order, instead of from
+    /// `change.edits`. Splits the work into several transactions if there are more than `limit`
+    /// edits. A step is never split.
     pub(crate) fn apply_in_steps(
         &mut self,
         change: &Change,
         steps: impl IntoIterator<Item = (Name, Vec<Edit>)>,
         limit: usize,
     ) -> Result<(), NetfilterError> {
-        // Create chains before the maps that point to them, and fill constant maps before adding
-        // the rules that use them.
-        let mut requests =
-            Vec::from_iter(change.new_chains.keys().map(|(table, name)| new_chain(*table, name)));
-        for ((table, name), EncodedSet { declaration, constants }) in &change.new_sets {
-            requests.push(declaration.clone());
-            requests.extend(add_elements(*table, name, constants));
-        }
-        for ((table, name), rules) in &change.new_chains {
-            requests.push(flush_chain(*table, name));
-            requests.extend(rules.iter().enumerate().map(|(index, rule)| {
-                new_rule(*table, name, rule).labelled(&rule_label(name, index))
-            }));
-        }
+        let mut requests = change.creations();
 
+        // `edited` counts the edits in the transaction that `requests` is collecting.
         let mut edited = 0;
         for ((table, name), edits) in steps {
             if edited > 0 && edited + edits.len() > limit {
@@ -261,7 +270,8 @@ impl Nft {
             requests.extend(add_elements(table, &name, &new.collect::<Vec<_>>()));
         }
 
-        // Delete in reverse dependency order.
+        // Delete rules, then sets, then chains, because a rule can refer to a set, and a map to a
+        // chain.
         requests.extend(change.gone_chains.iter().map(|(table, name)| flush_chain(*table, name)));
         requests.extend(change.gone_sets.iter().map(|(table, name)| delete_set(*table, name)));
         requests.extend(change.gone_chains.iter().map(|(table, name)| delete_chain(*table, name)));

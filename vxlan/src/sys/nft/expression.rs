@@ -69,7 +69,9 @@ impl Expressions {
     /// Matches `text` at `offset` in the transport header, ignoring the case of ASCII letters.
     pub(crate) fn text(&mut self, offset: u32, text: &[u8]) -> &mut Self {
         for (at, part) in (offset..).step_by(REGISTER_BYTES).zip(text.chunks(REGISTER_BYTES)) {
-            // Clearing bit 0x20 turns a letter into upper case.
+            // Compare one register's worth of text at a time: load it, clear bit 0x20 wherever
+            // `text` has a letter, which turns that letter into upper case, and compare the result
+            // with the upper-case text.
             let mask: Vec<u8> = part
                 .iter()
                 .map(|byte| if byte.is_ascii_alphabetic() { !0x20 } else { 0xff })

@@ -135,27 +135,28 @@ pub(crate) fn delete_elements(
 
 /// Splits `items` into requests, each a copy of `empty` with up to [`ELEMENTS_EACH`] elements.
 fn change_elements(empty: &Request, items: &[(Vec<u8>, Value)]) -> Vec<Request> {
-    let encode = |element: &mut Writer, (key, value): &(Vec<u8>, Value)| {
-        element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
-        match value {
-            Value::None => {}
-            Value::Data(bytes) => {
-                element.nest(NFTA_SET_ELEM_DATA, |data| data.bytes(NFTA_DATA_VALUE, bytes))
-            }
-            Value::Chain(chain) => element.nest(NFTA_SET_ELEM_DATA, |data| goto(data, chain)),
-        }
-    };
-
-    let chunk = |chunk: &[_]| {
+    let request_for = |chunk: &[(Vec<u8>, Value)]| {
         let mut request = empty.clone();
         request.body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-            for item in chunk {
-                list.nest(NFTA_LIST_ELEM, |element| encode(element, item));
+            for (key, value) in chunk {
+                list.nest(NFTA_LIST_ELEM, |element| encode_element(element, key, value));
             }
         });
         request
     };
-    items.chunks(ELEMENTS_EACH).map(chunk).collect()
+    items.chunks(ELEMENTS_EACH).map(request_for).collect()
+}
+
+/// Encodes the key of one element, followed by its value if it belongs to a map.
+fn encode_element(element: &mut Writer, key: &[u8], value: &Value) {
+    element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
+    match value {
+        Value::None => {}
+        Value::Data(bytes) => {
+            element.nest(NFTA_SET_ELEM_DATA, |data| data.bytes(NFTA_DATA_VALUE, bytes))
+        }
+        Value::Chain(chain) => element.nest(NFTA_SET_ELEM_DATA, |data| goto(data, chain)),
+    }
 }
 
 /// Encodes a `goto chain` verdict.

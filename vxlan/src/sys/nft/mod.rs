@@ -104,8 +104,8 @@ impl std::fmt::Display for Table {
     }
 }
 
-/// The rule labels of each chain, by table and chain name. A rule without a label was not added by
-/// weft.
+/// The rule labels of each chain, by table and chain name. A label is the `nft` comment with which
+/// weft marks each of its rules, so a rule without a label was not added by weft.
 pub(crate) type ChainLabels = BTreeMap<(Table, String), Vec<Option<String>>>;
 
 /// A connection to one namespace's nftables, with a count of the transactions made through it.
@@ -124,7 +124,8 @@ impl Nft {
         Ok(Self { namespace: namespace.clone(), socket, commits: Arc::default() })
     }
 
-    /// Opens a second connection. The transactions of either do not count as foreign for the other.
+    /// Opens a second connection that shares this connection's count of transactions, so that
+    /// neither mistakes the other's transactions for those of another program.
     pub(crate) fn sibling(&self) -> Result<Self, NetfilterError> {
         Ok(Self { commits: Arc::clone(&self.commits), ..Self::open(&self.namespace)? })
     }
@@ -199,8 +200,8 @@ impl Nft {
                 continue;
             }
             let policy = attribute(&response.body, NFTA_CHAIN_POLICY).and_then(number);
-            // weft's chains all have policy `accept`. Report any other policy as an unlabelled
-            // rule.
+            // weft's chains all have the policy `accept`. Represent any other policy as an extra
+            // rule without a label, so that the chain compares as modified and is loaded again.
             let has_foreign_policy = policy.is_some_and(|policy| policy != NF_ACCEPT);
             let labels = if has_foreign_policy { vec![None] } else { Vec::new() };
             chains.insert((table, name(NFTA_CHAIN_NAME).unwrap_or_default()), labels);

@@ -1,4 +1,5 @@
-//! Address matches for the chains that all of the host's traffic passes.
+//! Builds cheap address matches for the nftables chains through which all traffic of the host
+//! passes.
 
 use ipnet::IpNet;
 
@@ -11,10 +12,13 @@ pub(crate) enum Side {
 
 /// Returns the expressions that match a packet whose address at `side` is in `range`.
 ///
-/// The kernel compares one or two bytes of a header inline, but calls a function for the protocol
-/// check that `nft` adds to an `inet` rule. Testing the first bytes before that halves the cost for
-/// other packets.
+/// For the source range `10.88.0.0/16`, the result is `@nh,96,16 0xa58 ip saddr 10.88.0.0/16`. The
+/// first expression compares 16 raw bits, at bit 96 of the network header, with the start of the
+/// range. It is redundant, but halves the cost for packets outside the range: the kernel evaluates
+/// it inline, whereas `ip saddr` implies a protocol check that needs a function call.
 pub(crate) fn in_range(side: Side, range: IpNet) -> String {
+    // `leading_bits` are the first 16 bits of the range, and `bit_offset` is the position of the
+    // address in the IP header.
     let (field, leading_bits, bit_offset) = match (range, side) {
         (IpNet::V4(range), Side::Source) => ("ip saddr", range.addr().to_bits() >> 16, 96),
         (IpNet::V4(range), Side::Destination) => ("ip daddr", range.addr().to_bits() >> 16, 128),

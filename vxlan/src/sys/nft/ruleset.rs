@@ -123,6 +123,7 @@ impl Ruleset {
     pub(crate) fn script(&self) -> String {
         let mut script = self.extra_script.to_owned();
         for table in self.tables() {
+            // Declare the table, its sets and its chains. `add` keeps objects that already exist.
             let _ = writeln!(script, "add table {table}");
             script.extend(
                 self.sets.iter().filter(|set| set.table == table).map(Declaration::command),
@@ -137,10 +138,13 @@ impl Ruleset {
                 );
             }
 
+            // Delete the old rules.
             for chain in self.chains_of(table) {
                 let _ = writeln!(script, "flush chain {table} {}", chain.name);
             }
 
+            // Add the new rules, each with its label as a comment. The labels later show whether
+            // the kernel still has this ruleset.
             let _ = writeln!(script, "table {table} {{");
             for chain in self.chains_of(table) {
                 let _ = writeln!(script, "\tchain {} {{", chain.name);
@@ -178,7 +182,8 @@ impl Ruleset {
         self.sets.iter().map(|set| (set.table, set.name.to_string())).collect_tree()
     }
 
-    /// Returns the names of the sets and maps that the rules fill from traffic and a reload keeps.
+    /// Returns the names of the dynamic sets and maps, which the rules fill from traffic, except
+    /// those that a reload clears.
     pub(crate) fn dynamic_sets(&self) -> BTreeSet<(Table, &str)> {
         let dynamic = self.sets.iter().filter(|set| set.definition.contains("flags dynamic"));
         dynamic

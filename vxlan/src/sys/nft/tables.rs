@@ -14,8 +14,8 @@ use super::{
 };
 use crate::sys::reconcile::{KernelError, KernelTable};
 
-/// The table contents after the last pass. Valid while the stored count of other programs'
-/// transactions is unchanged.
+/// The contents of the tables after the last pass, and the number of transactions that other
+/// programs had made by then. The contents are valid while that number is unchanged.
 #[derive(Debug, Default)]
 pub(crate) struct RulesCache(Option<(u32, Arc<ActualRules>)>);
 
@@ -116,7 +116,8 @@ impl KernelTable for KernelRules<'_> {
 impl KernelRules<'_> {
     /// Applies `op`, and updates the cached contents of the tables to match.
     fn apply_one(&mut self, op: &RulesOp) -> Result<(), KernelError> {
-        // Taking the cache forces the next pass to reread the kernel if this operation fails.
+        // `read` has filled the cache. Take its contents out while the operation runs, so that the
+        // next pass rereads the kernel if the operation fails.
         let Some((foreign, mut actual)) = self.known.0.take() else { return Ok(()) };
 
         match (op, self.desired) {

@@ -71,8 +71,9 @@ impl Inventory {
         self.members.keys()
     }
 
-    /// Returns the container that created the network namespace of `id`. An owner can itself have
-    /// joined another container.
+    /// Returns the ID of the container that created the network namespace which container `id`
+    /// uses. Follows the whole chain of owners, because an owner can itself have joined another
+    /// container's namespace.
     pub fn root<'a>(&'a self, id: &'a str) -> &'a str {
         let mut root = id;
         // Limit the steps, so that the loop ends even if the owners form a cycle.

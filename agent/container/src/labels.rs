@@ -30,7 +30,7 @@ pub const ENGINE: &str = "weft.engine";
 pub const CONTAINER: &str = "weft.engine.container";
 /// The label with the mount point of a writable volume that only the container's host has.
 pub const VOLUME: &str = "weft.engine.volume";
-/// The label with which users accept that each replica has its own volumes.
+/// The label that users set to confirm that each replica is meant to have its own separate volumes.
 pub const REPLICATED: &str = "weft.replicated";
 /// The value of [`ENGINE`] for the CNI plugin.
 pub const CNI: &str = "cni";
@@ -42,7 +42,8 @@ pub const DNS_LABEL: &str = "weft.dns";
 pub const ENGINE_DNS_LABEL: &str = "weft.engine.dns";
 /// The label that marks a network to be created in Docker on every host.
 pub const DOCKER_LABEL: &str = weft_model::DockerMode::SYNCED_LABEL;
-/// The label with a network's name in Docker, if that has dots.
+/// The label that holds a network's Docker name if that name contains dots, which weft's network
+/// names cannot.
 pub const NAME_LABEL: &str = "weft.docker.name";
 /// The Docker network option for the host address of ports that are published without one. Despite
 /// its name, it also takes an IPv6 address.
@@ -94,7 +95,8 @@ pub fn normalise(labels: &mut Labels) {
 
 /// Builds an endpoint's labels from those of its container and those that weft has `added`.
 ///
-/// The container's settings override the added ones. It cannot set reserved labels.
+/// The container's labels override the added ones, except that reserved labels, which only weft may
+/// set, are never taken from the container.
 pub fn for_record(mut container: Labels, added: Labels, selected: &Selected) -> Labels {
     container.retain(|key, _| !is_reserved(key));
     let (reserved, mut labels): (Labels, Labels) =
@@ -124,7 +126,8 @@ pub fn stable_selector(name: &Label, service: Option<&Label>, labels: &Labels) -
     }
 
     let mut required = project_labels(labels);
-    // Select by Compose's label if the service's name is not a DNS label, which Compose allows.
+    // Compose allows service names that are not DNS labels. Such a container has no weft service,
+    // so select it by Compose's service label instead.
     if service.is_none()
         && let Some((key, value)) = labels.get_key_value("com.docker.compose.service")
     {
@@ -134,8 +137,11 @@ pub fn stable_selector(name: &Label, service: Option<&Label>, labels: &Labels) -
     Some(Selector { name: Some(service.unwrap_or(name).clone()), labels: required })
 }
 
-/// Shortens the selector of a Nomad group to its [`QualifiedName`]. Returns other text as it is.
-/// `weft policy` accepts that name only while the group runs, so printed commands must not use it.
+/// Shortens the selector of a Nomad group to its [`QualifiedName`], for display. Returns any other
+/// selector unchanged.
+///
+/// Do not use the result in a suggested command, because `weft policy` accepts the short name only
+/// while the group runs.
 pub fn readable(selector: &str) -> String {
     nomad_name(selector).unwrap_or_else(|| selector.to_owned())
 }

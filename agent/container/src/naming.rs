@@ -71,8 +71,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
-    /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
+    /// Derives the service from container labels. Its name is the one in the Compose file or stack
+    /// file, without Swarm's `STACK_` prefix, unless the label `weft.service` sets another.
     pub fn of(labels: &Labels) -> Self {
         let chosen = labels::service(labels);
         let Some(declared) =
@@ -122,8 +122,9 @@ pub fn is_one_off(labels: &Labels) -> bool {
     one_off_label(labels) == Some(true)
 }
 
-/// Returns whether `docker compose up` created the container. The labels of its project and service
-/// do not prove that, because a built image passes them on to any container.
+/// Returns whether `docker compose up` created the container. This checks the one-off label,
+/// because the project and service labels prove nothing: an image that Compose built passes them on
+/// to any container.
 pub fn is_compose_replica(labels: &Labels) -> bool {
     one_off_label(labels) == Some(false)
 }
@@ -151,7 +152,9 @@ fn is_job_name(name: &str, project: &str, service: &str) -> bool {
         && expected.iter().any(|expected| prefix.eq_ignore_ascii_case(expected))
 }
 
-/// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
+/// Returns the service that a container belongs to. If Compose created the container, also adds the
+/// service's other DNS names, such as `SERVICE.PROJECT`, to `aliases`, as far as they fit within
+/// the size limit.
 pub fn join_service(name: &Label, aliases: &mut Vec<DnsName>, labels: &Labels) -> Option<Label> {
     if !is_from_compose(name, aliases, labels) {
         return labels::service(labels);

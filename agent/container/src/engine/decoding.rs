@@ -12,8 +12,9 @@ use serde_path_to_error::Segment;
 pub struct Needs {
     /// The top-level fields that must exist.
     pub present: &'static [&'static str],
-    /// The fields that must be valid if they exist, with everything in them. Each is a path such as
-    /// `Config.Labels`, in which `{Pid,Health}` stands for both keys and `*` for any.
+    /// The fields that must be valid if they exist, including all their nested fields. Each entry
+    /// is a dotted path such as `Config.Labels`. In a path, the segment `{Pid,Health}` matches
+    /// either of those keys, and `*` matches any key.
     pub valid: &'static [&'static str],
 }
 

@@ -75,7 +75,8 @@ impl Mount {
     }
 }
 
-/// Returns whether an engine has generated the name of a volume.
+/// Returns whether `name` looks like the name that an engine generates for an anonymous volume: 64
+/// hexadecimal digits.
 pub fn is_anonymous_volume(name: &str) -> bool {
     name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

@@ -34,8 +34,8 @@ pub struct ContainerSummary {
 }
 
 impl ContainerSummary {
-    /// Decodes a list for a reader of the `needed` fields, which are written as in
-    /// [`Needs::valid`](super::Needs::valid).
+    /// Decodes a list of containers. `needed` names the fields that the caller relies on, in the
+    /// syntax of [`Needs::valid`](super::Needs::valid). Other invalid fields take their defaults.
     ///
     /// # Errors
     ///
@@ -50,7 +50,8 @@ impl ContainerSummary {
         entries.into_iter().map(|entry| decode(entry, needed)).collect()
     }
 
-    /// Returns the container's own name. Its other names come from legacy links.
+    /// Returns the container's own name, without the leading slash. Skips the names of the form
+    /// `/OTHER/ALIAS`, which Docker lists for legacy links.
     pub fn name(&self) -> Option<&str> {
         let mut names = self.names.iter().flatten().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/'))

@@ -53,8 +53,8 @@ pub struct DesiredNetwork {
     /// Whether the containers may reach each other without a policy, if the user has specified it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) icc: Option<bool>,
-    /// Whether hosts may reach their containers on a newly created weft network. False for a Docker
-    /// network that was created before 0.6.0.
+    /// Whether the weft network, if it has to be created, lets each host connect to its own
+    /// containers. This is false for a Docker network that was created before release 0.6.0.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) host_access: bool,
     /// Whether the agent created this Docker network for a weft network that is synced to Docker on
@@ -111,6 +111,7 @@ impl DesiredNetwork {
         }
         wanted.host_access = wanted.gateway;
 
+        // These options affect egress and published ports, which weft handles only as the gateway.
         if !wanted.gateway {
             for key in [BINDING_OPTION, SOURCE_V4_OPTION, SOURCE_V6_OPTION] {
                 let value = given.and_then(|options| options.get(key)?.as_str());

@@ -52,7 +52,8 @@ pub enum Command {
     /// Waits until Docker has the given synced network, or all synced networks if `None`. Returns
     /// the networks that are still missing at the timeout.
     WaitUntilAdded(Option<NetworkId>),
-    /// Removes and returns the networks that Docker released at least this long ago.
+    /// Returns the weft networks whose Docker network was removed at least this long ago. Each
+    /// network is returned only once.
     TakeReleased(Duration),
 }
 
@@ -128,7 +129,8 @@ pub enum Topic {
     Inspection(String),
 }
 
-/// Work that needs I/O. Each comment names the variant of its [`Outcome`].
+/// Work that needs I/O. "Returns" below names the variant of [`Outcome`] that the operation
+/// produces.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "an effect holds its operation in a box")]
 pub enum Operation {

@@ -68,7 +68,8 @@ fn seed_determines_the_run() {
     assert_eq!(first, second);
 }
 
-/// `docker::calls` in the testbed compares real daemons with the same files.
+/// The test `docker::calls` in the testbed checks real daemons against the same recordings, so the
+/// model makes the same calls as they do.
 #[test]
 fn model_makes_the_recorded_calls() {
     for (release, recorded) in [

@@ -29,8 +29,8 @@ pub struct RegistryState {
     /// The daemon's last known default address for published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub default_binding: Option<IpAddr>,
-    /// Whether each container's Compose labels come from its image, by container ID. It has entries
-    /// only for the containers where deciding this took an inspection of the image.
+    /// Whether each container's Compose labels come from its image, by container ID. A container
+    /// has an entry only if the driver had to inspect its image to find out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) inherits_labels: BTreeMap<String, bool>,
     /// The addresses of deleted endpoints, for which Docker is about to call `ReleaseAddress`.
@@ -110,8 +110,8 @@ pub struct SandboxAttachment {
     /// The container's ID, if it was known at `Join`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<String>,
-    /// The ports to publish again once the daemon's default host address is known. If any port
-    /// needs that address, this holds all of the container's ports.
+    /// The ports to publish again once the daemon's default host address is known. This holds all
+    /// of the container's ports, including those that do not need that address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) deferred_ports: Option<Ports>,
 }

@@ -123,9 +123,11 @@ impl StoredContainer {
 
 /// Returns the ID of a sandbox's container, from the bytes of libnetwork's `local-kv.db`.
 ///
-/// Docker stores `{"ID":"<sandbox>","Cid":"<container>",…` before it calls `Join`, and names the
-/// sandbox's file after the first 12 digits of that random ID. The pair never changes, so a copy on a
-/// freed page of the database is as good as the current one.
+/// Before it calls `Join`, Docker stores `{"ID":"<sandbox>","Cid":"<container>",…` in that
+/// database. It names the sandbox's file after the first 12 digits of the sandbox's random ID.
+///
+/// This function searches the raw bytes instead of parsing the database. It may find an old copy of
+/// the record on a freed page, which is harmless because a sandbox's container never changes.
 pub fn owner_of<'a>(database: &'a [u8], sandbox: &Path) -> Option<&'a str> {
     let short_id = sandbox.file_name()?.to_str().filter(|name| name.len() == 12)?;
     let prefix = format!(r#"{{"ID":"{short_id}"#);

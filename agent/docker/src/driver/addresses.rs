@@ -89,6 +89,8 @@ async fn reserve(
     family: Family,
 ) -> Result<IpNet, Refusal> {
     let ask = req.address.map_or(Ask::Any(family), Ask::Fixed);
+    // Docker does not say which container asks. For a dynamic address, work out the possible
+    // containers, so that a restarting container can get its previous address back.
     let Requesters { possible, guess } = match req.address {
         Some(_) => Requesters::default(),
         None => requesters::identify(cx, docker, network.id, family, req.container()).await,
@@ -118,8 +120,8 @@ pub(super) async fn release_address(
     };
     let Some(network) = known.bound_to(docker) else { return Ok(()) };
 
-    // Ignore the release that follows a `DeleteEndpoint`. That address has been free since `Leave`,
-    // so it may belong to another container by now.
+    // Ignore the release that normally follows a `DeleteEndpoint`. weft has already freed the
+    // address when the endpoint left its sandbox, so another container may have it by now.
     let now = cx.now().unix;
     if store::change_later(cx, |known| known.take_unreleased(docker, req.address, now)) {
         return Ok(());
@@ -128,9 +130,9 @@ pub(super) async fn release_address(
     let holder =
         known.endpoints_of(docker).find(|(_, endpoint)| endpoint.addresses.contains(&req.address));
     if let Some((endpoint, _)) = holder {
-        // Keep an endpoint that the calling daemon created, because it would have deleted the
-        // endpoint before releasing its address. This release undoes an older request for the same
-        // address, which went to the previous agent.
+        // Keep the endpoint if the calling daemon created it, because a daemon deletes its own
+        // endpoint before it releases the address. This release must therefore belong to an older
+        // request for the same address, which the daemon sent before the agent restarted.
         let creator = cx.read(|state| state.creators.get(endpoint).copied());
         if caller.is_some() && caller == creator {
             return Ok(());
@@ -139,6 +141,7 @@ pub(super) async fn release_address(
         return endpoints::forget_endpoint(cx, endpoint).await;
     }
 
+    // No endpoint has the address, so release its reservation, if there is one.
     let reserved = cx.read(|state| Some(state.reserved.get(&(network, req.address))?.id));
     reservations::release(cx, reserved.as_slice()).await
 }

@@ -14,7 +14,8 @@ use weft_model::{Chain, DockerMode, Label, Network, NetworkId, command};
 use super::{jobs::Context, operations::API_TIMEOUT, pools, state::Resource, store};
 use crate::{desired::DesiredNetwork, effect::Topic, protocol::EngineId, registry::DockerNetwork};
 
-/// Returns a snapshot that reflects every request already sent to the control task.
+/// Returns a snapshot that reflects every request already sent to the control task. The task
+/// handles requests in order, so waiting for the answer to any harmless request is enough.
 async fn latest_snapshot(cx: &Context) -> Result<Arc<Snapshot>, Refusal> {
     cx.control(Request::Usage).await?;
     Ok(cx.snapshot())
@@ -143,13 +144,15 @@ pub(super) async fn find_or_create(
         let snapshot = latest_snapshot(cx).await?;
         if let Some(network) = pools::by_name(&snapshot.cluster, &name) {
             let Err(mismatch) = wanted.check_same(network) else { return Ok(Arc::clone(network)) };
+
+            // The existing network has other settings. If Docker has just removed its own network
+            // of that name, the user is recreating it. Delete the old weft network now, instead of
+            // after the usual grace period, and try again.
             let was_released =
                 cx.edit(|state| state.networks.released.remove(&network.id)).is_some();
             if !was_released {
                 return Err(mismatch);
             }
-            // Docker has just removed the mismatched network, so delete it now instead of after
-            // the grace period.
             cx.control(Request::EndNetwork(network.id)).await?;
             continue;
         }
@@ -161,6 +164,7 @@ pub(super) async fn find_or_create(
             continue;
         }
 
+        // Create the network. If it has been removed again before it can be read, try again.
         let wanted = with_free_subnets(cx, wanted, &snapshot.cluster)?;
         match cx.control_network(Request::CreateNetwork(wanted.definition(name.clone()))).await {
             Ok(id) => {

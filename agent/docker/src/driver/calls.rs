@@ -40,8 +40,9 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             json_response(json!({"Implements": ["NetworkDriver"]}))
         }
         "Plugin.Activate" => {
-            // Forget which daemon created each endpoint. An activation always comes from a new
-            // daemon, even if that has the same PID as the previous one.
+            // An activation always comes from a newly started daemon. Forget the daemon PID
+            // recorded for each endpoint, because the new daemon may have the same PID as the
+            // previous one.
             cx.edit(|state| state.creators.clear());
             json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]}))
         }

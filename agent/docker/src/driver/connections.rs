@@ -51,6 +51,16 @@ struct Listed {
     at: Duration,
 }
 
+/// The assessment of a connection that Docker no longer lists.
+struct Absence {
+    /// Whether the connection was lost by accident, and not removed on purpose.
+    is_lost: bool,
+    /// Whether the connection has been missing for long enough to be reported.
+    is_past_grace: bool,
+    /// Whether the connection went missing within `REPLACEMENT_WINDOW`.
+    is_recent: bool,
+}
+
 impl Connections {
     pub(super) fn is_empty(&self) -> bool {
         self.watched.is_empty()
@@ -107,7 +117,9 @@ impl Connections {
         let mut has_changed = false;
 
         for (name, settings) in &container.network_settings.networks {
-            // Keep the options for a weft network if another driver's network takes its name.
+            // Never let another driver's network overwrite the recorded options. If such a network
+            // has taken a weft network's name, the old options are needed to restore the
+            // connection.
             let is_weft = known.has_network(&settings.network_id);
             if is_weft || !by_network.contains_key(name) {
                 let options = connect_options(container, settings, is_weft);
@@ -130,30 +142,15 @@ impl Connections {
             let mut to_watch = self.listed_connections(listing, container);
 
             for (name, mut watched) in self.missing_connections(previous, listing, container, now) {
-                let missing_since = self.note_missing(container, &name, &mut watched, now);
-                let is_recent = now < missing_since + REPLACEMENT_WINDOW;
-
-                let connection = &mut watched.connection;
-                if is_recent && has_successor(listing, &name, connection) {
-                    connection.is_replaced = true;
-                }
-                if container.is_running() {
-                    connection.needs_start = false;
-                }
-
-                // Report a loss only after its grace period. A loss that is already in the registry
-                // has passed that period before.
-                let is_lost = is_lost(listing, container, connection);
-                let is_stored = stored(listing, container).any(|(network, _)| *network == name);
-                let is_past_grace = is_stored || missing_since + GRACE <= now;
-                if is_lost && is_past_grace {
+                let absence = self.assess_missing(listing, container, &name, &mut watched, now);
+                if absence.is_lost && absence.is_past_grace {
                     let by_container = losses.entry(name.clone()).or_default();
-                    by_container.insert(container.id.clone(), connection.clone());
+                    by_container.insert(container.id.clone(), watched.connection.clone());
                 }
 
-                // Keep watching a recent disconnection too, because its network may yet be
-                // replaced.
-                if is_lost || is_recent {
+                // Keep watching a disconnection that looks deliberate while it is recent, because
+                // its network may yet be replaced.
+                if absence.is_lost || absence.is_recent {
                     to_watch.insert(name, watched);
                 }
             }
@@ -163,6 +160,33 @@ impl Connections {
             }
         }
         losses
+    }
+
+    /// Updates a connection that Docker no longer lists, and decides whether it counts as lost.
+    fn assess_missing(
+        &self,
+        listing: &Listing<'_>,
+        container: &ContainerSummary,
+        network: &str,
+        watched: &mut Watched,
+        now: Duration,
+    ) -> Absence {
+        let missing_since = self.note_missing(container, network, watched, now);
+        let is_recent = now < missing_since + REPLACEMENT_WINDOW;
+
+        let connection = &mut watched.connection;
+        if is_recent && has_successor(listing, network, connection) {
+            connection.is_replaced = true;
+        }
+        if container.is_running() {
+            connection.needs_start = false;
+        }
+
+        let is_lost = is_lost(listing, container, connection);
+        // A loss that is already in the registry has passed its grace period before.
+        let is_stored = stored(listing, container).any(|(name, _)| name == network);
+        let is_past_grace = is_stored || missing_since + GRACE <= now;
+        Absence { is_lost, is_past_grace, is_recent }
     }
 
     /// Returns the container's listed connections to weft networks.
@@ -268,9 +292,9 @@ impl Connections {
 fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Connection) -> bool {
     let is_cut_off = is_isolated(container) && container.is_running();
     if listing.has_ended(connection.network) {
-        // The weft network is gone, usually because a user removed it. The exception is a transient
-        // network that no other host uses: the loss itself causes its deletion, so report that
-        // case.
+        // The weft network is gone. Usually a user has removed it, and then nothing is reported.
+        // But weft itself deletes a transient network once its last container has lost its
+        // connection, so report a running container that is left without any network in that way.
         return is_cut_off && connection.is_transient && connection.project.is_none();
     }
 
@@ -280,7 +304,8 @@ fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Con
         return false;
     }
 
-    // A stopped container counts too if Compose would start it without its network.
+    // A stopped container without networks also counts if Compose manages it, because Compose would
+    // start it again without reconnecting it.
     let would_start_isolated = is_isolated(container) && is_composed(container, connection);
     is_cut_off || would_start_isolated || connection.is_replaced || connection.needs_start
 }

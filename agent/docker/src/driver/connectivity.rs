@@ -8,6 +8,7 @@ use std::net::IpAddr;
 
 use weft_container::engine::ContainerInspect;
 use weft_control::{
+    Snapshot,
     refusal::Refusal,
     request::{Answer, PortRequest, PublishedPort, Request},
 };
@@ -81,8 +82,9 @@ pub(super) async fn repair_ports(
     let ports = Ports { requests: ports::configured(container)?, is_split: gateway.is_split };
     let default = default_address(cx, &gateway.id, &ports).await?;
 
-    // Read the routes again while holding the lock on the ports. Docker moves a route before it
-    // calls the plugin, so this reading is at least as new as any call that held the lock earlier.
+    // Take the lock on the ports and check again, because a plugin call may have changed them
+    // meanwhile. Docker moves a route before it makes such a call, so routes that are read under
+    // the lock are never older than the last call.
     let _turn = cx.turn(ports_of(cx, &gateway.id)).await;
     if unannounced_gateway(cx, container).await.as_ref() != Some(&gateway) {
         return Ok(());
@@ -168,8 +170,9 @@ async fn open_ports(
     defer(cx, id, default.is_err().then_some(ports)).await
 }
 
-/// Limits the ports of the other endpoints in the sandbox of `gateway` to IPv4. Docker 29 makes no call
-/// for an IPv4-only gateway when an IPv6 gateway joins it.
+/// Frees the IPv6 side of the host ports for the IPv6-only endpoint `gateway`. An IPv4-only
+/// endpoint of the same container may have published them for both families, and is now limited to
+/// IPv4. The driver must do this itself, because Docker 29 makes no plugin call for that endpoint.
 async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusal> {
     let snapshot = cx.snapshot();
     let sandbox = snapshot.state.endpoints.get(gateway).map(|local| &local.endpoint.sandbox);
@@ -282,32 +285,41 @@ async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Opti
     // Each route is identified by the MAC address of its interface.
     let DefaultRoutes { v4, v6 } = cx.read_routes(&container.network_settings.sandbox_key).await?;
     let snapshot = cx.snapshot();
-    let locals = &snapshot.state.endpoints;
-    let is_published = |family| {
-        candidates
-            .iter()
-            .filter(|candidate| candidate.docker.has(family))
-            .filter_map(|candidate| locals.get(candidate.endpoint))
-            .any(|local| !local.ports.is_empty())
-    };
 
-    for JoinedEndpoint { id, endpoint, docker } in &candidates {
-        let mac = Some(docker.mac.octets());
-        // Detect a missed plugin call by its missing effect. The call would have published the
-        // ports or, for a container without ports, recorded the route.
+    // Detect a missed plugin call by its missing effect.
+    for candidate in &candidates {
+        let mac = Some(candidate.docker.mac.octets());
         let is_unannounced = if has_ports {
-            let mut families = docker.addresses.iter().map(|ip| Family::of(*ip));
+            // The call would have published the container's ports.
             let has_default_route = v4 == mac || v6 == mac;
-            has_default_route && !families.any(is_published)
+            has_default_route && !has_ports_in_family_of(candidate, &candidates, &snapshot)
         } else {
+            // The call would have marked the endpoint as having the default route.
             let has_main_route = v4.or(v6) == mac;
-            has_main_route && locals.get(*endpoint).is_some_and(|local| !local.default_route)
+            let local = snapshot.state.endpoints.get(candidate.endpoint);
+            has_main_route && local.is_some_and(|local| !local.default_route)
         };
         if is_unannounced {
-            return Some(Gateway { id: id.clone(), is_split: v6.is_some() && v6 != mac });
+            return Some(Gateway { id: candidate.id.clone(), is_split: v6.is_some() && v6 != mac });
         }
     }
     None
+}
+
+/// Returns whether any of a container's `endpoints` that shares an address family with `gateway`
+/// has published ports. That includes `gateway` itself.
+fn has_ports_in_family_of(
+    gateway: &JoinedEndpoint,
+    endpoints: &[JoinedEndpoint],
+    snapshot: &Snapshot,
+) -> bool {
+    gateway.docker.addresses.iter().any(|ip| {
+        endpoints
+            .iter()
+            .filter(|other| other.docker.has(Family::of(*ip)))
+            .filter_map(|other| snapshot.state.endpoints.get(other.endpoint))
+            .any(|local| !local.ports.is_empty())
+    })
 }
 
 fn joined(cx: &Context, id: &EngineId) -> Option<JoinedEndpoint> {

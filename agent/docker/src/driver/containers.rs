@@ -22,8 +22,9 @@ use weft_container::{
 use weft_control::{
     refusal::{Refusal, RefusalKind},
     request::{Description, Mark, Request},
+    state::LocalEndpoint,
 };
-use weft_findings::{FindingId, found};
+use weft_findings::{FindingId, Found, found};
 use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId};
 
 use super::{
@@ -44,9 +45,11 @@ use crate::{
 /// container's state is polled during the stall.
 const STALLED_UPDATE: Duration = Duration::from_secs(1);
 
-/// Updates the names, labels, bandwidth limit, health and ports of a container's endpoints from a
-/// Docker inspection. For a container that shares a network namespace, it returns the owner, which
-/// needs an inspection too.
+/// Inspects a container, and updates the names, labels, bandwidth limit, health and ports of its
+/// endpoints.
+///
+/// A container that uses another container's network namespace has no endpoints. In that case this
+/// returns the ID of the namespace's owner, which the caller must inspect next.
 pub(super) async fn describe(cx: &Context, container: &str) -> Result<Option<String>, Refusal> {
     let root = || cx.read(|state| state.containers.inventory.root(container).to_owned());
     // Look up the owner first, because the inspection forgets a container that has been removed.
@@ -167,6 +170,7 @@ fn attachment(cx: &Context, settings: &EndpointSettings) -> Option<SandboxAttach
 /// Updates the names, labels, bandwidth limit and ports of a container's endpoints, and reports the
 /// options that have no effect.
 async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<(), Refusal> {
+    // Collect the labels that the agent adds to every endpoint of the container.
     let mut added = Labels::new();
     added.extend(servers_label(cx, inspected).await);
     if let Some(path) = own_volume(cx, inspected).await {
@@ -174,8 +178,7 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
     }
 
     let mut findings = Vec::new();
-    let mut port_finding = None;
-    let mut is_port_known = false;
+    let mut unlisted_port = UnlistedPort::default();
     let mut bandwidth_result = Ok(());
     for settings in inspected.network_settings.networks.values() {
         let Some(joined) = attachment(cx, settings) else { continue };
@@ -186,15 +189,12 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
         let members = cx.read(|state| state.containers.inventory.members_of(&inspected.id));
         let description = description(cx, inspected, settings, network, &members, added.clone());
 
+        // Collect the findings about settings that have no effect on this network.
         let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
         if let Some(network_name) = snapshot.cluster.network(network).map(|network| &network.name) {
-            match unlisted_ports::finding(inspected, (&description.name, network_name), prefixes) {
-                // Either Traefik can find the port through this network, or it does not need to.
-                None => is_port_known = true,
-                // The finding applies only to an endpoint that can be the container's gateway.
-                Some(finding) if local.gateway_priority.is_some() => port_finding = Some(finding),
-                Some(_) => {}
-            }
+            let finding =
+                unlisted_ports::finding(inspected, (&description.name, network_name), prefixes);
+            unlisted_port.note(finding, local);
             findings.extend(ignored_labels(
                 &members,
                 &description.name,
@@ -209,21 +209,43 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
             ));
         }
 
-        // Keep the first error for the end, so that a failed limit does not block the other
-        // updates.
+        // Apply the bandwidth limit and the description. Return a bandwidth error only at the end,
+        // so that it does not block the other updates.
         bandwidth_result =
             bandwidth_result.and(limit(cx, network, &joined, &description.labels).await);
         update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
     }
 
-    // Report an unlisted port only if it is missing from the Docker API of every network, so that
-    // Traefik cannot discover it.
-    if !is_port_known {
-        findings.extend(port_finding);
-    }
+    findings.extend(unlisted_port.into_finding());
     cx.report(Topic::Options(inspected.id.clone()), findings);
 
     bandwidth_result.and(connectivity::repair_ports(cx, inspected).await)
+}
+
+/// Decides, across all of a container's networks, whether to report that Traefik cannot discover
+/// the container's port.
+#[derive(Default)]
+struct UnlistedPort {
+    finding: Option<Found>,
+    /// Whether Traefik can find the port through some network, or does not need to.
+    is_harmless: bool,
+}
+
+impl UnlistedPort {
+    /// Records the result of the check for the network of the endpoint `local`.
+    fn note(&mut self, finding: Option<Found>, local: &LocalEndpoint) {
+        match finding {
+            None => self.is_harmless = true,
+            // The finding applies only to an endpoint that can be the container's gateway.
+            Some(finding) if local.gateway_priority.is_some() => self.finding = Some(finding),
+            Some(_) => {}
+        }
+    }
+
+    /// Returns the finding if the port is missing on every network.
+    fn into_finding(self) -> Option<Found> {
+        if self.is_harmless { None } else { self.finding }
+    }
 }
 
 /// Describes one endpoint of a container. `added` has the labels that the agent adds.
@@ -245,8 +267,8 @@ pub(super) fn description(
         added.insert(labels::CONTAINER.to_owned(), short_id.to_owned());
     }
 
-    // Compare the members' labels with those in the inspection, not with those in the inventory.
-    // The inventory still includes the labels that the owner inherits from its image.
+    // Take the owner's labels from `inspected`, and not from the inventory. Only `inspected` is
+    // free of the Compose labels that the owner merely inherits from its image.
     let owner_labels = inspected.config.labels.clone().unwrap_or_default();
     let selected = labels::selected(&cx.snapshot().cluster, network);
     shared_identity(members, &owner_labels).mark(&selected, &mut added);
@@ -254,8 +276,9 @@ pub(super) fn description(
     names::description(inspected, settings, added, &selected)
 }
 
-/// Returns the label with the servers to which Docker forwards a container's queries, unless they
-/// are the host's. The agent queries them in Docker's place under an egress policy.
+/// Returns the label that lists the DNS servers to which Docker forwards a container's queries.
+/// Returns `None` if Docker uses the host's servers. When an egress policy selects the container,
+/// the agent queries the listed servers itself.
 pub(super) async fn servers_label(
     cx: &Context,
     inspected: &ContainerInspect,

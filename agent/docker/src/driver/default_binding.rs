@@ -1,8 +1,9 @@
 //! Finds the host address on which the Docker daemon publishes ports by default.
 //!
 //! No API route reports `--default-network-opt`, but Docker copies those options into each new
-//! bridge network. The agent therefore creates one with `ConfigOnly`, which changes nothing in the
-//! kernel, reads its options and removes it. Without the API, it reads the daemon's configuration.
+//! bridge network. The agent therefore *probes*: it creates a bridge network, reads the network's
+//! options and removes it again. The network is `ConfigOnly`, so nothing changes in the kernel. If
+//! the API is unavailable, the agent reads the daemon's configuration instead.
 
 use std::{io::ErrorKind, net::IpAddr};
 

@@ -111,6 +111,7 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
             "endpoint {id} was removed while joining the network; restart the container"
         ))
     })?;
+    // Return gateway addresses only if weft is to provide the container's default route.
     let is_gateway = binding::is_gateway_of(cx, id);
     let gateway = |family| {
         if !is_gateway || !endpoint.has(family) {
@@ -143,8 +144,8 @@ pub(super) async fn program_connectivity(
 
 /// Handles `DeleteEndpoint`. Idempotent.
 pub(super) async fn delete_endpoint(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
-    // Forget the creator first, so that the following `ReleaseAddress` removes the endpoint if the
-    // rest of this call fails.
+    // First forget which daemon created the endpoint. If the rest of this call fails, the
+    // `ReleaseAddress` that follows then treats the endpoint as lost, and removes it.
     cx.edit(|state| state.creators.remove(id));
     leave(cx, id).await?;
     let now = cx.now().unix;
@@ -190,23 +191,57 @@ async fn attach(
 ) -> Result<EndpointId, Refusal> {
     let id = &req.endpoint_id;
     let is_gateway = binding::offers_gateway(cx, &binding::docker_network(cx, &req.network_id)?);
+
+    // If weft is not the gateway, Docker also connects the container to `docker_gwbridge`. Prepare
+    // that network in the background while the container is identified, and then wait for it.
     let uses_gateway_bridge = !is_gateway && !network.internal;
     if uses_gateway_bridge {
         gateway_bridge::prepare(cx);
     }
-
     let registry_at_start = cx.registry();
-    let caller = cx.read(|state| state.daemon.pid);
+    let calling_daemon = cx.read(|state| state.daemon.pid);
     let identity = identity::identify(cx, req, network.id).await;
     cx.until(|state| !(uses_gateway_bridge && state.networks.is_preparing_bridge)).await;
 
+    // The addresses were reserved before the container was known, so check that they may go to it.
     if let Some(container) = &identity.container {
         requesters::check_guess(cx, network.id, &endpoint.addresses, &container.name).await?;
     }
     remove_stale_endpoints(cx, &req.network_id, &registry_at_start, &identity).await?;
 
+    // Create the weft endpoint, which takes over the reserved addresses.
+    let request = attach_request(req, network, endpoint, &identity, is_gateway);
+    let reserved = reservations::of(cx, id);
+    let attached = attach_under_free_name(cx, id, request, &reserved).await?;
+    reservations::forget(cx, &reserved);
+    identity::note_health(cx, &identity, attached);
+
+    let joined = SandboxAttachment {
+        sandbox: req.sandbox_key.clone().into(),
+        endpoint: attached,
+        container: identity.container.as_ref().map(|container| container.id.clone()),
+        deferred_ports: None,
+    };
+    record_join(cx, id, joined).await?;
+
+    // The container's first DNS queries wait until `note_joined` records its networks. Skip that if
+    // the calling daemon has crashed meanwhile, so that they wait for the next daemon's `Join`.
+    if calling_daemon.is_none() || calling_daemon == cx.read(|state| state.daemon.pid) {
+        identity::note_joined(cx, req, identity);
+    }
+    Ok(attached)
+}
+
+/// Builds the request that creates the weft endpoint for a joining container.
+fn attach_request(
+    req: &Join,
+    network: &Network,
+    endpoint: &DockerEndpoint,
+    identity: &Identity,
+    is_gateway: bool,
+) -> Attach {
     let description = identity.description.clone();
-    let mut request = Attach {
+    Attach {
         network: network.id.to_string(),
         name: description.name,
         sandbox: Sandbox::Engine(req.sandbox_key.clone().into()),
@@ -219,34 +254,24 @@ async fn attach(
         service: description.service,
         labels: description.labels,
         ports: Vec::new(),
-    };
+    }
+}
 
-    let reserved = reservations::of(cx, id);
-    let attached = match attach_with_retry(cx, &request, &reserved).await {
-        // Another local container has the name, so fall back to the endpoint's ID.
+/// Sends `request`. If another local container has its name, uses the ID of the Docker endpoint
+/// `id` as the name instead.
+async fn attach_under_free_name(
+    cx: &Context,
+    id: &EngineId,
+    mut request: Attach,
+    reserved: &[EndpointId],
+) -> Result<EndpointId, Refusal> {
+    match attach_with_retry(cx, &request, reserved).await {
         Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
             use_id(&mut request.name, &mut request.aliases, id.short());
-            attach_with_retry(cx, &request, &reserved).await?
+            attach_with_retry(cx, &request, reserved).await
         }
-        outcome => outcome?,
-    };
-    reservations::forget(cx, &reserved);
-    identity::note_health(cx, &identity, attached);
-
-    let joined = SandboxAttachment {
-        sandbox: req.sandbox_key.clone().into(),
-        endpoint: attached,
-        container: identity.container.as_ref().map(|container| container.id.clone()),
-        deferred_ports: None,
-    };
-    record_join(cx, id, joined).await?;
-
-    // Release the waiting DNS lookups only if the calling daemon is still the current one. If it
-    // has crashed meanwhile, they must wait for the next daemon's `Join`.
-    if caller.is_none() || caller == cx.read(|state| state.daemon.pid) {
-        identity::note_joined(cx, req, identity);
+        outcome => outcome,
     }
-    Ok(attached)
 }
 
 /// Stores the attachment in the registry. If that fails, or if Docker has deleted the endpoint
@@ -294,8 +319,8 @@ async fn attach_with_retry(
 /// Removes the stale endpoints that a joining container replaces. Docker loses track of endpoints
 /// if its daemon is killed.
 ///
-/// `registry_at_start` predates the listing in `identity`, so an endpoint that has joined since
-/// then is not mistaken for a lost one.
+/// Only the endpoints in `registry_at_start` are considered. It was read before Docker's list of
+/// endpoints in `identity`, so an endpoint that has joined since is not mistaken for a lost one.
 async fn remove_stale_endpoints(
     cx: &Context,
     network: &EngineId,

@@ -1,8 +1,9 @@
 //! Reports the exit of a container whose teardown fails or waits for the disk.
 //!
-//! Docker keeps the sandbox, holds back the `die` event and blocks inspections until its plugin calls
-//! have returned. It makes the same calls when a running container changes networks, so only the
-//! container's process shows whether it has exited.
+//! Until its plugin calls have returned, Docker keeps an exited container's sandbox, holds back the
+//! `die` event and blocks inspections. Clients would keep being sent to the container during a slow
+//! call. Docker makes the same calls when a running container changes networks, so the driver
+//! checks the container's process to tell whether it has exited.
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 

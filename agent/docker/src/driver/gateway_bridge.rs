@@ -18,7 +18,8 @@ const NAME: &str = "docker_gwbridge";
 /// The maximum number of alternative subnets to try for the gateway bridge.
 const ATTEMPTS: usize = 16;
 
-/// Starts to create the bridge, unless a job is doing so for another container.
+/// Spawns a job that creates the bridge if it is missing. Does nothing if such a job is already
+/// running for another container.
 pub(super) fn prepare(cx: &Context) {
     let was_preparing =
         cx.edit(|state| std::mem::replace(&mut state.networks.is_preparing_bridge, true));

@@ -1,8 +1,8 @@
 //! Identifies the container that joins a network, so that policies apply to its first packet.
 //!
-//! `Join` names only an endpoint and a sandbox. Docker's API maps the endpoint to its container, and
-//! Docker's files map the sandbox. Without either, the container has no identity until it is
-//! inspected.
+//! `Join` names only an endpoint and a sandbox. The driver can find the container in two ways: by
+//! the endpoint's ID through Docker's API, or by the sandbox in Docker's files. If both fail, the
+//! container has no identity until it is inspected.
 
 use weft_container::{engine::ContainerInspect, labels};
 use weft_control::request::Description;
@@ -32,6 +32,7 @@ pub(super) struct Container {
 /// Identifies the container behind a `Join`, from Docker's API or else from its files. Any part of
 /// the description that neither source provides stays pending until the container is inspected.
 pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Identity {
+    // Describes the endpoint from a name and labels only, and marks whatever is missing as pending.
     let partial_description = |name: Option<&str>, labels| {
         let selected = labels::selected(&cx.snapshot().cluster, network);
         names::at_join(name, labels, &req.endpoint_id, &selected)
@@ -39,11 +40,7 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
 
     // Try Docker's API first, and look up the container's name by its endpoint ID.
     let listed = list(cx, req).await;
-    let listed_name = listed
-        .iter()
-        .flat_map(|network| network.containers.values())
-        .find(|member| member.endpoint_id == req.endpoint_id)
-        .map(|member| member.name.clone());
+    let listed_name = listed.as_ref().and_then(|network| container_name(network, req));
     if let Some(name) = &listed_name
         && let Some(Ok(Some(summary))) = cx.timeout(API_TIMEOUT, cx.summary_of(name)).await
     {
@@ -60,15 +57,16 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
     let name = stored.name.trim_start_matches('/').to_owned();
     let container = Some(Container { id: stored.id.clone(), name: name.clone() });
 
-    // The labels also depend on the containers that share this network namespace. The driver learns
-    // of those from the event stream, or by reading the files of all containers. Without either,
-    // leave the labels pending.
+    // The endpoint's labels also depend on the other containers in this network namespace. The
+    // driver knows those only if it follows Docker's events or has read all containers' files.
+    // Otherwise, publish just the name.
     let has_read_all_containers = !startup::examination(cx).await.stored.is_empty();
     if !has_read_all_containers && !cx.is_watching() {
         let description = partial_description(Some(&name), None);
         return Identity { description, container, listed, stored: None };
     }
 
+    // If the files lack a part of the full description, settle for the name and labels.
     match describe_stored(cx, req, network, &mut stored).await {
         Some(description) => Identity { description, container, listed, stored: Some(stored) },
         None => {
@@ -120,6 +118,13 @@ async fn list(cx: &Context, req: &Join) -> Option<NetworkInspect> {
         tracing::debug!(endpoint = %req.endpoint_id, error = %Chain(error), "failed to get container name from Docker");
     };
     listed.inspect_err(log).ok()
+}
+
+/// Returns the name of the container that has the joining endpoint in Docker's `network`.
+fn container_name(network: &NetworkInspect, req: &Join) -> Option<String> {
+    let member =
+        network.containers.values().find(|member| member.endpoint_id == req.endpoint_id)?;
+    Some(member.name.clone())
 }
 
 /// Reads the container that owns the request's sandbox from Docker's files.

@@ -52,29 +52,37 @@ async fn inspect(cx: Context, container: String) {
     });
     start_queued(&cx);
 
-    let topic = Topic::Inspection(container.clone());
-    // Ignore a failure if the daemon is unreachable. That has its own finding, and a resync follows.
-    let why = match outcome {
-        Err(why) if cx.send(ApiRequest::Ping).await.is_ok() => why,
-        Ok(_) | Err(_) => {
-            cx.edit(|state| state.containers.failed.remove(&container));
-            cx.report(topic, None);
-            let awaits_health_check = cx.edit(|state| state.containers.unprobed.remove(&container));
-            if awaits_health_check {
-                repeat(&cx, container).await;
-            }
-            return;
-        }
-    };
+    match outcome {
+        Ok(_) => finish(&cx, container).await,
+        Err(why) if cx.send(ApiRequest::Ping).await.is_ok() => retry(&cx, container, &why).await,
+        // Ignore a failure while the daemon is unreachable. The outage has its own finding, and a
+        // resync follows once the daemon is back.
+        Err(_) => finish(&cx, container).await,
+    }
+}
 
-    // Report only a repeated failure. A single one usually means that the container was exiting.
+/// Clears any earlier failure of the container's inspection. Inspects the container again if the
+/// inspection found it waiting for a health check.
+async fn finish(cx: &Context, container: String) {
+    cx.edit(|state| state.containers.failed.remove(&container));
+    cx.report(Topic::Inspection(container.clone()), None);
+
+    let awaits_health_check = cx.edit(|state| state.containers.unprobed.remove(&container));
+    if awaits_health_check {
+        repeat(cx, container).await;
+    }
+}
+
+/// Records a failed inspection and repeats it. Only a repeated failure becomes a finding, because a
+/// single failure usually means that the container was exiting.
+async fn retry(cx: &Context, container: String, why: &Refusal) {
     let is_first_failure = cx.edit(|state| state.containers.failed.insert(container.clone()));
     if is_first_failure {
         tracing::warn!(%container, %why, "failed to update container names and labels");
     } else {
-        cx.report(topic, [stale_container(&container, &why)]);
+        cx.report(Topic::Inspection(container.clone()), [stale_container(&container, why)]);
     }
-    repeat(&cx, container).await;
+    repeat(cx, container).await;
 }
 
 /// Queues another inspection after a delay, unless one is already scheduled.

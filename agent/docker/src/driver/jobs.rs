@@ -1,7 +1,7 @@
 //! Runs the driver's jobs, one at a time and in a fixed order.
 //!
-//! A job can wait for an operation, a time or a condition on the state. Each of those futures
-//! records the wait here, so no waker is needed.
+//! A job is a future that can wait for an operation, a time or a condition on the state. Each wait
+//! is recorded in the `Schedule`, which decides when to poll the job again, so no waker is needed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -47,6 +47,7 @@ struct Schedule {
     deadlines: BTreeMap<JobId, Duration>,
     operations: BTreeMap<OperationId, AwaitedOperation>,
     last_operation: u64,
+    /// The job that holds the lock on each resource.
     turns: BTreeMap<Resource, JobId>,
     effects: Vec<Effect>,
 }
@@ -256,7 +257,8 @@ pub(super) async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Outpu
     let mut first = pin!(first);
     let mut second = pin!(second);
 
-    // Poll both until the first is ready.
+    // Poll both futures until the first is ready. `second_poll` keeps the second future's output if
+    // that finishes earlier.
     let mut second_poll = Poll::Pending;
     let first_output = poll_fn(|unused| {
         let first_poll = first.as_mut().poll(unused);

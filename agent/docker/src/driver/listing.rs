@@ -27,8 +27,8 @@ impl<'a> Listing<'a> {
         self.networks.iter().find(|network| network.name == name && network.driver == PLUGIN)
     }
 
-    /// Returns Docker's network `name` if it has another driver. Before version 25, Docker can have
-    /// both kinds under one name.
+    /// Returns Docker's network `name` if it has a driver other than weft. Before version 25,
+    /// Docker allows two networks with one name, so both this and `own` may find a network.
     pub(super) fn foreign(&self, name: &str) -> Option<&'a NetworkInspect> {
         self.networks
             .iter()
@@ -50,8 +50,8 @@ impl<'a> Listing<'a> {
         self.containers.iter().filter(is_member).collect()
     }
 
-    /// Returns whether the weft network no longer exists. A missing definition proves that only
-    /// after the agent has synced with its peers.
+    /// Returns whether the weft network no longer exists. An unknown network counts as gone only
+    /// after the agent has synced with its peers, because its definition may not have arrived yet.
     pub(super) fn has_ended(&self, id: NetworkId) -> bool {
         self.cluster.is_removed(id) || (!self.is_warming_up && self.cluster.is_undefined(id))
     }

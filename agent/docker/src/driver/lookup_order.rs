@@ -1,8 +1,9 @@
 //! Tracks the order in which Docker's DNS server searches each container's networks, and the names
 //! on Docker's own networks.
 //!
-//! weft receives a container's queries first, so it must know when one of Docker's own networks has
-//! the better answer. Asking Docker would not work: it forwards unknown names upstream.
+//! weft receives a container's queries before Docker does. It must therefore know when a network
+//! that weft does not manage comes earlier in the order and has the name. It cannot simply ask
+//! Docker's server, which would forward an unknown name to upstream servers.
 
 use std::{
     cmp::Reverse,
@@ -71,8 +72,8 @@ impl Attachment {
 }
 
 impl LookupOrder {
-    /// Records a container's networks. `cluster` maps Docker's endpoint IDs to weft networks. Returns
-    /// whether they have changed.
+    /// Records a container's networks, and returns whether they have changed. `cluster` maps
+    /// Docker's endpoint IDs to weft networks.
     pub(super) fn update(
         &mut self,
         inspected: &ContainerInspect,

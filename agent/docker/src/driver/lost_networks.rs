@@ -40,6 +40,8 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
     let is_warming_up = snapshot.warming_up;
     let listing = Listing { containers, networks, cluster, registry: &registry, is_warming_up };
 
+    // Report each network name that containers have lost, or that another driver's network has
+    // taken.
     let lost = cx.edit(|state| state.containers.connections.update(&listing, now));
     let taken = cx.read(|state| state.networks.listed.taken.clone());
 
@@ -51,6 +53,7 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
     });
     cx.report(Topic::NameConflicts, findings);
 
+    // Persist the losses, because Docker no longer knows how to restore those connections.
     if lost != registry.lost {
         store::change_later(cx, |known| known.lost = lost);
     }
@@ -63,6 +66,7 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
         }
     }
 
+    // Look again later if a connection has gone missing too recently to be reported.
     if cx.read(|state| state.containers.connections.is_settling(now)) {
         list_later(cx);
     }
@@ -91,8 +95,9 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
     }
 }
 
-/// Schedules a listing after the grace period. Docker sends an event before it updates its list,
-/// and sends none when it disconnects a stopped container.
+/// Has Docker's containers listed again after the grace period. Listing them at once could miss the
+/// change, because Docker sends an event before it updates its list, and sends no event for the
+/// disconnection of a stopped container.
 fn list_later(cx: &Context) {
     cx.edit(|state| state.watch.needs_later_list = true);
     let had_timer = cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true));

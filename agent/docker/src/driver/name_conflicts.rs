@@ -19,7 +19,8 @@ pub(super) struct DockerNetworks {
     foreign: Vec<NetworkInspect>,
     /// The weft networks that are bound to a local Docker network, under any name.
     pub(super) bound: BTreeSet<NetworkId>,
-    /// The weft networks that Docker has only under other names.
+    /// The names of the weft networks that exist in Docker only under a different name, through `-o
+    /// weft.network`.
     pub(super) renamed: BTreeSet<Label>,
     /// The names of other drivers' networks that conflict with a weft network, as last computed by
     /// [`Self::conflicts`].
@@ -41,7 +42,7 @@ impl DockerNetworks {
         self.foreign = foreign;
     }
 
-    /// Returns the Docker networks that have the name of a synced or unbound weft network.
+    /// Returns the names of other drivers' networks that hide a weft network.
     pub(super) fn conflicts(&self, cluster: &Cluster) -> BTreeSet<String> {
         let names = self.foreign.iter().map(|foreign| &foreign.name);
         names.filter(|name| self.hides_weft_network(cluster, name)).cloned().collect_tree()
@@ -55,7 +56,8 @@ impl DockerNetworks {
             return docker_name(network) == foreign_name;
         }
 
-        // Compare the name, because `find_network` also matches IDs.
+        // A network that is not added to every host is hidden only if Docker does not have it under
+        // any name. Check the name again, because `find_network` also matches IDs.
         let is_in_docker = self.bound.contains(&network.id);
         !is_in_docker && network.name == name && network.driver == Driver::Overlay
     }

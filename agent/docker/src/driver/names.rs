@@ -46,14 +46,13 @@ pub(super) fn description(
     let Names { name, mut aliases, .. } = container_name(Some(docker_name), id);
 
     let mut labels = container.config.labels.clone().unwrap_or_default();
-    // Convert Docker's `TARGET:ALIAS` links to one label: `ALIAS=TARGET,ALIAS=TARGET`.
-    let links = settings.links.iter().flatten().filter_map(|link| link.split_once(':'));
-    let links: Vec<String> = links.map(|(target, alias)| format!("{alias}={target}")).collect();
-    if !links.is_empty() {
-        labels.insert(LINKS_LABEL.to_owned(), links.join(","));
+    if let Some(links) = links_label(settings) {
+        labels.insert(LINKS_LABEL.to_owned(), links);
     }
 
     let Service { name: service, others } = Service::of(&labels);
+    // Add the aliases that Docker lists, followed by the service's other names. Skip invalid names,
+    // and those that repeat the name, the short ID or an earlier alias.
     let given = [&settings.aliases, &settings.dns_names].into_iter().flatten().flatten();
     let mut length: usize = aliases.iter().map(|alias: &DnsName| alias.as_str().len()).sum();
     for text in given.chain(&others).map(String::as_str) {
@@ -61,13 +60,21 @@ pub(super) fn description(
         length += alias.as_str().len();
         let is_redundant =
             alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
-        // Drop the last aliases if the total exceeds the record size limit.
+        // Once the names seen so far exceed the record's size limit, drop the remaining ones.
         if !is_redundant && length <= MAX_FIELD_BYTES {
             aliases.push(alias);
         }
     }
 
     Description { name, aliases, service, labels: labels::for_record(labels, defaults, selected) }
+}
+
+/// Converts Docker's `TARGET:ALIAS` links to one label value, `ALIAS=TARGET,ALIAS=TARGET`. Returns
+/// `None` if there are no links.
+fn links_label(settings: &EndpointSettings) -> Option<String> {
+    let links = settings.links.iter().flatten().filter_map(|link| link.split_once(':'));
+    let links: Vec<String> = links.map(|(target, alias)| format!("{alias}={target}")).collect();
+    (!links.is_empty()).then(|| links.join(","))
 }
 
 /// Reports the aliases and driver options of an endpoint that `description` does not apply.

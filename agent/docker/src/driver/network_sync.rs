@@ -128,7 +128,8 @@ pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -
             }
         }
 
-        // Poll all networks in each round, so that one that Docker refuses does not hide the others.
+        // Check every missing network in each round. Waiting for one at a time would report all
+        // later networks as missing if Docker refuses to create an earlier one.
         while !wanted().is_subset(&added) {
             for id in &wanted() - &added {
                 if is_in_docker(cx, id).await {
@@ -169,9 +170,11 @@ async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
     false
 }
 
-/// Handles `DeleteNetwork`. A driver cannot refuse it, but Docker has already freed the name. For
-/// a synced network, the call therefore returns only once its replacement exists, so that the
-/// command after `docker system prune` finds it.
+/// Handles `DeleteNetwork`, which a driver cannot refuse.
+///
+/// A synced network must exist on every host, so the resync job creates it again. Docker has
+/// already freed the name when it makes this call, so the call can wait for the replacement. A
+/// command that follows `docker system prune` then finds the network.
 pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
     let bound = cx.registry().bound_to(id);
     let is_synced = |network: NetworkId| synced_networks(&cx.snapshot().cluster).contains(&network);
@@ -180,8 +183,9 @@ pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Re
         _ => return networks::forget_network(cx, id).await,
     };
 
-    // Refresh the cached network list first. The resync job needs it to recreate a network that
-    // Docker also has under another name.
+    // Refresh the cached list of Docker's networks first. If Docker also has this weft network
+    // under another name, the network stays bound, and only that list tells the resync job to
+    // recreate it.
     list_networks(cx).await;
     networks::forget_network(cx, id).await?;
     wait_until_bound(cx, network).await;

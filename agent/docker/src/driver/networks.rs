@@ -171,7 +171,8 @@ fn pools_of(
             );
         }
 
-        // If several pools match, take the newest. The older pools were never used.
+        // Docker identifies the pool only by its subnet. If several unused pools have that subnet,
+        // take the newest, because Docker has abandoned the older ones.
         let (id, pool) = known
             .pools
             .iter()

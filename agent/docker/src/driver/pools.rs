@@ -24,9 +24,9 @@ use crate::{
 /// The maximum number of pools without a network. Docker keeps requesting pools while the result
 /// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
 const MAX_UNUSED_POOLS: usize = 64;
-/// The number of unused pools in one range of automatic subnets at which weft moves on to the next
-/// range. Docker is then probably declining them because of a new host route, which the node's
-/// record does not show yet.
+/// The number of unused pools within one address range at which weft stops picking subnets from
+/// that range. Docker is then probably declining them because they overlap a new host route, which
+/// weft has not noticed yet.
 const MAX_UNUSED_IN_RANGE: usize = 24;
 /// The time after which a pool without a network expires, in seconds.
 const UNUSED_POOL_TTL_SECS: u64 = 600;
@@ -43,6 +43,7 @@ pub(super) fn grant(
     random: [u8; 16],
     now: u64,
 ) -> Result<(String, Subnet), Refusal> {
+    // Expire the old pools that never got a network, and limit the number of those that remain.
     known.pools.retain(|_, pool| pool.network.is_some() || now < pool.since + UNUSED_POOL_TTL_SECS);
     let unused = known.pools.values().filter(|pool| pool.network.is_none()).count();
     if unused >= MAX_UNUSED_POOLS {
@@ -56,21 +57,7 @@ pub(super) fn grant(
     }
 
     let name = named_network(&req.options)?;
-    let range = match req.pool {
-        Some(net) if !net.addr().is_unspecified() => {
-            let subnet = Subnet::try_from(net)
-                .map_err(|error| Refusal::field("subnets", error.to_string()))?;
-            range(subnet, req)
-        }
-        _ if req.sub_pool.is_some() => return refuse("ip_ranges", "--ip-range requires --subnet"),
-        unspecified => {
-            // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
-            let len = unspecified.map(|net| net.prefix_len());
-            let family = if req.v6 { Family::V6 } else { Family::V4 };
-            let subnet = pick(known, cluster, name.as_ref(), family, len, random)?;
-            Range { picked: true, sized: len.is_some(), ..range(subnet, req) }
-        }
-    };
+    let range = choose_range(known, cluster, req, name.as_ref(), random)?;
 
     // Give this pool a later timestamp than any unused pool with the same subnet. `CreateNetwork`
     // identifies a pool only by its subnet, and takes the newest match.
@@ -82,6 +69,30 @@ pub(super) fn grant(
     let id = format!("weft/{}", NetworkId::from(random).short());
     known.pools.insert(id.clone(), Pool { range, name, network: None, since });
     Ok((id, subnet))
+}
+
+/// Returns the range with the subnet that the user has specified, or else with one that weft picks.
+fn choose_range(
+    known: &RegistryState,
+    cluster: &Cluster,
+    req: &RequestPool,
+    name: Option<&Label>,
+    random: [u8; 16],
+) -> Result<Range, Refusal> {
+    if let Some(net) = req.pool.filter(|net| !net.addr().is_unspecified()) {
+        let subnet =
+            Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))?;
+        return Ok(range(subnet, req));
+    }
+    if req.sub_pool.is_some() {
+        return refuse("ip_ranges", "--ip-range requires --subnet");
+    }
+
+    // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
+    let len = req.pool.map(|net| net.prefix_len());
+    let family = if req.v6 { Family::V6 } else { Family::V4 };
+    let subnet = pick(known, cluster, name, family, len, random)?;
+    Ok(Range { picked: true, sized: len.is_some(), ..range(subnet, req) })
 }
 
 /// Returns the weft network with exactly this name, ignoring ID matches.
@@ -189,6 +200,7 @@ fn pick(
     // A pool with a user-specified subnet counts as taken only once its network exists.
     let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
     let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect_tree();
+    // Find the subnets of the weft networks that Docker does not have yet.
     let mut candidates = cluster
         .networks()
         .filter(|network| network.driver == Driver::Overlay && !bound.contains(&network.id))

@@ -35,8 +35,8 @@ pub(super) async fn follow(cx: Context) {
         cx.edit(|state| state.watch.needs_project_list = false);
         let listed = list(&cx).await;
 
-        // Report only a repeated failure, because one is normal while Docker restarts. Leave a
-        // stopped daemon to the watcher's finding.
+        // Report only a repeated failure, because a single failure is normal while Docker restarts.
+        // Do not report an unreachable daemon, for which the watcher has its own finding.
         let error = match &listed {
             Ok(_) | Err(ClientError::Unreachable { .. }) => None,
             Err(error) => Some(error),
@@ -47,8 +47,9 @@ pub(super) async fn follow(cx: Context) {
 
         match listed {
             Ok(containers) => {
-                // Publish the services before reading the aliases too, because an inspection blocks
-                // while its container is starting.
+                // Publish twice: at once with the aliases known so far, and again with the new
+                // ones. Reading aliases needs an inspection, which blocks while a container is
+                // starting.
                 publish(&cx, &containers, &aliases);
                 update_aliases(&cx, &containers, &mut aliases).await;
                 publish(&cx, &containers, &aliases);

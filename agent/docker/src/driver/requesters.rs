@@ -1,8 +1,10 @@
 //! Identifies the container for which Docker requests an address.
 //!
-//! Docker 29 sends the container's name. For older daemons, the driver finds the containers that
-//! can be starting. It never guesses between different applications, because cached clients would
-//! reach the wrong one. `Join` reveals the container, and fails if the driver chose another.
+//! The driver needs to know the container only to give it its previous address. Docker 29 sends the
+//! container's name. For older daemons, the driver guesses from the containers that may be
+//! starting. It never guesses between different applications, because clients that have cached the
+//! address would reach the wrong one. `Join` later reveals the container, and fails if the guess
+//! was wrong.
 
 use std::{collections::BTreeMap, future::poll_fn, net::IpAddr, task::Poll, time::Duration};
 
@@ -62,6 +64,7 @@ pub(super) async fn identify(
     let selected = labels::selected(&snapshot.cluster, network);
     let is_api_blocked = startup::is_api_blocked(cx).await;
 
+    // A daemon before version 29 sends no name, so search for the container that is starting.
     let Some(name) = name else {
         if is_api_blocked {
             return Requesters::default();
@@ -130,6 +133,8 @@ async fn starting(
     family: Family,
     selected: &Selected,
 ) -> Option<Requesters> {
+    // List the stopped containers on the network. Time the requests, to learn how long an
+    // inspection may take without being blocked.
     let began = cx.now().uptime;
     let stopped = cx.get::<Vec<ContainerSummary>>(ApiRequest::Stopped);
     let (stopped, network) = join(stopped, cx.network(docker.as_str())).await;
@@ -144,26 +149,10 @@ async fn starting(
         return None;
     }
 
-    // Rule out each container whose inspection returns, because a starting container's would block.
-    // Stop once no inspection has returned for `quiet_period`.
-    let mut inspections = Inspections::start(cx, candidates.keys());
     let quiet_period = MIN_BLOCKED.max(2 * round_trip);
-    while let Some(id) = cx.timeout(quiet_period, poll_fn(|_| inspections.take_done())).await {
-        candidates.remove(&id);
-        if !any_is_remembered(&candidates) {
-            return None;
-        }
-    }
-
-    // Fetch the network's members to rule out the containers that already have an endpoint. A slow
-    // daemon may finish more inspections meanwhile, so rule those containers out too.
-    let members = cx.network(docker.as_str()).await.ok()?.containers;
-    while let Poll::Ready(id) = inspections.take_done() {
-        candidates.remove(&id);
-    }
-    candidates.retain(|_, candidate| {
-        members.values().all(|member| Some(member.name.as_str()) != candidate.container.name())
-    });
+    let mut inspections = Inspections::start(cx, candidates.keys());
+    rule_out_stopped(cx, &mut candidates, &mut inspections, quiet_period).await?;
+    rule_out_connected(cx, docker, &mut candidates, &mut inspections).await?;
 
     let containers = Vec::from_iter(candidates.values().map(|candidate| candidate.container));
     if !are_interchangeable(&containers) {
@@ -174,6 +163,45 @@ async fn starting(
         possible: candidates.into_values().map(|candidate| candidate.requester).collect(),
         guess: Guess(names.map(Into::into).collect()),
     })
+}
+
+/// Removes each candidate whose inspection returns, because a starting container's would block.
+/// Stops once no inspection has returned for `quiet_period`.
+///
+/// Returns `None` as soon as no candidate with a previous address remains, which ends the search.
+async fn rule_out_stopped(
+    cx: &Context,
+    candidates: &mut BTreeMap<String, Candidate<'_>>,
+    inspections: &mut Inspections<'_>,
+    quiet_period: Duration,
+) -> Option<()> {
+    while let Some(id) = cx.timeout(quiet_period, poll_fn(|_| inspections.take_done())).await {
+        candidates.remove(&id);
+        if !any_is_remembered(candidates) {
+            return None;
+        }
+    }
+    Some(())
+}
+
+/// Removes the candidates that already have an endpoint on the network `docker`, and so need no
+/// address. Returns `None` if the network cannot be inspected.
+async fn rule_out_connected(
+    cx: &Context,
+    docker: &EngineId,
+    candidates: &mut BTreeMap<String, Candidate<'_>>,
+    inspections: &mut Inspections<'_>,
+) -> Option<()> {
+    let members = cx.network(docker.as_str()).await.ok()?.containers;
+
+    // A slow daemon may have finished more inspections meanwhile. Those containers are stopped too.
+    while let Poll::Ready(id) = inspections.take_done() {
+        candidates.remove(&id);
+    }
+    candidates.retain(|_, candidate| {
+        members.values().all(|member| Some(member.name.as_str()) != candidate.container.name())
+    });
+    Some(())
 }
 
 /// A stopped container that may be starting.
@@ -247,7 +275,8 @@ fn are_interchangeable(containers: &[&ContainerSummary]) -> bool {
     })
 }
 
-/// Returns the labels that a replica shares with the others, or `None` if the container is no replica.
+/// Returns the labels that all replicas of the container's Compose service have in common, or
+/// `None` if the container is not such a replica.
 fn service_labels(container: &ContainerSummary) -> Option<Labels> {
     let mut labels = container.labels.clone()?;
     let [number_label, _] = REPLICA_LABELS;

@@ -43,6 +43,8 @@ pub(super) async fn follow(cx: Context) {
     let mut orphans = BTreeSet::new();
     let mut next_full = Duration::ZERO;
     loop {
+        // Wait until a pass is requested or the next full pass is due, and until Docker is
+        // connected.
         cx.timeout(next_full.saturating_sub(cx.now().uptime), cx.until(is_due)).await;
         cx.until(|state| state.watch.is_open).await;
 
@@ -103,7 +105,8 @@ async fn bind_unnamed(cx: &Context, unusable: &mut BTreeSet<EngineId>) {
     }
 }
 
-/// Reads the daemon's default address before a container needs it.
+/// Reads the daemon's default host address for published ports ahead of time, so that a starting
+/// container need not wait for it. Then publishes the ports that were waiting for that address.
 async fn resync_ports(cx: &Context) {
     if cx.registry().networks.values().any(|docker| binding::offers_gateway(cx, docker)) {
         // Ignore the error, because the probe has already reported it as a finding.

@@ -1,6 +1,9 @@
 //! Supports plugin calls from a Docker daemon that is still starting. Docker restarts its
 //! containers before it serves its API, so a call that waited for the API would only delay the
 //! start.
+//!
+//! The first call triggers an *examination*, which finds out whether the API blocks. If so, the
+//! driver reads the containers from the daemon's files instead.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -45,8 +48,8 @@ pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
     cx.edit(|state| {
         state.daemon.pid = caller.or(state.daemon.pid);
         state.watch.calls += 1;
-        // Discard an earlier result that the API does not block, because a daemon that refused the
-        // connection then may be starting now.
+        // If an earlier examination found that the API does not block, examine the daemon again. It
+        // may have been down and refusing connections then, and be starting now.
         if matches!(&state.daemon.examination, Progress::Done(result) if !result.is_blocked) {
             state.daemon.examination = Progress::NotStarted;
         }
@@ -140,8 +143,7 @@ async fn examine(cx: Context) {
         None => None,
     };
     let is_starting = process.as_ref().is_some_and(|process| process.is_starting);
-    let limit = if process.is_some() { API_TIMEOUT } else { STARTUP_TIMEOUT };
-    let is_blocked = is_starting || cx.timeout(limit, cx.send(ApiRequest::Ping)).await.is_none();
+    let is_blocked = is_starting || does_ping_time_out(&cx, process.as_ref()).await;
 
     let stored = match &process {
         Some(process) if is_blocked => cx.read_stored(&process.root, Selection::All).await,
@@ -163,10 +165,19 @@ async fn examine(cx: Context) {
     let examination = Arc::new(Examination { process, is_blocked, stored });
     cx.edit(|state| state.daemon.examination = Progress::Done(examination));
 
+    // Stop holding DNS lookups if some expected containers never join.
     let arrived = cx.timeout(MAX_STARTUP, cx.until(|state| state.daemon.expected.is_empty())).await;
     if arrived.is_none() && is_current() {
         stop_expecting(&cx);
     }
+}
+
+/// Returns whether a ping of the API gets no response in time. If the daemon's `process` is
+/// readable, it has already shown that the daemon is not starting. The timeout is longer in that
+/// case, because a slow response only means that the daemon is busy.
+async fn does_ping_time_out(cx: &Context, process: Option<&DaemonProcess>) -> bool {
+    let limit = if process.is_some() { API_TIMEOUT } else { STARTUP_TIMEOUT };
+    cx.timeout(limit, cx.send(ApiRequest::Ping)).await.is_none()
 }
 
 /// Records a container from Docker's files in the inventory or the lookup order, because other

@@ -74,7 +74,8 @@ pub(super) struct Daemon {
     pub(super) run: u64,
     pub(super) pid: Option<u32>,
     pub(super) examination: Progress<Arc<Examination>>,
-    /// The names of each container that the daemon has yet to connect to a Docker network.
+    /// The DNS names of the containers that a starting daemon has yet to connect, by container ID
+    /// and Docker network. Lookups of these names wait until the container joins.
     pub(super) expected: BTreeMap<(String, EngineId), BTreeSet<String>>,
     /// The default address for published ports, as read through the API.
     pub(super) default_binding: Progress<Result<Option<IpAddr>, ProbeFailure>>,
@@ -144,7 +145,7 @@ pub(super) struct Networks {
     pub(super) is_preparing_bridge: bool,
 }
 
-/// The knowledge about Docker's containers, by container ID.
+/// The driver's information about Docker's containers. Each `String` is a container ID.
 #[derive(Default)]
 pub(super) struct Containers {
     /// The containers on weft networks.
@@ -165,8 +166,8 @@ pub(super) struct Containers {
     pub(super) failed: BTreeSet<String>,
     /// The containers whose inspection is repeated after a delay.
     pub(super) retrying: BTreeSet<String>,
-    /// The unpaused containers that Docker still reports as unhealthy. They are polled, because a
-    /// failing health check would cause no event.
+    /// The containers that Docker reports as unhealthy only because they were paused. They are
+    /// inspected repeatedly, because Docker sends no event if their health check now really fails.
     pub(super) unprobed: BTreeSet<String>,
 }
 

@@ -1,7 +1,7 @@
 //! Reports stopped containers whose network has been pruned.
 //!
-//! Docker stores a network's ID in each container, and chooses a new ID when the agent creates the
-//! network again.
+//! Docker stores a network's ID in each container. When the agent recreates a pruned network,
+//! Docker gives it a new ID, so the stopped containers that have the old ID can no longer start.
 
 use weft_container::{
     engine::ContainerSummary,
@@ -44,8 +44,9 @@ fn is_stranded(container: &ContainerSummary, network: &NetworkInspect) -> bool {
     ["created", "exited"].contains(&container.state.as_str()) && !is_current
 }
 
-/// Returns whether a container is left over from its project's bridge, and its service runs on
-/// another host. Starting it would split the service's data.
+/// Returns whether a container's Compose service now runs on another host. The container is then a
+/// leftover from before the project moved to weft. No finding should suggest starting it, because
+/// that would split the service's data between two hosts.
 fn has_moved(container: &ContainerSummary, network: &NetworkInspect, snapshot: &Snapshot) -> bool {
     let Some(project) = network.labels.get(PROJECT) else { return false };
     if container.label(PROJECT) != Some(project) {

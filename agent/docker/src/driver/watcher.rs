@@ -53,22 +53,24 @@ pub(super) async fn stay_connected(cx: Context) {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
 
-        // A timeout means that the socket is open, so allow the daemon time to finish starting.
+        // A timeout means that the socket is open, so the daemon may still be starting. Give it
+        // longer before reporting an outage.
         let is_listening = matches!(error, ClientError::TimedOut { .. });
-        let tolerated = if is_listening { SLOW_START } else { OUTAGE };
-        if cx.now().uptime - closed_since >= tolerated {
+        let tolerated_outage = if is_listening { SLOW_START } else { OUTAGE };
+        if cx.now().uptime - closed_since >= tolerated_outage {
             cx.report(Topic::Unreachable, unreachable_daemon(&cx.snapshot(), &error));
         }
 
-        // Treat the API as available, because an authorisation plugin may refuse only the event
-        // stream.
+        // A refusal shows that the daemon has started. An authorisation plugin may forbid only the
+        // event stream, so resume the work that was waiting for the API.
         if matches!(error, ClientError::Refused { .. }) {
             startup::finish(&cx);
             connectivity::open_deferred(&cx).await;
         }
 
+        // Pause before reconnecting, unless the attempt has already spent its time on a timeout. A
+        // plugin call ends the pause early, because it shows that the daemon is back.
         if !is_listening {
-            // End the pause at the next plugin call, which shows that the daemon is back.
             cx.timeout(pause, cx.until(|state| state.watch.calls != calls_before)).await;
         }
         pause = MAX_RETRY_DELAY.min(pause * 2);
@@ -226,7 +228,9 @@ pub(super) fn on_snapshot(cx: &Context) {
     });
 }
 
-/// Inspects the containers with oversized labels again if policies now select other labels.
+/// Rebuilds the record of each container whose labels do not all fit into it, if the policies now
+/// select different labels. The selected labels get priority in the record, so the container must
+/// be inspected again.
 fn refit_labels(cx: &Context, snapshot: &Snapshot) {
     let before = cx.edit(|state| mem::take(&mut state.containers.oversized));
     for (id, container) in cx.read(|state| Arc::clone(&state.containers.by_endpoint)).iter() {

@@ -92,7 +92,8 @@ impl Agent {
         self.controller.snapshot().cluster.find_network(name).map(|network| network.id)
     }
 
-    /// Returns the event with which gossip shows the node its own records.
+    /// Returns the event that delivers the node's own records back to its controller, as gossip
+    /// would.
     pub(super) fn view(&self) -> Event {
         let records = self.controller.records().iter().map(|(key, record)| (*key, record));
         let member = Arc::new(Member::with_records(node_id(1), true, records));

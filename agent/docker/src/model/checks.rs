@@ -13,10 +13,11 @@ use super::{
 };
 use crate::health::EngineHealth;
 
-/// The longest call of a daemon that is starting, and of any other.
+/// The time limit for a plugin call while the daemon is starting. `CALL_LIMIT` applies otherwise.
 const START_LIMIT: Duration = Duration::from_millis(1500);
 const CALL_LIMIT: Duration = Duration::from_secs(35);
-/// The controller's wait for the kernel to destroy a sandbox whose endpoint has the requested name.
+/// The extra time allowed while the controller waits for the kernel to destroy a sandbox whose
+/// endpoint still has the requested name.
 const SANDBOX_WAIT: Duration = Duration::from_secs(2);
 /// The time without an outage in which the driver must remove everything that Docker has lost.
 pub(super) const SETTLE_MILLIS: u64 = 125_000;
@@ -32,7 +33,8 @@ macro_rules! check {
 impl World {
     pub(super) fn check_calls(&self) -> Checked {
         for call in self.calls.values() {
-            // A request for a fixed address waits for its holder.
+            // The short limit excludes fixed addresses, because a request for one waits until the
+            // previous holder has released it.
             let is_dynamic = call.subject.is_some_and(|subject| self.fixed_step(subject).is_none());
             let limit =
                 if call.phase == Phase::Starting && is_dynamic { START_LIMIT } else { CALL_LIMIT };
@@ -77,7 +79,8 @@ impl World {
             _ => false,
         };
 
-        // Only the API, or the files of a daemon that is starting, prove that an endpoint is lost.
+        // A lost endpoint may keep holding a port while the driver has no proof that it is lost.
+        // Only Docker's API, or the files of a starting daemon, can give that proof.
         let has_proof = self.last_outage < since
             || self.daemon.phase == Phase::Starting && self.daemon.is_readable;
         let is_port_held =
@@ -113,7 +116,8 @@ impl World {
         })
     }
 
-    /// Checks that no endpoint has a part of another container's identity, or too wide a port.
+    /// Checks that no endpoint has another container's labels or aliases, and that no port is
+    /// published on a host address other than the daemon's default.
     pub(super) fn check_endpoints(&mut self) -> Checked {
         for LocalEndpoint { endpoint, ports, .. } in self.host.state.endpoints.by_id.values() {
             let at = self.daemon.sandboxes[&endpoint.sandbox];
@@ -153,7 +157,8 @@ impl World {
             }
             self.check_description(at, &endpoint)?;
 
-            // The agent keeps the health and the expected names only in memory.
+            // Skip these checks if the agent has crashed since this daemon started, because it
+            // keeps the health and the expected names only in memory.
             if let Some(agent) = &self.agent
                 && self.interrupted_pid != Some(self.daemon.pid)
             {
@@ -261,7 +266,8 @@ impl World {
             "leaked or lost networks: {known:?}"
         );
 
-        // A pool without a network expires only at a later request.
+        // Ignore the pools without a network, because they expire only when another pool is
+        // requested.
         let used = registry
             .pools
             .iter()

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use super::network::Network;
 
-/// An object for which the daemon makes calls, with its index.
+/// A container or network for which the daemon makes plugin calls, identified by its index.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Subject {
     Container(usize),
@@ -24,7 +24,7 @@ pub(super) enum Release {
     #[default]
     V20,
     V28,
-    /// Names the container in `RequestAddress`.
+    /// Docker 29, which sends the container's name in `RequestAddress`.
     V29,
 }
 
@@ -78,8 +78,8 @@ pub(super) struct Container {
     pub(super) binding: Option<IpAddr>,
     pub(super) sandbox: String,
     pub(super) endpoints: Vec<Endpoint>,
-    /// The rest of a start or stop, during which the container is locked. Each step has the index of
-    /// its endpoint.
+    /// The remaining steps of a start or stop, each with the index of its endpoint. The container
+    /// is locked until they are done.
     pub(super) steps: VecDeque<(Step, usize)>,
 }
 
@@ -110,7 +110,7 @@ pub(super) enum Step {
 
 const START: [Step; 4] =
     [Step::RequestAddress, Step::CreateEndpoint, Step::Join, Step::ProgramExternalConnectivity];
-/// Undoes the calls of a start, the last one first.
+/// The calls that stop a container. They undo those of `START`, in reverse order.
 const STOP: [Step; 4] =
     [Step::RevokeExternalConnectivity, Step::Leave, Step::DeleteEndpoint, Step::ReleaseAddress];
 
@@ -245,7 +245,8 @@ impl Daemon {
         self.networks.iter_mut().for_each(Network::interrupt);
     }
 
-    /// Starts the daemon. With `loses_endpoints`, it makes no calls for those of its previous run.
+    /// Starts the daemon. With `loses_endpoints`, it forgets the endpoints of its previous run
+    /// without making the plugin calls that remove them.
     pub(super) fn boot(&mut self, loses_endpoints: bool) {
         self.phase = Phase::Cleaning;
         self.pid += 1;
@@ -361,7 +362,8 @@ impl Daemon {
         let container = &mut self.containers[at];
         let (step, index) = container.steps.pop_front().unwrap();
 
-        // Undo the calls that have succeeded: those for this endpoint, and all for the earlier ones.
+        // If a call of a start has failed, undo the calls that succeeded before it: the earlier
+        // calls for this endpoint, and all calls for the container's earlier endpoints.
         if response.is_none()
             && let Some(done) = START.iter().position(|call| *call == step)
         {

@@ -20,7 +20,7 @@ use crate::{
 };
 
 impl Daemon {
-    /// Returns `None` while the request blocks.
+    /// Returns the daemon's response to an API request, or `None` while the request blocks.
     pub(super) fn respond(
         &self,
         request: &ApiRequest,

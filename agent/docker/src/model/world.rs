@@ -55,7 +55,7 @@ pub(super) struct World {
     pub(super) loss: f64,
     /// The last time at which the agent or Docker's API was unavailable.
     pub(super) last_outage: Duration,
-    /// The daemon during whose run the agent last crashed.
+    /// The PID of the daemon that was running when the agent last crashed.
     pub(super) interrupted_pid: Option<u32>,
     /// The endpoints that have requested the fixed address, each with the time of its release.
     pub(super) claims: BTreeMap<String, Option<Duration>>,
@@ -65,7 +65,8 @@ pub(super) struct World {
     pub(super) stalls_descriptions: bool,
     /// The last container that ran with each address.
     pub(super) holders: BTreeMap<IpAddr, usize>,
-    /// Each address with the containers whose role other hosts can have seen there.
+    /// The pairs of an address and a container whose `role` label has been published for that
+    /// address, so that other hosts may have seen it.
     pub(super) described: BTreeSet<(IpAddr, usize)>,
     pub(super) log: Vec<String>,
     /// Whether the log includes the driver's operations.
@@ -221,7 +222,8 @@ impl World {
         self.queue_responses();
     }
 
-    /// Delivers the daemon's events to a watching agent, and loses some.
+    /// Delivers the daemon's events to the agent if it is watching. Each event is lost with
+    /// probability `loss`.
     fn queue_events(&mut self) {
         let events = mem::take(&mut self.daemon.events);
         let Some(agent) = self.agent.as_mut().filter(|agent| agent.is_watching) else { return };
@@ -384,7 +386,8 @@ impl World {
         Ok(())
     }
 
-    /// Returns `None` if the controller provides the outcome.
+    /// Performs an operation of the driver, and returns its outcome. Returns `None` for a request
+    /// to the controller, whose answer is queued separately.
     fn perform(&mut self, id: OperationId, operation: Operation) -> Option<Outcome> {
         Some(match operation {
             Operation::Control(Request::Release(_)) if self.has(Planted::KeepsReservations) => {

@@ -79,7 +79,7 @@ impl Listeners {
         }
     }
 
-    /// Delays [`opened`](Self::opened) until the result is dropped.
+    /// Returns a token that keeps [`opened`](Self::opened) waiting until the token is dropped.
     pub(crate) fn opening(&self) -> TaskTrackerToken {
         self.opening.token()
     }
@@ -89,8 +89,8 @@ impl Listeners {
         self.opening.wait().await;
     }
 
-    /// Directs Docker containers' queries to the agent instead of Docker's DNS server for another
-    /// 10 s.
+    /// Renews the keepalive of each Docker container. Its queries then go to the agent for another
+    /// 10 s, after which they would fall back to Docker's DNS server.
     pub(crate) async fn renew_keepalives(&self) {
         self.server.lock().await.send_heartbeats((sandboxes::RESOLVER, DNS_HEARTBEAT_PORT).into());
     }
@@ -132,9 +132,9 @@ impl Listeners {
         }
 
         let namespace = self.plane.namespace(network)?;
-        let is_current =
+        let has_same_namespace =
             self.served_mut().get(&network).is_some_and(|served| served.namespace.is(&namespace));
-        if !is_current {
+        if !has_same_namespace {
             self.served_mut().remove(&network);
             server.unlisten(network).await;
         }
@@ -160,15 +160,20 @@ impl Listeners {
         }
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).remove(&network);
 
-        let gateways = gateways.to_vec();
+        self.spawn_hold_rules(namespace, gateways.to_vec());
+        Ok(())
+    }
+
+    /// Installs, in the background, the firewall rules that drop queries to `gateways` while no
+    /// agent is running. Clients then retry their queries instead of failing.
+    fn spawn_hold_rules(&self, namespace: Namespace, gateways: Vec<IpAddr>) {
         let opening = self.opening.clone();
         self.tracker.spawn(async move {
-            // Wait for the other listeners, because loading the rules starts a process and would
-            // delay them.
+            // Loading the rules starts a process, which would slow down the agent's startup. Wait
+            // until all initial listeners are open.
             opening.wait().await;
             off_worker(move || hold::prepare_gateways(&namespace, &gateways)).await;
         });
-        Ok(())
     }
 
     /// Calls [`listen`](Self::listen) and records a failure. A repeated error is logged only once.

@@ -51,7 +51,8 @@ const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
 const MAX_CATCH_UP: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 /// The interval at which a drained host checks whether a replacement container has been ready for
-/// long enough to take over.
+/// long enough to take over. The host then *withdraws* its own container, which removes it from the
+/// API's list for the rest of the drain.
 const WITHDRAWAL_POLL: Duration = Duration::from_millis(500);
 /// The delay before a failed operation is tried again, or a disagreement is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -231,8 +232,8 @@ impl Sockets {
     }
 }
 
-/// Tracks the arrival of records after the agent starts. Requests wait until that is over, because
-/// a proxy drops every container that a list omits.
+/// Detects when a restarted agent has received its peers' records. API requests wait until then,
+/// because a proxy would stop routing to every container that an incomplete list omits.
 struct CatchUp {
     started: Instant,
     /// The highest number of endpoint and listing records seen so far.

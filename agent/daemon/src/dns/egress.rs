@@ -1,7 +1,9 @@
 //! Applies egress policies to the queries for external names.
 //!
 //! The DNS server consults [`EgressGate`] before it forwards a query, and again before it sends the
-//! answer. The gate refuses names, records lookups and has the data plane admit their addresses.
+//! answer. The gate refuses names that the policies forbid, and records each lookup. It also has
+//! the data plane *admit* the addresses in an answer, which allows the container to connect to
+//! them.
 
 mod readmit;
 mod client;
@@ -31,8 +33,9 @@ use crate::snapshots::Snapshots;
 /// How long a query waits for a new container's labels, and how long an answer waits for the kernel
 /// to admit its addresses.
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an answer waits if the data plane has not yet reconciled its network since the agent
-/// started. This is shorter than the query timeouts of glibc and Go.
+/// How long an answer waits for its addresses to be admitted if the data plane has not yet
+/// reconciled the network since the agent started. It is shorter than the query timeouts of glibc
+/// and Go, so that the client is still waiting.
 const FIRST_PASS_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The number of answers that are recorded for a container that no egress policy selects.
 const MAX_UNRESTRICTED_ANSWERS: usize = 512;
@@ -54,7 +57,7 @@ pub(crate) struct EgressGate {
     has_failed: Notify,
 }
 
-/// The clients that were derived from one snapshot.
+/// A cache of each client's DNS rules, which is valid for one snapshot.
 #[derive(Debug, Default)]
 struct Clients {
     snapshot: Weak<Snapshot>,
@@ -93,9 +96,9 @@ impl EgressGate {
 
     /// Returns the name to match against the policies when the client queries `name`.
     ///
-    /// A client that has cached a CNAME record queries its target directly. In that case this
-    /// returns the name that the client originally queried, if the policies allow more for that
-    /// name.
+    /// A client that has cached a CNAME record queries the record's target directly, but the
+    /// policies may list only the name that the client first queried. This returns that original
+    /// name if a policy covers it, or if only the original name may be resolved.
     fn policy_name<'a>(&self, client: &Client, name: &'a str) -> Cow<'a, str> {
         if client.covers(name) {
             return Cow::Borrowed(name);
@@ -152,8 +155,7 @@ impl EgressGate {
                 unless_exiting(snapshots.changed().await).await;
             }
         };
-        // Ignore a timeout. The caller then applies the rules for a container whose identity is
-        // incomplete.
+        // Ignore a timeout. The caller then decides with the labels and servers known so far.
         let _ = time::timeout_at(deadline, described).await;
     }
 
@@ -173,23 +175,34 @@ impl EgressGate {
         }
 
         let name = &*self.policy_name(&client, name);
-        let is_unrestricted = client.upstream == Upstream::Unrestricted
-            && client.attachments.iter().all(|attachment| attachment.admitting.is_empty());
-        let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
+        let limit = if client.is_unrestricted() { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
 
         let (network, _) = address;
         let is_reconciled = self.plane.status().borrow().networks.contains_key(&network);
         let deadline = Instant::now() + if is_reconciled { TIMEOUT } else { FIRST_PASS_TIMEOUT };
 
         for attachment in &client.attachments {
-            // Record first, so that a policy that arrives from now on finds the answer.
+            // Record the answer before admitting its addresses, so that the `readmit` task finds
+            // the answer if a new policy arrives in the meantime.
             self.lookups.add_answer(attachment.source, name, addresses, limit);
             self.lookups.add_aliases(attachment.source, name, aliases);
             self.lookups.add_mail_hosts(attachment.source, mail_hosts);
         }
 
-        // A failed admission makes the answer unusable only if that network may deny connections to
-        // addresses that are not admitted.
+        self.admit_on_all_networks(&client, name, addresses, deadline).await
+    }
+
+    /// Admits `addresses` on each of the client's networks that has domain policies for it.
+    ///
+    /// Returns `false` if an admission fails or misses the `deadline` on a network that may deny
+    /// connections to addresses that are not admitted. The client could not use the answer then.
+    async fn admit_on_all_networks(
+        &self,
+        client: &Client,
+        name: &str,
+        addresses: &[IpAddr],
+        deadline: Instant,
+    ) -> bool {
         let mut is_usable = true;
         for attachment in &client.attachments {
             if attachment.admitting.is_empty() {

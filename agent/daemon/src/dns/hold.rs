@@ -82,18 +82,26 @@ fn gateway_rules(gateways: &[IpAddr]) -> String {
     let mut rules = "table inet weft_dns_pause {\n  chain output {\n".to_owned();
     rules.push_str("    type filter hook output priority filter\n");
     for gateway in gateways {
-        // The 8-byte ICMP header is followed by the query's IP header and then its ports. The
-        // destination address is at byte 16 of the 20-byte IPv4 header, or byte 24 of the 40-byte
-        // IPv6 header.
-        let (icmp, destination, port, family) = match gateway {
+        // An ICMP error quotes the packet that caused it: the 8-byte ICMP header is followed by the
+        // query's IP header and then its ports. `@th,OFFSET,LENGTH` matches bits of that message.
+        //
+        //          quoted destination address    quoted destination port
+        //   IPv4   (8 + 16) * 8 = bit 192        (8 + 20 + 2) * 8 = bit 240
+        //   IPv6   (8 + 24) * 8 = bit 256        (8 + 40 + 2) * 8 = bit 400
+        let (icmp, to_gateway, port_offset, family) = match gateway {
             IpAddr::V4(ip) => ("icmp", format!("@th,192,32 {:#x}", ip.to_bits()), 240, "ip"),
             IpAddr::V6(ip) => ("icmpv6", format!("@th,256,128 {:#x}", ip.to_bits()), 400, "ip6"),
         };
-        let _ = write!(
+        let _ = writeln!(
             rules,
-            "    {icmp} type destination-unreachable {destination} @th,{port},16 53 drop\n    \
-             {family} saddr {gateway} tcp sport 53 tcp flags & (rst | ack) == rst | ack \
-             tcp sequence 0 drop\n"
+            "    {icmp} type destination-unreachable {to_gateway} @th,{port_offset},16 53 drop"
+        );
+
+        // The kernel answers a SYN for a closed port with RST and ACK, and sequence number 0.
+        let _ = writeln!(
+            rules,
+            "    {family} saddr {gateway} tcp sport 53 tcp flags & (rst | ack) == rst | ack \
+             tcp sequence 0 drop"
         );
     }
     rules.push_str("  }\n}\n");

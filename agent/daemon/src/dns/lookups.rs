@@ -2,7 +2,8 @@
 //!
 //! The recorded answers are used to show the destinations of flows by name. They also let a new
 //! domain policy admit the addresses that a container has cached. Successful queries are buffered
-//! until the flow journal collects them, so it also gets those from before the recording began.
+//! until the flow journal collects them, so the journal also includes queries that were made before
+//! the user began recording flows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -265,7 +266,8 @@ impl Lookups {
         refused.insert(name.to_owned(), Refusals { policy: policy.clone(), queries });
     }
 
-    /// Loads the lookups from `state_dir`, and returns their file. An unreadable one counts as empty.
+    /// Loads the stored lookups from `state_dir`, and returns the file for later writes. An
+    /// unreadable file is treated as empty.
     pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Histories> {
         let file = StateFile::<Histories>::new(state_dir.join("lookups.json"));
         let stored = file.load_or_relearn().unwrap_or_default().into_iter();
@@ -274,7 +276,8 @@ impl Lookups {
         file
     }
 
-    /// Expires old lookups and writes the others to `file`, periodically and when `stop` is cancelled.
+    /// Deletes expired lookups and saves the remaining ones to `file`. Does so periodically, and a
+    /// last time when `stop` is cancelled.
     pub(crate) async fn persist(
         self,
         file: StateFile<Histories>,
@@ -306,17 +309,15 @@ impl Lookups {
 
         let mut exited = Vec::new();
         for (endpoint, history) in by_endpoint.iter_mut() {
-            let History { refused, resolved, left, size, aliases, mail_hosts, .. } =
-                Arc::make_mut(history);
-            let before = refused.len();
-            refused.retain(|_, refusals| is_recent(refusals.queries.last));
-            *is_unsaved |= refused.len() < before;
+            let history = Arc::make_mut(history);
+            let refused_before = history.refused.len();
+            history.refused.retain(|_, refusals| is_recent(refusals.queries.last));
+            *is_unsaved |= history.refused.len() < refused_before;
+
             if !exists(*endpoint) {
-                mail_hosts.clear();
-                // Count the history itself as one record, so that empty ones are limited too.
-                let records = 1 + *size + aliases.len() + refused.len() + resolved.len();
-                let exited_at = *left.get_or_insert(now);
-                exited.push((exited_at, *endpoint, records));
+                history.mail_hosts.clear();
+                let exited_at = *history.left.get_or_insert(now);
+                exited.push((exited_at, *endpoint, history.record_count()));
             }
         }
 
@@ -379,6 +380,12 @@ impl State {
 }
 
 impl History {
+    /// Returns the number of records that count towards `MAX_EXITED_RECORDS`. The history itself
+    /// counts as one, so that the limit also applies to empty histories.
+    fn record_count(&self) -> usize {
+        1 + self.size + self.aliases.len() + self.refused.len() + self.resolved.len()
+    }
+
     fn entries(&self) -> impl Iterator<Item = (IpAddr, &String, u64)> {
         self.answers.iter().flat_map(|(address, names)| {
             names.iter().map(move |(name, number)| (*address, name, *number))
@@ -387,8 +394,8 @@ impl History {
 
     /// Reduces the answers to `keep` pairs of a name and an address.
     fn evict(&mut self, keep: usize) {
-        // Identify each pair by its address and sequence number, because an answer has only one
-        // name.
+        // Identify each pair by its address and the answer's sequence number. The number can stand
+        // in for the name, because each answer is for a single name.
         let entries =
             self.entries().map(|(address, name, number)| ((address, number), name, number));
         for (address, number) in surplus(entries.collect(), keep) {

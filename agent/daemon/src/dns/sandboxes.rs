@@ -120,7 +120,8 @@ impl Sockets {
     }
 }
 
-/// The sandboxes that get no listener before the next poll, each with its finding if it has one.
+/// The sandboxes whose listener failed to start or was closed after an exit. They are retried only
+/// at the next poll. Each value keeps the sandbox's finding, if any, reported.
 type Unserved = BTreeMap<SandboxId, Option<Reporter>>;
 
 /// The sockets and rules of a sandbox, before the DNS server uses them.
@@ -325,6 +326,7 @@ impl SandboxListeners {
                 state = latest;
             }
 
+            // Close the listeners of detached sandboxes, then open the missing ones.
             let due = self.retain(&dns_sandboxes).await;
             self.remove_ended_rules(&state).await;
             unserved.retain(|sandbox, _| dns_sandboxes.contains_key(sandbox));
@@ -332,10 +334,7 @@ impl SandboxListeners {
             // Drop the token, which signals that each sandbox has been tried once.
             opening.take();
 
-            let is_watched = |served: &Served| served.watch.is_some();
-            let all_watched = self.served.lock().await.values().all(is_watched);
-            let pause =
-                if all_watched && unserved.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL };
+            let pause = self.poll_interval(&unserved).await;
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
@@ -350,6 +349,13 @@ impl SandboxListeners {
                 }
             }
         }
+    }
+
+    /// Returns the time between polls. It is long if every sandbox has both a listener and a
+    /// process whose exit is being watched.
+    async fn poll_interval(&self, unserved: &Unserved) -> Duration {
+        let all_watched = self.served.lock().await.values().all(|served| served.watch.is_some());
+        if all_watched && unserved.is_empty() { IDLE_POLL_INTERVAL } else { POLL_INTERVAL }
     }
 
     /// Starts each pending removal of rules once its sandbox's interfaces are gone, and drops the
@@ -424,18 +430,7 @@ impl SandboxListeners {
         }
 
         for batch in new.chunks(CONCURRENCY) {
-            let mut preparing = JoinSet::new();
-            for (index, &dns_sandbox) in batch.iter().enumerate() {
-                let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
-                let dns_sandbox = dns_sandbox.clone();
-                preparing.spawn(async move {
-                    // Finish removing an earlier listener's rules before adding the new ones.
-                    if let Some(ending) = ending {
-                        ending.finish().await;
-                    }
-                    (index, dns_sandbox.prepare().await)
-                });
-            }
+            let mut preparing = self.spawn_prepare(batch).await;
 
             // Join errors need no handling: a task is cancelled only at shutdown, and a panic ends
             // the agent.
@@ -452,6 +447,27 @@ impl SandboxListeners {
             }
         }
         failed
+    }
+
+    /// Spawns one task per sandbox that opens its sockets and installs its rules. Each task returns
+    /// the sandbox's index in `batch` with the result.
+    async fn spawn_prepare(
+        &self,
+        batch: &[&DnsSandbox],
+    ) -> JoinSet<(usize, Result<Prepared, ServeError>)> {
+        let mut preparing = JoinSet::new();
+        for (index, &dns_sandbox) in batch.iter().enumerate() {
+            let ending = self.ending.lock().await.remove(&dns_sandbox.sandbox);
+            let dns_sandbox = dns_sandbox.clone();
+            preparing.spawn(async move {
+                // Finish removing an earlier listener's rules before adding the new ones.
+                if let Some(ending) = ending {
+                    ending.finish().await;
+                }
+                (index, dns_sandbox.prepare().await)
+            });
+        }
+        preparing
     }
 
     /// Registers a sandbox under another address if it has left the network that identified it.
@@ -591,8 +607,9 @@ impl SandboxListeners {
     }
 }
 
-/// Returns an upstream DNS server whose sockets are opened inside `sandbox` and have `mark`.
-/// `address` runs in the sandbox before each query.
+/// Returns an upstream DNS server that is queried from inside `sandbox`. Its sockets get the
+/// firewall mark `mark`, unless that is 0. Before each query, `address` is called inside the
+/// sandbox to find the server's address.
 pub(crate) fn upstream_at(
     sandbox: &Namespace,
     mark: u32,

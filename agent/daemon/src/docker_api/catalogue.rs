@@ -5,7 +5,8 @@
 //!
 //! - `reserves` omits a drained or paused container that has a replica.
 //! - `reach` omits a container if this host has a better path to one of its replicas.
-//! - `traefik` omits a container whose labels contradict another version of its site.
+//! - `traefik` omits a container whose labels contradict another version of its site. A site is the
+//!   set of routers and services that a container defines in its Traefik labels.
 
 mod grace;
 
@@ -76,8 +77,9 @@ impl Container {
         }
     }
 
-    /// Describes the container for the `reach` rule. A container on a lost host is not in `tiers`
-    /// and gets the default tier, which is harmless because it ranks last anyway.
+    /// Describes the container for the `reach` module. A container on an unreachable host is
+    /// missing from `tiers` and gets the default tier. That is harmless, because its `reach`
+    /// already ranks it last.
     fn as_replica(&self, tiers: &BTreeMap<EndpointId, Tier>, reach: Reach) -> Replica<'_> {
         Replica {
             id: self.id,
@@ -112,13 +114,14 @@ impl Details {
     }
 }
 
-/// The containers in one endpoint's listing, starting with the owner.
+/// One endpoint's decoded listing. `containers` starts with the endpoint's own container, followed
+/// by those that share its network namespace.
 #[derive(Debug, Eq, PartialEq)]
 struct Decoded {
     parts: Vec<Arc<ListingPart>>,
     containers: Vec<Arc<Details>>,
-    /// The paused containers. This is not part of their details, or a pause would cause events for a
-    /// container that stays listed.
+    /// The IDs of the paused containers. They are stored outside `Details`, because a change of
+    /// details causes events, and a pause must cause none for a container that stays listed.
     paused: Vec<EndpointId>,
 }
 
@@ -293,38 +296,30 @@ impl Catalogue {
         let mut known = Vec::from_iter(entries.into_iter().map(|entry| entry.container));
 
         // Apply reachability only after choosing which drained or paused containers to omit, so
-        // that this host's own path failures cannot affect a withdrawal.
+        // that this host's own path failures cannot make it withdraw a container.
         let mut omitted = reserves.omitted.clone();
         if cluster.is_impaired(id) {
+            // Containers whose host has just become unreachable get a grace period.
             if let Some(before) = before {
                 known.extend(grace::lost_containers(before, cluster));
             }
-            let replicas: Vec<_> = known
-                .iter()
-                .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
-                .map(|container| container.as_replica(&tiers, cluster.reach(id, container.node)))
-                .collect();
-            omitted.extend(reach::replaced(cluster, id, &replicas));
+            omit_poorly_reachable(cluster, id, &known, &tiers, &mut omitted);
         }
 
         // Among the rest, settle the conflicts between Traefik labels.
         let is_eligible = |container: &Container| {
             container.state != RunState::Stopped && !omitted.contains(&container.id)
         };
-        let candidates =
-            known.iter().filter(|container| is_eligible(container)).map(Container::as_candidate);
-        let mut conflicts = traefik::conflicts(candidates.clone());
-        // `conflicts` has the containers to omit. `remaining` has those that conflict but stay
-        // listed, so it is added to `conflicts` only after the partition.
-        let remaining = traefik::remaining(
-            candidates.filter(|candidate| !conflicts.contains_key(&candidate.id)),
-        );
+        let LabelConflicts { losers, unresolved } =
+            LabelConflicts::among(known.iter().filter(|container| is_eligible(container)));
 
         let (containers, unlisted) = known
             .into_iter()
             .map(|container| (container.id, Arc::new(container)))
-            .partition(|(id, container)| is_eligible(container) && !conflicts.contains_key(id));
-        conflicts.extend(remaining);
+            .partition(|(id, container)| is_eligible(container) && !losers.contains_key(id));
+
+        let mut conflicts = losers;
+        conflicts.extend(unresolved);
         Some(Self { network, prefixes, containers, unlisted, conflicts, reserves, decoded })
     }
 
@@ -353,6 +348,41 @@ impl Catalogue {
         self.containers
             .values()
             .filter(|container| other.containers.get(&container.id) != Some(container))
+    }
+}
+
+/// Adds to `omitted` each ready container that this host reaches less well than one of its
+/// replicas. Containers that are already omitted do not count as replicas.
+fn omit_poorly_reachable(
+    cluster: &Cluster,
+    network: NetworkId,
+    known: &[Container],
+    tiers: &BTreeMap<EndpointId, Tier>,
+    omitted: &mut BTreeSet<EndpointId>,
+) {
+    let replicas: Vec<_> = known
+        .iter()
+        .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
+        .map(|container| container.as_replica(tiers, cluster.reach(network, container.node)))
+        .collect();
+    omitted.extend(reach::replaced(cluster, network, &replicas));
+}
+
+/// The containers whose Traefik labels contradict those of another container.
+struct LabelConflicts {
+    /// The containers that have lost their conflict and must be omitted.
+    losers: BTreeMap<EndpointId, Conflict>,
+    /// The containers that stay listed although they conflict with another listed container.
+    unresolved: BTreeMap<EndpointId, Conflict>,
+}
+
+impl LabelConflicts {
+    fn among<'a>(containers: impl Iterator<Item = &'a Container> + Clone) -> Self {
+        let candidates = containers.map(Container::as_candidate);
+        let losers = traefik::conflicts(candidates.clone());
+        let unresolved =
+            traefik::remaining(candidates.filter(|candidate| !losers.contains_key(&candidate.id)));
+        Self { losers, unresolved }
     }
 }
 

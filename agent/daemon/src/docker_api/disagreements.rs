@@ -68,8 +68,8 @@ fn finding(
     let loser = catalogue.get(losers.first()?)?;
     let conflict = &catalogue.conflicts[&loser.id];
     let object = &conflict.object;
-    // Look among the unlisted containers too. If a site has three versions, the winner of this
-    // conflict may have lost another one.
+    // Use `get`, which also finds unlisted containers. If three versions of the labels are
+    // deployed, the winner of this conflict may be unlisted because it lost another conflict.
     let winner = catalogue.get(&conflict.winner)?;
 
     let name = |container: &Container| {

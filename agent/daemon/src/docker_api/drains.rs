@@ -13,8 +13,9 @@ use weft_model::{EndpointId, Label, NetworkId};
 use super::{catalogue::Catalogue, reserves::Replacement};
 use crate::control::Control;
 
-/// Returns the Traefik services that depend on each paused or draining endpoint of `network`, by
-/// names such as `shop@docker`. The list is empty for an endpoint that has left its Traefik services.
+/// Maps each paused or draining endpoint of `network` to the Traefik services that still send it
+/// requests, under names such as `shop@docker`. The list is empty once the API has stopped listing
+/// the endpoint's containers.
 pub(crate) fn kept_sites(
     cluster: &Cluster,
     network: NetworkId,
@@ -43,6 +44,7 @@ pub(super) async fn withdraw(
     snapshot: &Snapshot,
     catalogue: &Catalogue,
 ) -> bool {
+    // Do nothing unless this whole host is drained and the cluster supports stored withdrawals.
     if !snapshot.state.endpoints.drains_all || !snapshot.cluster.has_lasting_drains() {
         return false;
     }
@@ -58,11 +60,13 @@ pub(super) async fn withdraw(
         return false;
     }
 
-    // Ignore errors from these requests, which fail only during shutdown.
+    // Ask the core which endpoints have been ready for long enough. Ignore errors here and below,
+    // because requests to the core fail only during shutdown.
     let Ok(Answer::Endpoints(proven)) = control.send(Request::ListedSuccessors).await else {
         return false;
     };
     for (container, handover) in handovers {
+        // Store the container's successor, or delete the stored one, if it has changed.
         let successor =
             handover.successor(|replacement| is_proven(catalogue, &proven, replacement));
         if successor != handover.stored {

@@ -114,9 +114,9 @@ fn ports(container: &Container) -> impl Iterator<Item = (u16, &'static str)> {
     tcp.chain(listing.udp.iter().map(|port| (*port, "udp")))
 }
 
-/// Returns the container's `Networks` object, which is empty until the container is ready because
-/// most clients ignore its health. Blanking only the address would make Prometheus scrape its own
-/// host.
+/// Returns the container's `Networks` object. It is empty until the container is ready, because
+/// most clients ignore the health status and would send traffic too early. The whole entry is left
+/// out because, given an entry with an empty address, Prometheus would scrape its own host.
 fn usable_attachments(network: &Network, container: &Container) -> Value {
     if container.state.is_ready() { attachments(network, container) } else { json!({}) }
 }

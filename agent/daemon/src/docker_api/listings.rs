@@ -1,4 +1,5 @@
-//! Publishes a listing for each local container in a network that has the API enabled.
+//! Publishes a listing for each local container in a network that has the API enabled. A listing is
+//! the record with the labels and ports from which other hosts describe the container.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -79,7 +80,21 @@ impl Inputs {
 }
 
 impl Update {
-    /// Returns whether the update must be repeated even with the same inputs.
+    /// Returns whether this update has finished and a new one should start, given the current
+    /// inputs.
+    fn is_outdated(
+        &self,
+        snapshot: &Snapshot,
+        local: &LocalEndpoint,
+        prefixes: &BTreeSet<String>,
+        occupants: &Occupants,
+    ) -> bool {
+        !self.is_running
+            && (self.needs_repeat(snapshot) || !self.inputs.matches(local, prefixes, occupants))
+    }
+
+    /// Returns whether the update must be repeated even with the same inputs: the state disagrees
+    /// on whether a listing is stored, or a failed update is due for a retry.
     fn needs_repeat(&self, snapshot: &Snapshot) -> bool {
         match &self.outcome {
             Ok(is_stored) => {
@@ -129,6 +144,7 @@ pub(super) async fn follow(
     mut pods: Members,
 ) {
     let findings = control.findings.reporter();
+    // Without Docker, use channels that stay empty.
     let (mut containers, mut inventory) = match &docker {
         Some(docker) => (docker.containers(), docker.inventory()),
         None => (watch::Sender::default().subscribe(), watch::Sender::default().subscribe()),
@@ -151,21 +167,16 @@ pub(super) async fn follow(
         for (id, (local, prefixes)) in wanted {
             let Some(occupants) = reported.occupants(&snapshot, local) else { continue };
             let last_update = updates.get(&id);
-            let is_due = match last_update {
-                None => true,
-                Some(update) if update.is_running => false,
-                Some(update) => {
-                    update.needs_repeat(&snapshot)
-                        || !update.inputs.matches(local, prefixes, &occupants)
-                }
-            };
+            let is_due = last_update
+                .is_none_or(|update| update.is_outdated(&snapshot, local, prefixes, &occupants));
             if !is_due || running.len() >= MAX_UPDATES {
                 continue;
             }
 
             let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
             running.spawn(publish(control.clone(), inputs.clone()));
-            // Keep the previous outcome until this update ends, so that its finding stays.
+            // Keep the previous outcome until this update ends, so that the finding about an
+            // earlier failure stays reported during the retry.
             let outcome = last_update.map_or(Ok(false), |update| update.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }

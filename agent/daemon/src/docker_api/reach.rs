@@ -42,31 +42,61 @@ pub(super) fn replaced(
 
 impl Replica<'_> {
     /// Returns whether replicas with a better precedence can take over this container's Traefik
-    /// sites.
+    /// sites. A replica takes over a site either by defining the same Traefik objects, or by having
+    /// a router for the same requests.
     fn is_replaced_in_traefik(&self, replicas: &[Self]) -> bool {
-        let definitions = self.definitions;
+        // Lower precedences sort first and are better.
         let better = replicas
             .iter()
             .filter(|other| other.precedence() < self.precedence())
             .map(|other| other.definitions);
-        let is_served = |object| better.clone().any(|other| other.replaces(definitions, object));
 
-        // Omit a container on a lost host as soon as any of its sites has a replica, so that the
-        // failover of that site is not delayed.
         if self.reach.is_in_grace() {
-            return definitions.services().any(is_served)
-                || definitions.routers().any(|router| self.has_route_in(better.clone(), router));
+            // The container's host is unreachable. Omit the container as soon as any of its sites
+            // has a replica, so that the failover of that site is not delayed.
+            self.has_any_site_in(&better)
+        } else {
+            // Only the path has failed. That must not take a site down, so omit the container only
+            // if all its sites have a replica.
+            self.has_all_sites_in(&better, replicas)
         }
+    }
 
-        // A failed path must not take a site down, so omit the container only if all its sites have
-        // a replica.
+    /// Returns whether `better` replaces at least one of this container's services or routers.
+    fn has_any_site_in<'a>(
+        &self,
+        better: &(impl Iterator<Item = &'a Definitions> + Clone),
+    ) -> bool {
+        let definitions = self.definitions;
+        definitions.services().any(|service| self.has_object_in(better.clone(), service))
+            || definitions.routers().any(|router| self.has_route_in(better.clone(), router))
+    }
+
+    /// Returns whether `better` replaces all Traefik objects that this container's sites need, or
+    /// else all of its routers.
+    fn has_all_sites_in<'a>(
+        &self,
+        better: &(impl Iterator<Item = &'a Definitions> + Clone),
+        replicas: &[Self],
+    ) -> bool {
+        let definitions = self.definitions;
         let others =
             replicas.iter().map(|other| other.definitions).filter(|other| *other != definitions);
-        if definitions.essentials(others).all(is_served) {
+        if definitions.essentials(others).all(|object| self.has_object_in(better.clone(), object)) {
             return true;
         }
+
         let has_routers = definitions.routers().next().is_some();
         has_routers && definitions.routers().all(|router| self.has_route_in(better.clone(), router))
+    }
+
+    /// Returns whether one of `others` can replace this container's Traefik `object`.
+    fn has_object_in<'a>(
+        &self,
+        mut others: impl Iterator<Item = &'a Definitions>,
+        object: &str,
+    ) -> bool {
+        others.any(|other| other.replaces(self.definitions, object))
     }
 
     /// Returns whether one of `others` has a router that matches the same requests as `router`.

@@ -3,6 +3,10 @@
 //! Such a container stays listed only while no replica can take over. Its replicas are the other
 //! servers of its Traefik services or, if it has no Traefik labels, the other backends of its weft
 //! services.
+//!
+//! Containers are ranked in tiers, and the regular tier is the best. The replica that takes over is
+//! the *successor*. A drained host stores each container's successor in a *withdrawal*, which keeps
+//! the container out of the list for the rest of the drain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +23,26 @@ pub(super) struct Server<'a> {
     pub(super) successor: Option<EndpointId>,
 }
 
+/// The stored successor of each container that has one.
+type Successors = BTreeMap<EndpointId, EndpointId>;
+
+impl Server<'_> {
+    /// Returns whether the server is ready and has not been withdrawn.
+    fn is_usable(&self, successors: &Successors) -> bool {
+        self.standing.state.is_ready() && !is_withdrawn(self.id, successors)
+    }
+
+    /// Returns the `servers` that may take over from this one: the usable servers in a better tier.
+    fn preferred<'s>(&self, servers: &'s [Self], successors: &Successors) -> Vec<&'s Self> {
+        // Better tiers sort first.
+        servers
+            .iter()
+            .filter(|other| other.standing.tier < self.standing.tier && other.is_usable(successors))
+            .collect()
+    }
+}
+
+/// The decisions about the containers outside the regular tier.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct Reserves {
     pub(super) omitted: BTreeSet<EndpointId>,
@@ -35,33 +59,24 @@ impl Reserves {
     pub(super) fn choose(servers: &[Server<'_>]) -> Self {
         let successors =
             servers.iter().filter_map(|server| Some((server.id, server.successor?))).collect_tree();
-        let is_usable = |server: &Server<'_>| {
-            server.standing.state.is_ready() && !is_withdrawn(server.id, &successors)
-        };
 
         let mut choice = Self::default();
         for server in servers.iter().filter(|server| server.standing.tier != Tier::Regular) {
-            // Only usable servers in a better tier can take over. Better tiers sort first.
-            let mut preferred = Vec::from_iter(servers);
-            preferred
-                .retain(|other| other.standing.tier < server.standing.tier && is_usable(other));
-            let handover = Handover::new(server, servers, &preferred);
-
+            let handover = Handover::new(server, servers, &server.preferred(servers, &successors));
             let services = Vec::from_iter(server.definitions.services().map(str::to_owned));
-            let is_spare = server.standing.is_spare && services.is_empty();
+
+            // Without Traefik services, weft's own services decide whether the server is needed.
+            let is_spare = services.is_empty() && server.standing.is_spare;
             let is_replaced = handover.successor(|_any_replacement| true).is_some();
-            if is_spare || is_replaced || !is_usable(server) {
+            if is_spare || is_replaced || !server.is_usable(&successors) {
                 choice.omitted.insert(server.id);
             }
             if !services.is_empty() {
                 choice.sites.insert(server.id, services);
             }
 
-            // A withdrawal names a successor in the regular tier. Schedule an update if the stored
-            // successor differs, unless the withdrawal is already in effect.
-            let regular_successor =
-                handover.successor(|replacement| replacement.tier == Tier::Regular);
-            if regular_successor != server.successor && !is_withdrawn(server.id, &successors) {
+            // A withdrawal that is already in effect is left as it is.
+            if handover.is_stored_successor_outdated() && !is_withdrawn(server.id, &successors) {
                 choice.withdrawals.insert(server.id, handover);
             }
         }
@@ -109,8 +124,15 @@ impl Handover {
         }
     }
 
-    /// Chooses the successor among the eligible replacements. Returns `None` unless they cover all
-    /// of the container's essential objects, or all of its routes.
+    /// Returns whether the stored successor differs from the one that would be chosen now. Only a
+    /// replacement in the regular tier may be stored.
+    fn is_stored_successor_outdated(&self) -> bool {
+        self.successor(|replacement| replacement.tier == Tier::Regular) != self.stored
+    }
+
+    /// Chooses the container's successor among the eligible replacements. Returns `None` unless
+    /// they cover all of the container's essential objects, or all of its routes. If several
+    /// replacements share that work, the lowest-ranked of them is the successor.
     pub(super) fn successor(
         &self,
         is_eligible: impl Fn(&Replacement) -> bool,

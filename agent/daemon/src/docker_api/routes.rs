@@ -25,7 +25,8 @@ use super::{
     json,
 };
 
-/// The time for which a request waits for a container that has just started and inspects itself.
+/// How long an inspection waits for a container's listing to appear. A container that has just
+/// started may inspect itself before its host has published the listing.
 const LISTING_DELAY: Duration = Duration::from_secs(3);
 
 type Failure = (StatusCode, String);
@@ -68,7 +69,7 @@ impl Api {
         response
     }
 
-    /// Answers one request. Ignores a version prefix in the path, as in `/v1.44/containers/json`.
+    /// Answers one request.
     async fn route(&self, method: &Method, uri: &Uri) -> Result<Response, Failure> {
         if !matches!(*method, Method::GET | Method::HEAD) {
             let message = format!("{method} is not allowed: weft's Docker API is read-only");
@@ -80,9 +81,7 @@ impl Api {
         let parse_filters =
             |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
 
-        let is_version = |word: &&str| word.starts_with("v1.");
-        let words = uri.path().split('/').filter(|word| !word.is_empty()).skip_while(is_version);
-        let words: Vec<&str> = words.collect();
+        let words = path_segments(uri);
 
         let value = match words[..] {
             ["_ping"] => return Ok("OK".into_response()),
@@ -100,27 +99,34 @@ impl Api {
                     Subscription { filters, since, until }.start(self.feed.clone(), &self.tracker);
                 return Ok(json_response(Body::new(lines)));
             }
-            ["networks"] => {
-                let filters = parse_filters(filters::OF_NETWORKS)?;
-                let catalogue = self.catalogue().await?;
-                if filters.match_network(&catalogue.network) {
-                    json!([json::network(&catalogue.network)])
-                } else {
-                    json!([])
-                }
-            }
-            ["networks", text] => match &*self.catalogue().await? {
-                catalogue if filters::is_network(&catalogue.network, text) => {
-                    json::network_inspection(catalogue)
-                }
-                _ => return Err((StatusCode::NOT_FOUND, format!("network {text} not found"))),
-            },
+            ["networks"] => self.list_networks(&parse_filters(filters::OF_NETWORKS)?).await?,
+            ["networks", text] => self.inspect_network(text).await?,
             _ => {
                 let message = format!("weft's Docker API does not serve {}", uri.path());
                 return Err((StatusCode::NOT_FOUND, message));
             }
         };
         Ok(Json(value).into_response())
+    }
+
+    /// Answers `GET /networks`. The list holds at most this socket's own network.
+    async fn list_networks(&self, filters: &Filters) -> Result<Value, Failure> {
+        let catalogue = self.catalogue().await?;
+        if filters.match_network(&catalogue.network) {
+            Ok(json!([json::network(&catalogue.network)]))
+        } else {
+            Ok(json!([]))
+        }
+    }
+
+    /// Answers `GET /networks/ID`, where `text` is the network's name or a prefix of its ID.
+    async fn inspect_network(&self, text: &str) -> Result<Value, Failure> {
+        let catalogue = self.catalogue().await?;
+        if filters::is_network(&catalogue.network, text) {
+            Ok(json::network_inspection(&catalogue))
+        } else {
+            Err((StatusCode::NOT_FOUND, format!("network {text} not found")))
+        }
     }
 
     /// Inspects the container that `text` identifies. Tries the listed containers, then those that
@@ -163,8 +169,9 @@ impl Api {
         // the client disconnects.
         let turn = Arc::clone(&self.encoding).lock_owned().await;
         let catalogue = self.catalogue().await?;
-        // Send no list during shutdown. The client would inspect each container in it, and drop those
-        // whose inspection then fails.
+        // Refuse to list containers during shutdown. The client would go on to inspect each listed
+        // container, and would stop routing to those whose inspection fails because the agent is
+        // gone.
         if self.stop.is_cancelled() {
             return Err(stopping());
         }
@@ -190,6 +197,12 @@ impl Api {
         let ready = feed.wait_for(|feed| feed.catalogue.is_some()).await;
         ready.ok().and_then(|feed| feed.catalogue.clone()).ok_or_else(stopping)
     }
+}
+
+/// Splits a request's path into segments. Skips a version prefix, as in `/v1.44/containers/json`.
+fn path_segments(uri: &Uri) -> Vec<&str> {
+    let segments = uri.path().split('/').filter(|segment| !segment.is_empty());
+    segments.skip_while(|segment| segment.starts_with("v1.")).collect()
 }
 
 /// Finds a container by its ID, its name or a prefix of its ID.
@@ -224,7 +237,8 @@ fn count(text: &str) -> Result<usize, Failure> {
     Ok(usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
 }
 
-/// Parses a Unix time in seconds. An empty text means no time.
+/// Parses a Unix time in seconds. Returns `None` if `text` is empty, which means that the parameter
+/// was not given.
 fn time(text: &str) -> Result<Option<Duration>, Failure> {
     if text.is_empty() {
         return Ok(None);

@@ -24,7 +24,9 @@ pub(super) fn bind(root: &Path, network: &Label) -> io::Result<UnixListener> {
         fs::create_dir_all(directory)?;
         fs::set_permissions(directory, Permissions::from_mode(mode))?;
     }
-    // Set the mode outside the network's directory, where a container could swap in a symlink.
+    // Create the socket and set its mode under a temporary name outside the network's directory,
+    // then move it in. A container can write to that directory, and could replace the socket with a
+    // symlink to make the agent change the mode of another file.
     let temporary = root.join(".new");
     let _ = fs::remove_file(&temporary);
     let listener = UnixListener::bind(&temporary)?;

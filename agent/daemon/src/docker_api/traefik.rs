@@ -1,10 +1,13 @@
 //! Finds the containers whose Traefik labels contradict those of others.
 //!
-//! Traefik drops a router, service or middleware that two containers define differently, so a rolling
-//! change of a label would take its site down. The API therefore omits one version of a site.
+//! Traefik drops a router, service or middleware that two containers define differently, so a
+//! rolling change of a label would take the application down. These three kinds are called
+//! *objects* here, and the objects of one application form a *site*. While two versions of a site
+//! conflict, the API omits the containers of one version.
 //!
-//! It never omits a ready container that a site depends on, so Traefik serves at least what it would
-//! through Docker's socket. That also holds where two spellings of one setting look like a conflict.
+//! The API never omits a ready container that a site depends on, so Traefik serves at least what it
+//! would serve through Docker's own socket. That holds even if this module mistakes two spellings
+//! of one setting for a conflict.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -47,32 +50,31 @@ impl Definitions {
     /// `http.routers.web`. The result is empty if `traefik.enable` is false or invalid.
     pub(super) fn of(name: &str, labels: &Labels) -> Self {
         let mut definitions = Self::default();
-        let mut is_traefik = false;
+        let mut has_traefik_label = false;
         for (key, value) in labels {
             let words: Vec<&str> = key.splitn(5, '.').collect();
             if words.len() < 2 || !words[0].eq_ignore_ascii_case("traefik") {
                 continue;
             }
-            is_traefik = true;
+            has_traefik_label = true;
 
             match words[1..] {
                 [word] if word.eq_ignore_ascii_case("enable") => match boolean(value) {
                     Some(true) => definitions.is_enabled = true,
                     Some(false) | None => return Self::default(),
                 },
-                [protocol, kind, object_name, setting_key] => {
-                    let kind = format!("{protocol}.{kind}").to_ascii_lowercase();
-                    if PROTOCOLS.iter().any(|known| protocol.eq_ignore_ascii_case(known)) {
-                        let settings =
-                            definitions.objects.entry(format!("{kind}.{object_name}")).or_default();
-                        settings.extend(setting(setting_key, value));
-                    }
+                [protocol, kind, object_name, setting_key] if is_protocol(protocol) => {
+                    // Traefik ignores the case of the protocol and kind, but not of the name.
+                    let prefix = format!("{protocol}.{kind}").to_ascii_lowercase();
+                    let object = format!("{prefix}.{object_name}");
+                    let settings = definitions.objects.entry(object).or_default();
+                    settings.extend(setting(setting_key, value));
                 }
                 _ => {}
             }
         }
 
-        if is_traefik {
+        if has_traefik_label {
             definitions.add_defaults(&default_name(name, labels));
         }
         definitions
@@ -126,7 +128,8 @@ impl Definitions {
     }
 
     /// Returns the Traefik objects without which a site would break: all services, all routers
-    /// except the default one, and the middlewares that others may use.
+    /// except the default one, and shared middlewares. A middleware counts as shared if one of the
+    /// `others` uses it, or if this container defines it without using it.
     pub(super) fn essentials<'a>(
         &'a self,
         others: impl Iterator<Item = &'a Self> + Clone,
@@ -209,8 +212,8 @@ pub(super) fn conflicts<'a>(
     let groups = ranked_groups(candidates);
     let mut listed = Listed::new(&groups);
 
-    // Try the worst group first, so that a better group is omitted only if its worse rival must
-    // stay.
+    // Go from the worst group to the best. A better group is then omitted only if its worse rival
+    // could not be.
     let mut omitted = BTreeMap::new();
     for (rank, group) in groups.iter().enumerate().rev() {
         if let Some(conflict) = listed.conflict_of(rank)
@@ -344,7 +347,8 @@ impl<'a> Listed<'a> {
             .any(|(_, other)| other.is_ready && other.definitions.is_as_visible_as(definitions))
     }
 
-    /// Returns whether anything outside a group may depend on its `object`.
+    /// Returns whether anything outside the group at `rank` may depend on the group's `object`.
+    /// That is always true of a router, because clients use it.
     fn is_needed(&self, object: &str, rank: usize) -> bool {
         // Keep a middleware that the group itself does not use, because an entry point or a
         // configuration file may refer to it.
@@ -369,6 +373,10 @@ impl<'a> Listed<'a> {
 
 fn default_rule(name: &str) -> String {
     format!("Host(`{name}`)")
+}
+
+fn is_protocol(word: &str) -> bool {
+    PROTOCOLS.iter().any(|protocol| word.eq_ignore_ascii_case(protocol))
 }
 
 fn is_service(object: &str) -> bool {
@@ -424,6 +432,7 @@ fn default_name(container: &str, labels: &Labels) -> String {
 }
 
 const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
+/// The parts of a setting's key after which the rest of the key is case-sensitive.
 const VERBATIM_AFTER: [&str; 4] =
     ["customrequestheaders.", "customresponseheaders.", "healthcheck.headers.", "plugin."];
 /// Traefik's default settings. Labels that only repeat these are ignored when containers are

@@ -26,7 +26,8 @@ pub(super) struct Client {
     /// The container's endpoints on networks with egress.
     pub(super) attachments: Vec<Attachment>,
     pub(super) upstream: Upstream,
-    /// The lookup policies of all of the container's networks.
+    /// The lookup policies of all of the container's networks. They allow names to be resolved, but
+    /// admit no addresses.
     resolving: Vec<PolicyRule>,
     /// Whether the container may resolve only the names of its domain and lookup policies.
     is_closed: bool,
@@ -36,9 +37,12 @@ pub(super) struct Client {
     lacks_servers: bool,
 }
 
+/// The DNS rules for a container on one of its networks.
 #[derive(Debug)]
 pub(super) struct Attachment {
     pub(super) source: Source,
+    /// The domain policies that select the container, each with its name. They allow connections to
+    /// the addresses that their domains resolve to.
     pub(super) admitting: Vec<(Label, PolicyRule)>,
     /// Whether a connection to an address that is not admitted may be denied.
     pub(super) is_enforced: bool,
@@ -62,6 +66,28 @@ pub(super) enum Upstream {
     /// Forward from the sandbox, because the host cannot or must not query this server. The
     /// addresses in the answers are not admitted.
     Sandbox(SocketAddr),
+}
+
+impl Upstream {
+    /// Chooses where to forward the queries of the container that has `endpoints` and is configured
+    /// to use `servers`. It `is_restricted` if a deny or audit policy for egress selects it.
+    fn choose(
+        snapshot: &Snapshot,
+        endpoints: &[(&Endpoint, &Network)],
+        servers: Vec<SocketAddr>,
+        is_restricted: bool,
+    ) -> Self {
+        let sandbox_only_server =
+            servers.iter().copied().find(|server| needs_sandbox(snapshot, endpoints, *server));
+        match sandbox_only_server {
+            Some(server) => Self::Sandbox(server),
+            // Query from the host, so that the container cannot forge the answers.
+            None if is_restricted => Self::Host(servers),
+            // Keep the normal servers if only allow policies apply, because other servers could
+            // break a lookup.
+            None => Self::Unrestricted,
+        }
+    }
 }
 
 impl Client {
@@ -94,6 +120,9 @@ impl Client {
             ..Self::default()
         };
 
+        // Summarise the rules of the networks that have egress: whether any has domain policies for
+        // the container, whether any restricts it with a deny or audit policy, and whether any
+        // leaves its egress open.
         let mut has_domains = false;
         let mut is_restricted = false;
         let mut has_open_network = false;
@@ -111,24 +140,21 @@ impl Client {
         // Domain policies limit the names that resolve only if no network leaves egress open.
         client.is_closed = has_domains && !has_open_network;
 
-        // Choose where to forward queries. A restricted container's go out from the host, where it
-        // cannot forge the answers, unless a server must be queried from the sandbox.
         if has_domains || is_restricted {
             let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
             let dns_label = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
             let servers = configured_servers(&endpoints, dns_label);
-            let sandbox_only_server =
-                servers.iter().copied().find(|server| needs_sandbox(snapshot, &endpoints, *server));
-            client.upstream = match sandbox_only_server {
-                Some(server) => Upstream::Sandbox(server),
-                None if is_restricted => Upstream::Host(servers),
-                // Keep the normal servers if only allow policies apply, because other servers could
-                // break a lookup.
-                None => Upstream::Unrestricted,
-            };
+            client.upstream = Upstream::choose(snapshot, &endpoints, servers, is_restricted);
             client.lacks_servers = is_engine && client.is_pending;
         }
         client
+    }
+
+    /// Returns whether the container uses the normal upstream servers and no domain policy admits
+    /// addresses for it.
+    pub(super) fn is_unrestricted(&self) -> bool {
+        self.upstream == Upstream::Unrestricted
+            && self.attachments.iter().all(|attachment| attachment.admitting.is_empty())
     }
 
     /// Returns whether a policy admits the addresses of `name`.
@@ -268,9 +294,11 @@ fn sender<'a>(
     }
 }
 
-/// Returns whether `ip` is in a network that the host reaches through host access, using the
-/// gateway address. Queries to it must not be sent from the host, or containers of other networks
-/// would gain that access.
+/// Returns whether `ip` is in a network with host access, on which the host has no endpoint and
+/// therefore connects from the gateway address.
+///
+/// The agent must not query such a server from the host's namespace. A container on another network
+/// could otherwise reach that network by naming the server as its DNS server.
 fn is_open_to_host(snapshot: &Snapshot, ip: IpAddr) -> bool {
     snapshot.cluster.networks().any(|network| {
         host_access::is_marked(network)

@@ -39,7 +39,8 @@ struct Pass {
     settled: BTreeMap<EndpointId, Settled>,
     /// The findings about endpoints whose addresses the kernel has rejected.
     failures: Vec<Found>,
-    /// Whether the data plane has yet to apply the rules for an endpoint.
+    /// Whether an admission must be retried because the data plane had not yet applied the
+    /// endpoint's rules.
     is_behind: bool,
 }
 

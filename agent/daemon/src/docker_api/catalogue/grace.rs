@@ -1,7 +1,8 @@
 //! Finds the containers that may stay in the list although their host has just become unreachable.
 //!
-//! Another peer may still reach that host and relay its records. A drain, an exit, a failed check or a
-//! withdrawal in them ends a container's grace period at once.
+//! Such containers get a grace period. Another peer may still reach their host and relay its
+//! records. A container's grace period ends at once if those records show that it was drained, has
+//! exited, has failed a health check or has been replaced.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,22 +25,21 @@ pub(super) fn lost_containers(before: &Catalogue, cluster: &Cluster) -> Vec<Cont
         if !cluster.reach(network, placed.node).is_in_grace() {
             continue;
         }
-        if cluster
-            .condition(&placed)
-            .is_some_and(|condition| is_out_of_service(cluster, network, condition))
-        {
+        let condition = cluster.condition(&placed);
+        if condition.is_some_and(|condition| is_out_of_service(cluster, network, condition)) {
             continue;
         }
         let Some(listing) = latest_listing(cluster, &placed, &before.prefixes) else { continue };
 
         for details in listing.containers.iter().filter(|details| details.state.is_ready()) {
-            // Apply the engine's health result only to the owner of the network namespace, because
-            // it does not describe the sidecars.
+            // `engine_result` is set if the engine reports the container as not ready. It describes
+            // only the owner of the network namespace, so it does not exclude the sidecars.
             let is_owner = details.id == placed.endpoint.id;
-            if is_owner && cluster.condition(&placed).and_then(engine_result).is_some() {
+            if is_owner && condition.and_then(engine_result).is_some() {
                 continue;
             }
 
+            // A grace period only extends a listing. It never adds a container to the list.
             if let Some(listed) = before.containers.get(&details.id)
                 && listed.node == placed.node
                 && listed.state.is_ready()
@@ -49,6 +49,7 @@ pub(super) fn lost_containers(before: &Catalogue, cluster: &Cluster) -> Vec<Cont
         }
     }
 
+    // Leave out the containers that a successor has replaced during their host's drain.
     if !lost.is_empty() && cluster.has_lasting_drains() {
         let successors = successors(before, cluster);
         lost.retain(|container| !is_withdrawn(container.id, &successors));

@@ -1,4 +1,8 @@
 //! Reports local containers whose labels or policies do not work as intended.
+//!
+//! A container's *identity* is the names and labels by which policies select it. It is unknown
+//! while the engine has not reported the labels, or if they do not all fit in the endpoint's
+//! record.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,8 +40,8 @@ use crate::{
 
 /// The minimum interval between audits.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// The start-up period of a container. During it, an unknown identity is not reported and the
-/// interfaces are read more often.
+/// The start-up period of a container. During this period, missing labels are not reported, and the
+/// container's interfaces are read more often.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The interval at which the interfaces of a running container are read again.
 const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
@@ -133,33 +137,20 @@ impl Audit {
     async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
         let mut cached_readings = std::mem::take(&mut self.sandboxes);
         let mut findings = Vec::new();
-        let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
-        for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
-            by_sandbox.entry(&endpoint.sandbox).or_default().insert(endpoint.id);
-        }
+        let by_sandbox = endpoints_by_sandbox(snapshot);
 
         for local in containers(snapshot) {
             if !egress_paths::is_restricted(&snapshot.cluster, &local.endpoint) {
                 continue;
             }
 
-            // Discard the cached reading if the sandbox has other endpoints now. A reading that has
-            // merely expired passes the time of the first read on to its replacement.
-            let siblings = &by_sandbox[&local.endpoint.sandbox];
-            let cached = cached_readings
-                .remove(&local.endpoint.id)
-                .filter(|reading| reading.siblings == *siblings);
-            let mut reading = match cached {
-                Some(reading) if Instant::now() < reading.expires => reading,
-                stale => {
-                    let first = stale.map_or_else(Instant::now, |stale| stale.first);
-                    read(local, first, siblings.clone()).await
-                }
-            };
+            let cached = cached_readings.remove(&local.endpoint.id);
+            let mut reading = refresh(cached, local, &by_sandbox[&local.endpoint.sandbox]).await;
 
             if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
-                // Read the interfaces again soon, so that the finding clears if the container leaves
-                // its engine's own network. That change produces no new snapshot.
+                // Read the interfaces again soon. The user may fix the bypass by disconnecting the
+                // container from a network that weft does not manage, and that produces no new
+                // snapshot.
                 reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
                 findings.push(bypass);
             }
@@ -167,6 +158,29 @@ impl Audit {
             self.sandboxes.insert(local.endpoint.id, reading);
         }
         findings
+    }
+}
+
+fn endpoints_by_sandbox(snapshot: &Snapshot) -> BTreeMap<&SandboxId, BTreeSet<EndpointId>> {
+    let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
+    for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
+        by_sandbox.entry(&endpoint.sandbox).or_default().insert(endpoint.id);
+    }
+    by_sandbox
+}
+
+/// Returns the `cached` reading if it is still valid, and otherwise reads the sandbox again.
+/// `siblings` are the sandbox's current endpoints.
+async fn refresh(
+    cached: Option<Reading>,
+    local: &LocalEndpoint,
+    siblings: &BTreeSet<EndpointId>,
+) -> Reading {
+    match cached.filter(|reading| reading.siblings == *siblings) {
+        Some(reading) if Instant::now() < reading.expires => reading,
+        Some(expired) => read(local, expired.first, siblings.clone()).await,
+        // The sandbox is new or its endpoints have changed, so its start-up period begins now.
+        None => read(local, Instant::now(), siblings.clone()).await,
     }
 }
 
@@ -243,7 +257,8 @@ fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
     ))
 }
 
-/// Returns the first policy that `is_counted` accepts and that may or may not select `endpoint`.
+/// Returns the first policy for which it is unknown whether it selects `endpoint`. Considers only
+/// the policies that `is_counted` accepts.
 fn undecided_policy<'a>(
     cluster: &'a Cluster,
     endpoint: &Endpoint,

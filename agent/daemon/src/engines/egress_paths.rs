@@ -1,8 +1,12 @@
 //! Finds the interfaces through which a container can bypass an egress policy.
 //!
-//! A policy applies only to its own network's interface. Another interface bypasses it unless that one
-//! has policies which are at least as strict for every destination. It is enough to compare the two at
-//! each address and port where a range starts or ends, and for each allowed name.
+//! A policy applies only to the interface on its own network. A container can bypass the policy
+//! through another interface, unless that interface has policies which are at least as strict for
+//! every destination.
+//!
+//! The two sets of policies cannot be compared for every possible destination. Their verdicts
+//! change only where an address range or port range starts or ends, so they are compared at those
+//! points, and for each name that a policy allows.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -110,6 +114,8 @@ fn wider_paths<'a>(
     for (name, interface) in &inside.interfaces {
         let Some(ip) = other_path_address(interface, endpoint) else { continue };
 
+        // If the interface belongs to another weft endpoint of this container, compare the policies
+        // of the two endpoints.
         let mut endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
         let sibling = endpoints.find(|other| {
             other.sandbox == endpoint.sandbox && interface.mac == Some(other.mac.octets())
@@ -130,8 +136,8 @@ fn wider_paths<'a>(
     paths
 }
 
-/// Returns an address of `interface`, if traffic can leave through it and it is not that of
-/// `endpoint`.
+/// Returns an address of `interface` if it is another way out of the sandbox. Returns `None` for
+/// the interface of `endpoint` itself, and for interfaces through which no traffic can leave.
 fn other_path_address(interface: &InterfaceState, endpoint: &Endpoint) -> Option<IpAddr> {
     // Skip loopback and tunnel devices, which have no MAC address. A tunnel's packets leave through
     // another interface.
@@ -155,22 +161,25 @@ fn bypassed<'a>(
     other: &[Rule<'a>],
     is_routed: impl Fn(Family) -> bool,
 ) -> Option<&'a Label> {
+    bypassed_by_address(own, other, &is_routed).or_else(|| bypassed_by_name(own, other, is_routed))
+}
+
+/// Returns a policy of `own` that restricts some address more than the policies in `other` do.
+///
+/// This sweeps through the addresses in ascending order, and stops wherever a rule's range starts
+/// or ends. Between two stops, the same rules apply, so one comparison covers all those addresses.
+fn bypassed_by_address<'a>(
+    own: &[Rule<'a>],
+    other: &[Rule<'a>],
+    is_routed: &impl Fn(Family) -> bool,
+) -> Option<&'a Label> {
     // From here on, a rule is an index into `combined`. Indices below `own.len()` belong to `own`.
     let combined: Vec<Rule<'a>> = [own, other].concat();
-
-    // Sweep through the addresses, and count each rule's ranges that contain the current one.
-    let mut open_ranges = vec![0; combined.len()];
-    let mut applying = BTreeSet::new();
+    let mut sweep = Sweep::new(combined.len());
     let mut compared = BTreeSet::new();
-    for edges in range_edges(&combined, &is_routed).into_values() {
-        for Edge { rule, change } in edges {
-            open_ranges[rule] += change;
-            if open_ranges[rule] > 0 {
-                applying.insert(rule);
-            } else {
-                applying.remove(&rule);
-            }
-        }
+
+    for edges in range_edges(&combined, is_routed).into_values() {
+        let applying = sweep.cross(edges);
         // Compare each combination of rules only once.
         if !compared.insert(applying.clone()) {
             continue;
@@ -182,8 +191,34 @@ fn bypassed<'a>(
             return Some(policy);
         }
     }
+    None
+}
 
-    bypassed_by_name(own, other, is_routed)
+/// Tracks which rules apply to the current address during a sweep through all addresses.
+struct Sweep {
+    /// For each rule, the number of its ranges that contain the current address.
+    open_ranges: Vec<i32>,
+    /// The rules that have at least one such range.
+    applying: BTreeSet<usize>,
+}
+
+impl Sweep {
+    fn new(rule_count: usize) -> Self {
+        Self { open_ranges: vec![0; rule_count], applying: BTreeSet::new() }
+    }
+
+    /// Moves to the address that has these `edges`, and returns the rules that apply there.
+    fn cross(&mut self, edges: Vec<Edge>) -> &BTreeSet<usize> {
+        for Edge { rule, change } in edges {
+            self.open_ranges[rule] += change;
+            if self.open_ranges[rule] > 0 {
+                self.applying.insert(rule);
+            } else {
+                self.applying.remove(&rule);
+            }
+        }
+        &self.applying
+    }
 }
 
 /// The start or the end of an address range.
@@ -227,9 +262,11 @@ fn bypassed_on_a_port<'a>(own: &[Rule<'a>], other: &[Rule<'a>]) -> Option<&'a La
     None
 }
 
-/// Looks for a domain, or the host, that `other` allows on some port but `own` does not. Returns
-/// the policy in `own` that denies it, considering only policies that name it or cover all
-/// addresses.
+/// Looks for a domain, or the host, that `other` allows on some port but `own` does not, and
+/// returns the policy in `own` that denies it.
+///
+/// The addresses behind a name are unknown here. A policy in `own` therefore counts only if it
+/// names the same destination or covers all addresses.
 fn bypassed_by_name<'a>(
     own: &[Rule<'a>],
     other: &[Rule<'a>],

@@ -57,8 +57,9 @@ impl Account {
     pub(super) fn of_removed(history: &[Event]) -> Option<Self> {
         let ending = last_ending(history).filter(|ending| matches!(ending, Ending::Failed(_)))?;
 
-        // A container with `--rm` has no restart policy, so it exits by itself only once. If it did
-        // so more often, it was removed on request.
+        // Docker removes a container automatically only with `--rm`, which excludes a restart
+        // policy. Such a container exits by itself exactly once. With any other number of
+        // unrequested exits, a user must have removed the container.
         let runs = history.split(|event| *event == Event::Start);
         let unrequested_exits =
             runs.filter(|run| !run.contains(&Event::Stop) && last_ending(run).is_some());
@@ -170,9 +171,9 @@ impl Inspection {
             return last_ending(history).unwrap_or(Ending::Unknown);
         }
 
-        // Assume that the container was stopped between two runs of a crash loop, which may leave
-        // no event. A truncated history could also have lost a signal, so the ending is then
-        // unknown.
+        // The container has restarted before and got no signal in its last run. Assume that a user
+        // stopped it between two runs of a crash loop, which may leave no event. If the history is
+        // truncated, the signal's event may have been lost, so the ending is unknown.
         let is_history_complete = history.contains(&Event::Start) || history.contains(&Event::Stop);
         if is_history_complete { Ending::Clean } else { Ending::Unknown }
     }

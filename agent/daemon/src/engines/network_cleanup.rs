@@ -40,35 +40,49 @@ pub async fn follow(
     let mut next_full_scan = Instant::now();
     while stop.run_until_cancelled(poll.tick()).await.is_some() {
         let snapshot = Arc::clone(&snapshots.borrow());
-        // Collect candidates: the networks that Docker has released, and in a full scan all unused
-        // ones. A candidate is deleted only if neither engine still has it.
-        let released = match &docker {
-            Some(docker) => docker.take_released(RELEASE_GRACE).await,
-            None => Vec::new(),
-        };
-        let released = released.into_iter().filter_map(|id| snapshot.cluster.network(id));
-        let mut unused: Vec<_> =
-            released.map(|network| (network.id, network.name.clone())).collect();
+
+        // Collect the candidates: the networks that Docker has released and, in a full scan, all
+        // unused transient networks.
+        let mut candidates = released_by_docker(docker.as_ref(), &snapshot).await;
         if next_full_scan <= Instant::now() {
             next_full_scan = Instant::now() + FULL_SCAN_INTERVAL;
-            unused.extend(self::unused(&snapshot, clock::unix_seconds()));
+            candidates.extend(unused(&snapshot, clock::unix_seconds()));
         }
-        if unused.is_empty() {
+
+        if !candidates.is_empty() {
+            delete_unless_in_engine(&control, docker.as_ref(), candidates).await;
+        }
+    }
+}
+
+/// Returns the networks that Docker released at least `RELEASE_GRACE` ago and that still exist.
+async fn released_by_docker(
+    docker: Option<&docker::Handle>,
+    snapshot: &Snapshot,
+) -> Vec<(NetworkId, Label)> {
+    let Some(docker) = docker else { return Vec::new() };
+    let released = docker.take_released(RELEASE_GRACE).await;
+    let existing = released.into_iter().filter_map(|id| snapshot.cluster.network(id));
+    existing.map(|network| (network.id, network.name.clone())).collect()
+}
+
+/// Deletes the `candidates` that neither Docker nor Podman on this host still has.
+async fn delete_unless_in_engine(
+    control: &Control,
+    docker: Option<&docker::Handle>,
+    candidates: Vec<(NetworkId, Label)>,
+) {
+    let of_docker = docker.map(docker::Handle::bound).unwrap_or_default();
+    let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
+    // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
+    let Ok(Ok(of_podman)) = of_podman else { return };
+
+    for (id, name) in candidates {
+        if of_docker.contains(&id) || of_podman.contains(&name) {
             continue;
         }
-
-        let of_docker = docker.as_ref().map(docker::Handle::bound).unwrap_or_default();
-        let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
-        // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
-        let Ok(Ok(of_podman)) = of_podman else { continue };
-
-        for (id, name) in unused {
-            if of_docker.contains(&id) || of_podman.contains(&name) {
-                continue;
-            }
-            if let Err(refusal) = control.end_network(id).await {
-                tracing::warn!(network = %name, %refusal, "failed to delete unused network");
-            }
+        if let Err(refusal) = control.end_network(id).await {
+            tracing::warn!(network = %name, %refusal, "failed to delete unused network");
         }
     }
 }

@@ -121,6 +121,8 @@ impl DesiredNetwork {
             }
         }
 
+        // Missing encryption has its own error, because an overlay network can be encrypted in
+        // place.
         if self.encrypted == Some(true) && !network.encrypted && !network.driver.is_local() {
             return Err(DesiredNetworkError::Plain { name: self.name.clone() });
         }

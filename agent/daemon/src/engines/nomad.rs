@@ -66,8 +66,8 @@ pub(crate) async fn follow(
 fn allocation(local: &LocalEndpoint) -> Option<&str> {
     let (engine, id) = engine_of(&local.endpoint.labels)?;
     let is_uuid = id.split('-').map(str::len).eq([8, 4, 4, 4, 12]);
-    // Recognise the Docker task driver by its namespace path. For all other drivers, the path ends
-    // in the allocation ID.
+    // Only Nomad's Docker task driver uses a pause container. Recognise that driver by the
+    // namespace path, which ends in the allocation ID for all other drivers.
     let is_docker = is_uuid && engine == cni::ENGINE && !local.sandbox.path().ends_with(id);
     (is_docker && local.state == EndpointState::Attached).then_some(id)
 }

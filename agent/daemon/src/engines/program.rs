@@ -7,7 +7,8 @@ pub(crate) struct Program(pub(super) ContainerInspect);
 impl Program {
     pub(super) const NEEDS: Needs = Needs::valid(&["Path", "Args", "Config.Image"]);
 
-    /// Returns the image's name. Unlike the ID, it is the same on hosts that each built the image.
+    /// Returns the image's name. It identifies an image across hosts better than the image's ID,
+    /// which differs if each host has built the image itself.
     pub(crate) fn image(&self) -> &str {
         &self.0.config.image
     }

@@ -1,4 +1,6 @@
-//! Keeps the history of this host's projects, and publishes their names as its project list.
+//! Publishes this host's *project list*: the record with the service names of the projects that
+//! have containers here. DNS uses it to keep a stopped service's name from resolving to another
+//! project's container. The history from which the list is built is stored in `projects.json`.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
@@ -60,7 +62,7 @@ pub(crate) async fn follow(
 /// Recomputes the project list after each change, persists its history and publishes the list.
 async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile<Stored>) {
     let mut stored = file.load_or_relearn().unwrap_or_default();
-    let mut listed = match docker {
+    let mut docker_containers = match docker {
         Some(docker) => docker.projects(),
         None => watch::Sender::new(Some(Vec::new())).subscribe(),
     };
@@ -68,19 +70,23 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
     let findings = control.findings.reporter();
     let mut running = Running::default();
     let mut peers = ProjectLists::default();
+    // The list that the core last accepted. `None` at first, and after a failure.
     let mut published: Option<ProjectList> = None;
 
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let mut next = stored.clone();
-        // Keep the stored containers until Docker has listed its current ones.
-        if let Some(containers) = &*listed.borrow_and_update() {
+
+        // Collect this host's containers and the names that their projects use on all hosts. Until
+        // Docker has listed its current containers, use the stored ones.
+        if let Some(containers) = &*docker_containers.borrow_and_update() {
             next.docker.clone_from(containers);
         }
         let containers = containers(&snapshot, &next.docker);
         let existing = existing_names(&snapshot, &containers, &mut running, &mut peers);
         drop(snapshot);
 
+        // Update the history, and save it if it has changed.
         let now = clock::unix_seconds();
         let project_list = next.history.update(&containers, &existing, now);
         if next != stored {
@@ -99,7 +105,7 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
         let needs_timer = published.is_none() || stored.history.has_lingering(now);
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },
-            Ok(()) = listed.changed() => {}
+            Ok(()) = docker_containers.changed() => {}
             () = time::sleep(RETRY_DELAY), if needs_timer => {}
         }
     }

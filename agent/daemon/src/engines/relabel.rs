@@ -1,9 +1,12 @@
 //! Keeps the labels of non-Docker endpoints up to date. The Docker driver updates its own
 //! endpoints.
 //!
-//! Labels change when Podman reports them late, when a new policy selects one that did not fit into
-//! the record, when a container joins or leaves a pod, or when an earlier release stored a
-//! spelling that is not canonical.
+//! An endpoint's labels need an update in four cases:
+//!
+//! - Podman reports the container's labels only after the attach.
+//! - A new policy selects a label that did not fit into the endpoint's record.
+//! - A container joins or leaves the pod that shares the endpoint.
+//! - An earlier release stored a label in a spelling that is not canonical.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -191,8 +194,8 @@ fn regrouped(
         return None;
     }
 
-    // Compute the shared-identity labels without the owner's own labels. The former decide which of
-    // the latter fit into the record, so the two sets could otherwise keep changing each other.
+    // Pass no owner labels to `shared_identity`. Its result affects which of the owner's labels fit
+    // into the record. If it also depended on those labels, each update could trigger another.
     let mut after = before.clone();
     shared_identity(&members, &Labels::new()).mark(&selected(), &mut after);
     (after != *before).then_some(after)

@@ -81,6 +81,8 @@ impl Plugin {
             None => self.attach(request, &container.id).await?,
         };
 
+        // If the configuration demands the default route but the endpoint did not get it, undo the
+        // attach.
         let families = default_families(&attached, &NetnsState::read(&netns)?);
         if self.conf.default_gateway == Some(true) && families.is_empty() {
             let failure = Failure::new(
@@ -97,8 +99,8 @@ impl Plugin {
         }
 
         let mut dns = self.conf.dns.clone();
-        // Add the host's search list for Nomad, which would replace it with the list in the result.
-        // Other runtimes merge the two.
+        // Nomad replaces the host's search list with the one in the result, whereas other runtimes
+        // merge the two. Add the host's list for Nomad, so that it is not lost.
         if args.nomad.alloc.is_some() && dns.search.is_empty() {
             dns.search = host_search_domains();
         }
@@ -158,8 +160,9 @@ impl Plugin {
         }
     }
 
-    /// Handles GC by detaching this plugin's endpoints on the network, except the runtime's valid
-    /// attachments. Without that list, any endpoint may be in use, so none is detached.
+    /// Handles GC by detaching this plugin's endpoints on the network, except those that the
+    /// runtime lists as valid attachments. If the runtime sends no such list, any endpoint may be
+    /// in use, so nothing is detached.
     pub(super) async fn gc(&self) -> Result<(), Failure> {
         let Some(valid) = &self.conf.valid else { return Ok(()) };
         let valid: BTreeSet<(&str, &str)> = valid

@@ -119,15 +119,30 @@ impl<F: Fn(&str) -> Option<String>> Variables<F> {
     }
 }
 
+/// The `K8S_POD_*` keys of `CNI_ARGS`, which both Kubernetes and Podman set.
+#[derive(Default)]
+struct Pod {
+    name: Option<String>,
+    namespace: Option<String>,
+    uid: Option<String>,
+}
+
+impl Pod {
+    /// Returns whether Podman has set the keys. Unlike Kubernetes, it sends no UID, and its
+    /// namespace is missing or repeats the name.
+    fn is_from_podman(&self) -> bool {
+        let has_kubernetes_namespace = self.namespace.is_some() && self.namespace != self.name;
+        self.name.is_some() && self.uid.is_none() && !has_kubernetes_namespace
+    }
+}
+
 impl Args {
     /// Parses `KEY=VALUE;KEY=VALUE`.
     pub(super) fn parse(text: &str) -> Result<Self, Failure> {
         let mut args = Self::default();
         let mut unknown = Vec::new();
         let mut ignores_unknown = false;
-        let mut pod = None;
-        let mut pod_namespace = None;
-        let mut pod_uid = None;
+        let mut pod = Pod::default();
 
         for pair in text.split(';').map(parse::trim).filter(|pair| !pair.is_empty()) {
             let Some((key, value)) = pair.split_once('=') else {
@@ -142,7 +157,7 @@ impl Args {
                 "WEFT_NAME" => args.name = non_empty(),
                 "WEFT_ALIASES" => args.aliases = parse::list(value).map(str::to_owned).collect(),
                 "WEFT_LABELS" => args.labels = parse::list(value).map(label).collect_tree(),
-                "K8S_POD_NAME" => pod = non_empty(),
+                "K8S_POD_NAME" => pod.name = non_empty(),
                 "IP" => {
                     let ips = parse::list(value).map(|ip| address("CNI_ARGS: IP", ip));
                     args.ips = ips.collect::<Result<_, _>>()?;
@@ -155,18 +170,15 @@ impl Args {
                 "NOMAD_GROUP_NAME" => args.nomad.group = non_empty(),
                 "NOMAD_JOB_ID" => args.nomad.job = non_empty(),
                 "NOMAD_NAMESPACE" => args.nomad.namespace = non_empty(),
-                "K8S_POD_NAMESPACE" => pod_namespace = non_empty(),
-                "K8S_POD_UID" => pod_uid = non_empty(),
+                "K8S_POD_NAMESPACE" => pod.namespace = non_empty(),
+                "K8S_POD_UID" => pod.uid = non_empty(),
                 "K8S_POD_INFRA_CONTAINER_ID" | "NOMAD_REGION" => {}
                 other => unknown.push(other),
             }
         }
 
-        // Podman also sets `K8S_POD_NAME`. Unlike Kubernetes, it sends no UID, and its namespace is
-        // missing or repeats the name.
-        let has_kubernetes_namespace = pod_namespace.is_some() && pod_namespace != pod;
-        args.is_from_podman = pod.is_some() && pod_uid.is_none() && !has_kubernetes_namespace;
-        args.name = args.name.or(pod);
+        args.is_from_podman = pod.is_from_podman();
+        args.name = args.name.or(pod.name);
 
         if unknown.is_empty() || ignores_unknown {
             Ok(args)

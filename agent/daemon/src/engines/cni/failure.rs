@@ -57,6 +57,8 @@ impl Failure {
 
 impl From<ClientError> for Failure {
     fn from(error: ClientError) -> Self {
+        // Choose the CNI code from the HTTP status and the request field that the agent blames.
+        // Without a refusal, the agent has not responded, so the runtime should try again.
         let code = match error.refusal() {
             None => Code::TryAgain,
             Some((status, problem)) => match (status.as_u16(), problem.field.as_deref()) {

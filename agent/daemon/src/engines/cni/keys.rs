@@ -144,6 +144,7 @@ pub(super) fn reject_unsupported(json: &Map<String, Value>) -> Result<(), Failur
         }
     }
 
+    // Accept `ipMasq` only if it asks for what weft does anyway.
     let is_set = |key: &str| json.get(key).is_some_and(|value| *value == true);
     let masquerades = !is_set("internal");
     if json.contains_key("ipMasq") && is_set("ipMasq") != masquerades {

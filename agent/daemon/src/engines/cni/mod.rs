@@ -43,8 +43,8 @@ pub fn run() -> ExitCode {
             let version = conf::version_in(&input);
             (version, respond(lookup, &input))
         }
-        // Report environment errors first, so that a user who runs the plugin by hand sees what it
-        // is for.
+        // Standard input is unreadable, but report an error in the environment first. A user who
+        // runs the plugin by hand then sees the message that a container runtime should run it.
         Err(error) => (None, Call::read(lookup).and_then(|_| Err(unreadable(&error)))),
     };
 

@@ -1,9 +1,12 @@
 //! Avoids starting Docker through socket activation.
 //!
-//! systemd keeps listening on `docker.socket` after the daemon has stopped, and starts it for any
-//! connection. That includes one that arrives while the daemon shuts down, when its process and its
-//! event stream still exist. The daemon closes its copy of the listener first, so a connection is
-//! safe only while it has that copy.
+//! systemd keeps listening on `docker.socket` after the Docker daemon has stopped, and starts the
+//! daemon again for any connection. This happens even if the connection arrives while the daemon is
+//! shutting down, when its process and its event stream still exist.
+//!
+//! The daemon inherits a copy of the listening socket from systemd, and closes that copy as the
+//! first step of its shutdown. The agent therefore connects only while `/proc` shows that the
+//! daemon holds its copy.
 
 use std::{
     collections::BTreeSet,
@@ -107,7 +110,9 @@ fn listeners(socket: &Path, file: FileId) -> Option<BTreeSet<PathBuf>> {
     let socket = fs::canonicalize(socket).ok()?;
     let table = fs::read("/proc/net/unix").ok()?;
 
-    // Accept a path that does not exist, because an agent in a container may lack its directory.
+    // A listed path matches if it is the same file as `socket`. It also matches if it has the same
+    // file name but does not exist here, because an agent in a container may not see the host's
+    // directory.
     let is_same = |path: &Path| {
         path.file_name() == socket.file_name()
             && fs::metadata(path).ok().is_none_or(|metadata| file_id(&metadata) == file)
@@ -116,6 +121,7 @@ fn listeners(socket: &Path, file: FileId) -> Option<BTreeSet<PathBuf>> {
     let mut targets = BTreeSet::new();
     for line in String::from_utf8_lossy(&table).lines() {
         let columns: Vec<&str> = line.split_whitespace().collect();
+        // The columns are Num, RefCount, Protocol, Flags, Type, St, Inode and Path.
         if let [_, _, _, LISTENING, _, _, inode, path] = columns[..]
             && is_same(Path::new(path))
         {

@@ -77,7 +77,7 @@ impl Client {
         self.body(Method::GET, path, None).await
     }
 
-    /// Returns the ID of the container whose name becomes `name` in DNS.
+    /// Returns the ID of the container whose name, converted to a DNS name, equals `name`.
     pub(super) async fn id_of(&self, name: &DnsName) -> Result<Option<String>, ClientError> {
         let listed = self.list(&ApiRequest::NamedLike(name.to_string()), &["Id", "Names"]).await?;
 
@@ -89,8 +89,8 @@ impl Client {
         Ok(named.map(|container| container.id))
     }
 
-    /// Returns the past events of one container or of all, the oldest first. Docker keeps its last
-    /// 256 events in memory.
+    /// Returns the past events of the container `id`, or of all containers if `id` is `None`,
+    /// oldest first. Docker keeps only its last 256 events.
     pub(super) async fn history(&self, id: Option<&str>) -> Result<Vec<Event>, ClientError> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let until = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
@@ -172,6 +172,7 @@ impl Client {
             }
         });
 
+        // Ping the daemon. The response's headers reveal Podman, and give Docker's API version.
         let mut connection = Connection { sender, version: None };
         let pong = connection.exchange(Method::HEAD, "/_ping", None).await?;
         if pong.headers().contains_key("libpod-api-version") {

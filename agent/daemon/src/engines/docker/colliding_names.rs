@@ -27,9 +27,18 @@ impl<'a> DockerNames<'a> {
         Self(projects)
     }
 
-    /// Returns the names that belong to the client's project, but that a container outside that
-    /// project also uses on one of the client's networks. Includes each name's network-qualified
-    /// form.
+    /// Returns whether a local Docker container outside `project` uses `name` on `network`.
+    fn is_used_outside(&self, project: &str, network: NetworkId, name: &str) -> bool {
+        let mut projects_using_name = self.0.get(&(network, name)).into_iter().flatten();
+        projects_using_name.any(|other| other.as_deref() != Some(project))
+    }
+
+    /// Returns the names that Docker's DNS server could resolve to the wrong project for the client
+    /// at `address`.
+    ///
+    /// A name collides if it belongs to the client's project, and a container outside that project
+    /// also uses it on one of the client's networks. The result holds both `NAME` and
+    /// `NAME.NETWORK`.
     pub(super) fn colliding(
         &self,
         directory: &Directory,
@@ -41,9 +50,7 @@ impl<'a> DockerNames<'a> {
 
         for name in directory.owned.of(project) {
             for network in client.attachments.iter().map(|attachment| attachment.network) {
-                let mut projects_using_name =
-                    self.0.get(&(network, name.as_str())).into_iter().flatten();
-                if projects_using_name.all(|user| *user == client.project) {
+                if !self.is_used_outside(project, network, name.as_str()) {
                     continue;
                 }
 

@@ -37,7 +37,7 @@ pub(super) async fn account(
 }
 
 /// Reconstructs the exit of a container that no longer exists from Docker's event history. Returns
-/// `None` unless it was removed automatically as it crashed, as with `--rm`.
+/// `None` unless the container crashed and Docker removed it straight away, as it does with `--rm`.
 async fn removed(client: &Client, endpoint: &Endpoint) -> Result<Option<Account>, ClientError> {
     // Skip Compose containers, which are removed only on request. Recognise them by the version
     // label, because any container can inherit the service label from an image that Compose built.
@@ -53,6 +53,7 @@ async fn removed(client: &Client, endpoint: &Endpoint) -> Result<Option<Account>
         return Ok(None);
     };
 
+    // If the container still had events well after its exit, a user must have removed it.
     events.retain(|event| event.actor.id == exit.actor.id);
     let was_removed_later = events.iter().any(|event| event.time > exit.time + REMOVAL_SECONDS);
     if was_removed_later {

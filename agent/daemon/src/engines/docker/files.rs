@@ -37,8 +37,9 @@ pub(super) fn daemon(pid: u32) -> Option<DaemonProcess> {
     })
 }
 
-/// Reads the selected containers from Docker's data directory. The result is empty if the agent
-/// cannot read a container that Docker may have loaded.
+/// Reads the selected containers from Docker's data directory. Returns no containers at all if any
+/// container that Docker may have loaded is unreadable, so that the caller never acts on a partial
+/// list.
 ///
 /// `root` comes from a [`DaemonProcess`], so it starts with `/proc/PID`.
 pub(super) fn containers(root: &Path, selection: Selection) -> Vec<StoredContainer> {
@@ -70,6 +71,7 @@ fn loaded(
     let mut candidates = Vec::new();
     let mut drivers_in_use = BTreeSet::new();
     for directory in directories {
+        // Skip a container whose files are not JSON, or whose ID is not its directory's name.
         let path = directory.join("config.v2.json");
         let id = directory.file_name().and_then(|name| name.to_str());
         let Some(config) = read_json(&path)?.filter(|config| config["ID"].as_str() == id) else {
@@ -82,6 +84,7 @@ fn loaded(
             drivers_in_use.insert(driver.clone());
         }
 
+        // Keep a parse error for later, because it matters only if the daemon loaded the container.
         let parsed = StoredContainer::parse(
             config.to_string().as_bytes(),
             host_config.to_string().as_bytes(),
@@ -89,6 +92,7 @@ fn loaded(
         candidates.push((driver, parsed));
     }
 
+    // Drop the containers of other storage drivers, provided that the daemon's driver is known.
     if !drivers_in_use.is_empty() {
         candidates.retain(|(driver, _)| driver.is_empty() || drivers_in_use.contains(driver));
     }

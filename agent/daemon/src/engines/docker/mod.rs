@@ -94,8 +94,8 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Removes and returns the weft networks that the local Docker daemon released at least `age`
-    /// ago.
+    /// Returns the weft networks whose Docker network was removed from this host at least `age`
+    /// ago, and forgets them, so that each is returned once.
     pub(crate) async fn take_released(&self, age: Duration) -> Vec<NetworkId> {
         self.driver.networks(Command::TakeReleased(age)).await.unwrap_or_default()
     }
@@ -206,23 +206,25 @@ impl Handle {
         })
     }
 
-    /// Waits up to 10 s until `network` has been added to the local Docker daemon, if that is
-    /// running. With `None`, waits for all synced networks. Returns the networks that Docker still
-    /// lacks.
+    /// Waits up to 10 s until `network` has been added to the local Docker daemon, provided that
+    /// the daemon is running. With `None`, waits for all networks that are to be added on every
+    /// host. Returns the networks that Docker still lacks.
     ///
     /// The record of `network` need not have reached this node yet.
     pub(crate) async fn wait_until_added(&self, network: Option<NetworkId>) -> Vec<NetworkId> {
         self.driver.networks(Command::WaitUntilAdded(network)).await.unwrap_or_default()
     }
 
-    /// Returns whether a Docker daemon listens, even if it does not respond.
+    /// Returns whether a Docker daemon is running. A daemon that does not answer a ping within a
+    /// second counts as running.
     pub(crate) async fn is_running(&self) -> bool {
         let ping = self.client.send(&ApiRequest::Ping);
         !matches!(tokio::time::timeout(Duration::from_secs(1), ping).await, Ok(Err(_)))
     }
 
-    /// Creates a network that is added to Docker on every current and future host, or adds an
-    /// existing one that matches `request`. Returns once the local Docker daemon has the network.
+    /// Creates a weft network, or reuses an existing one that matches `request`, and has it added
+    /// to Docker on every current and future host. Returns once the local Docker daemon has the
+    /// network.
     ///
     /// # Errors
     ///
@@ -270,6 +272,7 @@ impl Docker {
         let executor = Executor { client: client.clone(), control: control.clone(), plane, file };
         let (task, driver) = Task::new(registry, executor, snapshots, listeners.expected().await);
 
+        // Serve plugin calls on two sockets: one for the local daemon, and one for Swarm.
         let local = places.plugin_dir.join(format!("{PLUGIN}.sock"));
         let handle = Handle { driver: driver.clone(), client };
         let stop_calls = stop.child_token();
@@ -289,6 +292,7 @@ impl Docker {
             });
         }
 
+        // Start the containers' DNS listeners and the task that runs the driver.
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
         let opening = listeners.opening();

@@ -41,7 +41,8 @@ async fn call(
 ) -> Response {
     tracing::debug!(%method, body = %String::from_utf8_lossy(&body).trim(), "Docker plugin call");
 
-    // Ignore the caller for Swarm, where it is the managed plugin and not the daemon.
+    // The driver takes the caller's process ID to be the Docker daemon's. Omit it on the Swarm
+    // socket, where calls come from the managed plugin that forwards them.
     let caller = if scope == Scope::Local { caller } else { None };
     let refusal = match driver.call(Call { scope, caller, method: method.clone(), body }).await {
         Ok(Some(value)) => return Json(value).into_response(),

@@ -40,7 +40,9 @@ impl Lists {
     }
 }
 
-/// Summarises the lists, and inspects the mounted paths and volumes. Blocks.
+/// Describes this host's part of the Compose project `name`: its containers, the host ports that
+/// other containers have taken, and the host's networks and volumes. Also checks which of the host
+/// `paths`, one per line, hold data. Blocks.
 pub(super) fn read(
     name: &str,
     Lists { containers, networks, volumes }: &Lists,
@@ -133,11 +135,14 @@ fn is_local_file(path: &str) -> bool {
 
 /// Returns whether a volume is known to hold no data.
 fn is_empty(volume: &Value) -> bool {
+    // `weft compose deploy` leaves a placeholder in the place of a volume whose data it has moved
+    // to another host.
     if volume["Options"]["device"] == PLACEHOLDER {
         return true;
     }
 
-    // Do not judge a volume with options by its mount point, which is empty unless it is in use.
+    // Trust the mount point only for a local volume without options. Docker mounts other volumes
+    // only while they are in use, so their mount point can be empty although they hold data.
     let is_plain = volume["Driver"] == "local"
         && volume["Options"].as_object().is_none_or(|options| options.is_empty());
     let directory = on_host(&text(&volume["Mountpoint"]));

@@ -1,6 +1,9 @@
 //! Serves cluster DNS in Docker containers without any Docker configuration. Intercepts queries to
 //! Docker's embedded DNS server at 127.0.0.11, and forwards names outside the cluster to that
 //! server.
+//!
+//! Docker's server knows nothing of projects, so it could resolve a name to another project's
+//! container. Such names are *withheld*: queries for them are kept from reaching that server.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -54,8 +57,10 @@ const RESYNC: Duration = Duration::from_secs(5);
 /// directory knows the sandbox's other networks.
 type DnsClient = (NetworkId, IpAddr);
 
-/// Serves DNS in every sandbox on a weft network until `stop`, and then leaves the rules for the next
-/// agent. Drops `opening` once it has tried each sandbox.
+/// Serves DNS in every Docker sandbox on a weft network until `stop` is cancelled. The firewall
+/// rules that redirect the queries then stay in place for the next agent.
+///
+/// Drops `opening` once each sandbox has been tried, which tells the agent that startup can go on.
 pub(super) async fn serve(
     driver: Requests,
     control: Control,
@@ -78,20 +83,21 @@ pub(super) async fn serve(
 
     loop {
         let names = Arc::clone(&directory.borrow());
-        let owned = Arc::clone(&names.owned);
+        let project_names = Arc::clone(&names.owned);
         resolvers.update(names).await;
-        opening.take();
+        drop(opening.take());
 
-        // Ignore changes to the DNS directory unless they affect the names that projects own.
-        let new_names = async {
-            directory.wait_for(|latest| !Arc::ptr_eq(&latest.owned, &owned)).await.is_ok()
+        // Most changes to the DNS directory do not matter here. Only the names that projects own
+        // decide which queries are withheld from Docker's DNS server.
+        let project_names_changed = async {
+            directory.wait_for(|latest| !Arc::ptr_eq(&latest.owned, &project_names)).await.is_ok()
         };
         let needs_fast_poll = resolvers.needs_fast_poll();
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = registry.changed() => {}
             Ok(()) = endpoints.changed() => {}
-            true = new_names => {}
+            true = project_names_changed => {}
             () = time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
             _ = resync.tick() => resolvers.drop_closed().await,
         }
@@ -100,8 +106,9 @@ pub(super) async fn serve(
     resolvers.served.into_values().for_each(|served| served.redirect.leave());
 }
 
-/// Makes the containers' queries wait for the next agent, if the running one is release 0.3.0 or
-/// older. Blocks.
+/// Installs rules that make the containers' DNS queries wait for the next agent during an upgrade.
+/// This is needed if the running agent is release 0.3.0 or older, whose DNS redirect disappears
+/// when it exits. Blocks.
 ///
 /// # Errors
 ///
@@ -270,7 +277,7 @@ impl Resolvers<'_> {
         }
     }
 
-    /// Keeps Docker's DNS server from answering with another project's container.
+    /// Updates each sandbox's withheld names to those that `colliding` returns.
     async fn withhold(&mut self, colliding: impl Fn(DnsClient) -> BTreeSet<DnsName>) {
         let mut paths = Vec::new();
         for (path, served) in &mut self.served {
@@ -362,7 +369,7 @@ fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fa
     })
 }
 
-/// A socket state in `/proc/net` (include/net/tcp_states.h).
+/// The state of an unconnected UDP socket in `/proc/net` (include/net/tcp_states.h).
 const UNCONNECTED: &str = "07";
 const LISTEN: &str = "0A";
 

@@ -81,7 +81,7 @@ impl Requests {
         }
     }
 
-    /// Subscribes to the networks of a sandbox.
+    /// Subscribes to the networks of a sandbox, in the order in which DNS looks names up in them.
     pub(super) async fn lookup_order(&self, sandbox: &Path) -> watch::Receiver<Networks> {
         let (reply, subscribed) = oneshot::channel();
         // Ignore channel errors, which occur only during shutdown.
@@ -169,13 +169,15 @@ impl Task {
         }
     }
 
-    /// Waits until something happens. Returns `None` if it does not concern the driver.
+    /// Waits for the driver's next input: a finished operation, a Docker event, a request, a
+    /// snapshot or a timer. Returns `None` if the wait ended with nothing for the driver to handle.
     async fn next_input(&mut self) -> Option<Input> {
         let deadline = self.driver.deadline().map(|uptime| self.started + uptime);
         let timer = time::sleep_until(deadline.unwrap_or(self.started));
         let events = &mut self.events;
 
-        // Every branch is cancel-safe. A response that has arrived takes precedence over its timeout.
+        // Every branch is cancel-safe. The branches are polled in order, so that the driver sees a
+        // finished operation before the timer that would make the operation time out.
         tokio::select! {
             biased;
             Some(finished) = self.running.next() => {
@@ -205,8 +207,8 @@ impl Task {
         Input::Snapshot(Arc::clone(&self.snapshots.borrow_and_update()))
     }
 
-    /// Turns a command into an input for the driver. Serves a subscription itself, and returns
-    /// `None`.
+    /// Turns a command into an input for the driver. A subscription request is answered here
+    /// without the driver, and the result is then `None`.
     fn accept(&mut self, message: Message) -> Option<Input> {
         match message {
             Message::Command(command, reply) => {

@@ -29,30 +29,43 @@ pub(crate) async fn account(
         container => Some(Inspection { container: container?, signals_end_restarts: false }),
     };
 
-    let since = format!("--since={since}");
-    let filter = format!("--filter=container={id}");
-    // Ignore a failure, because Podman may be configured to record no events.
-    let lines = run(&["events", "--stream=false", "--format=json", &since, &filter]).await;
-    let history = Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event));
+    let history = history(id, since).await;
 
     // Ignore the history if it has an exit by SIGKILL. That could be a requested stop, whose event
     // Podman 4 can omit.
     let reliable_history = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
-    if let Some(account) = inspection.map(|inspection| inspection.account(reliable_history))
-        && !account.is_removed
-    {
-        return Ok(Some(account));
+
+    // If the container still exists, its inspection tells how it exited.
+    if let Some(inspection) = inspection {
+        let account = inspection.account(reliable_history);
+        if !account.is_removed {
+            return Ok(Some(account));
+        }
     }
-    // The container is removed, so ask systemd if a unit ran it.
+
+    // The container has been removed. If a systemd unit ran it, systemd still knows the outcome.
     if let Some(unit) = unit::of(labels) {
         return Ok(Some(Unit::read(unit).await?.account(&history)));
     }
 
-    // Count only a fault as a crash. Any other status could be the response to an unrecorded stop.
-    // A process that a signal kills has the status 128 plus the number of that signal.
-    let has_faulted =
-        FAULTS.iter().any(|signal| reliable_history.contains(&Event::Exit(128 + *signal as i32)));
-    Ok(if has_faulted { Account::of_removed(reliable_history) } else { None })
+    // Only the events remain. Count only a fault as a crash, because any other exit status could be
+    // the response to a stop that Podman did not record.
+    Ok(if has_faulted(reliable_history) { Account::of_removed(reliable_history) } else { None })
+}
+
+/// Returns the events of container `id` after the Unix time `since`, oldest first.
+async fn history(id: &str, since: u64) -> Vec<Event> {
+    let since = format!("--since={since}");
+    let filter = format!("--filter=container={id}");
+    // Ignore a failure, because Podman may be configured to record no events.
+    let lines = run(&["events", "--stream=false", "--format=json", &since, &filter]).await;
+    Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event))
+}
+
+/// Returns whether one of the `FAULTS` signals has killed the container. The exit status is then
+/// 128 plus the signal's number.
+fn has_faulted(history: &[Event]) -> bool {
+    FAULTS.iter().any(|signal| history.contains(&Event::Exit(128 + *signal as i32)))
 }
 
 fn event(line: &str) -> Option<Event> {

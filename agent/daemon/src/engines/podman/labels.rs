@@ -68,6 +68,8 @@ impl Spec {
     /// them.
     fn dns_servers(&self) -> Vec<IpAddr> {
         let line = self.container_create_command.as_slice();
+        // Leave out the container's own command at the end, which may have a `--dns` option of its
+        // own.
         let words = line.strip_suffix(self.command.as_slice()).unwrap_or(line);
         let values = words.iter().enumerate().filter_map(|(at, word)| match word.as_str() {
             "--dns" => words.get(at + 1).map(String::as_str),
@@ -154,7 +156,8 @@ pub(crate) async fn inspect_container(
     ContainerInspect::decode(output(command, AGENT_TIMEOUT).await?, needs).map_err(unreadable)
 }
 
-/// Returns the containers of `network` in Podman's default storage that do not run.
+/// Returns the containers of `network` that are not running. Looks only in Podman's default
+/// storage.
 pub(crate) async fn stopped(network: &Label) -> Result<Vec<ContainerSummary>, String> {
     let arguments =
         ["ps", "--all", "--format=json", "--filter=status=exited", "--filter=status=created"];

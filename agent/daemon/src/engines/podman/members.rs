@@ -67,8 +67,9 @@ pub(crate) async fn follow(
         members.send_if_modified(|published| {
             let should_publish = match published.as_deref() {
                 Some(published) => *published != scan.members,
-                // Publish the first result only if every inspection succeeded. An incomplete one
-                // would remove pod members from the stored state.
+                // Publish the first result only if every inspection succeeded. After an agent
+                // restart, an incomplete result would make the agent forget pod members that it had
+                // stored.
                 None => scan.failed.is_empty(),
             };
             if should_publish {
@@ -99,13 +100,15 @@ struct FailedInspection {
 }
 
 impl Scan {
-    /// Inspects the new containers, except the `owners` of endpoints.
+    /// Brings `members` up to date with the running containers. Skips the `owners`, which have an
+    /// endpoint of their own and so cannot be members.
     async fn update(&mut self, owners: &BTreeSet<&str>) {
-        // `processes` maps each process to the ID of the container that it monitors, if any.
         let before = std::mem::take(&mut self.processes);
         self.processes = spawn_blocking(|| processes(before)).await.unwrap_or_default();
+        // A container is running if a `conmon` process monitors it.
         let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
 
+        // Forget the containers that have exited.
         self.failed.retain(|id, _| running.contains(id));
         let exited =
             Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned());
@@ -114,6 +117,7 @@ impl Scan {
             self.members.remove(&id);
         }
 
+        // Inspect each new container once, and retry a failed inspection after a delay.
         for id in running.into_iter().filter(|id| !owners.contains(id.as_str())) {
             let has_failed_recently =
                 self.failed.get(id).is_some_and(|failed| failed.at.elapsed() < RETRY_DELAY);
@@ -123,7 +127,9 @@ impl Scan {
 
             match inspect(id).await {
                 Ok(Some(member)) => self.members.insert(member),
+                // The container has its own network namespace.
                 Ok(None) => {}
+                // The container belongs to another user of `conmon`, or to another Podman storage.
                 Err(why) if is_foreign(&why) => {}
                 Err(why) => {
                     self.failed.insert(id.clone(), FailedInspection { at: Instant::now(), why });

@@ -51,8 +51,9 @@ impl Unit {
         match self.text("ExecMainStatus").parse().ok().and_then(Failure::of_status) {
             Some(_) if self.text("Result") == "oom-kill" => Ending::Failed(Failure::OutOfMemory),
             Some(failure) => Ending::Failed(failure),
-            // A restart after a crash increments `NRestarts`, and a requested one resets it. So 0
-            // means that any restart was requested.
+            // The current status shows no failure, but the unit may have been restarted since. A
+            // restart after a crash increments `NRestarts` and a requested restart resets it, so 0
+            // rules out a crash.
             None if self.number("NRestarts") == 0 => Ending::Clean,
             None => last_ending(history).unwrap_or(Ending::Unknown),
         }

@@ -31,8 +31,8 @@ struct HeldRoot {
     root: Arc<Root>,
     /// The time at which the session was first seen to be closed.
     ended: Option<Instant>,
-    /// The time since which this session has been closed while another open session has a confirmed
-    /// key.
+    /// The time at which this key was replaced, meaning that its session was closed and an open
+    /// session had a confirmed key.
     superseded: Option<Instant>,
 }
 
@@ -69,6 +69,7 @@ impl Keyring {
             update_timers(roots, live, now);
 
             let is_removed = removed.contains(peer);
+            // Count down as keys are discarded, because `is_needed` depends on how many are left.
             let mut remaining = roots.len();
             roots.retain(|held| {
                 let is_expired = held.root.expires() <= now;
@@ -146,8 +147,9 @@ const OVERLAP: Duration = Duration::from_secs(30);
 /// The number of root keys per peer above which the keys of closed sessions are discarded
 /// immediately.
 const MAX_ROOTS_PER_PEER: usize = 6;
-/// The time for which a session ID is remembered after its root key is discarded. The margin is
-/// large so that the key is not derived twice if a wrong clock makes an open connection look closed.
+/// The time for which a session ID is remembered after its root key is discarded. It is long
+/// because a wrong clock can make an open connection look closed for a while. If the ID were
+/// forgotten by the time the connection reappears, its key would be derived a second time.
 const SPENT_RETENTION: Duration = Duration::from_secs(24 * 3600);
 
 #[cfg(test)]

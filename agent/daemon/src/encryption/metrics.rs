@@ -14,6 +14,35 @@ pub(crate) struct Reading {
     pub(crate) loss: Arc<BTreeMap<NodeId, PathLoss>>,
 }
 
+/// The name and value of a metric label.
+type MetricLabel = (&'static str, String);
+/// A network's label and its traffic counters.
+type Row<'a> = (MetricLabel, &'a Traffic);
+
+/// Returns two samples per network, labelled `sent` and `received`. `read` selects the two counts,
+/// in that order.
+fn by_direction(
+    rows: &[Row<'_>],
+    read: fn(&Traffic) -> [u64; 2],
+) -> impl Iterator<Item = ([MetricLabel; 2], u64)> {
+    rows.iter().flat_map(move |(network, traffic)| {
+        let [sent, received] = read(traffic);
+        [
+            ([network.clone(), ("direction", "sent".to_owned())], sent),
+            ([network.clone(), ("direction", "received".to_owned())], received),
+        ]
+    })
+}
+
+/// Returns one sample for each network and each reason for which its packets were dropped.
+fn by_drop_reason(rows: &[Row<'_>]) -> impl Iterator<Item = ([MetricLabel; 2], u64)> {
+    rows.iter().flat_map(|(network, traffic)| {
+        traffic.drops.iter().map(move |(reason, count)| {
+            ([network.clone(), ("reason", reason.as_str().to_owned())], *count)
+        })
+    })
+}
+
 impl Reading {
     /// Writes all encryption metrics. `label` returns a network's metric label, or `None` if the
     /// network has been removed.
@@ -49,36 +78,24 @@ impl Reading {
     ) -> fmt::Result {
         let networks = self.counters.networks.iter();
         let networks = networks.filter_map(|(id, traffic)| Some((label(*id)?, traffic)));
-        let rows: Vec<_> =
+        let rows: Vec<Row<'_>> =
             networks.chain([(("network", String::new()), &self.counters.tunnel)]).collect();
 
-        let by_direction = |read: fn(&Traffic) -> [u64; 2]| {
-            rows.iter().flat_map(move |(network, traffic)| {
-                let [sealed, opened] = read(traffic);
-                [("sent", sealed), ("received", opened)].map(|(direction, count)| {
-                    ([network.clone(), ("direction", direction.to_owned())], count)
-                })
-            })
-        };
-        let packets = by_direction(|traffic| [traffic.sealed_packets, traffic.opened_packets]);
+        let packets =
+            by_direction(&rows, |traffic| [traffic.sealed_packets, traffic.opened_packets]);
         out.counters(
             "sealed_packets",
             "Encrypted packets sent and received on the underlay",
             packets,
         )?;
-        let bytes = by_direction(|traffic| [traffic.sealed_bytes, traffic.opened_bytes]);
+        let bytes = by_direction(&rows, |traffic| [traffic.sealed_bytes, traffic.opened_bytes]);
         out.counters(
             "sealed_bytes",
             "Bytes of Ethernet frames sent and received in encrypted packets",
             bytes,
         )?;
 
-        let drops = rows.iter().flat_map(|(network, traffic)| {
-            let sample = |(why, count): (&weft_seal::DropReason, &u64)| {
-                ([network.clone(), ("reason", why.as_str().to_owned())], *count)
-            };
-            traffic.drops.iter().map(sample)
-        });
+        let drops = by_drop_reason(&rows);
         out.counters(
             "sealed_drops",
             "Frames and packets dropped by the encrypted tunnel, by reason",

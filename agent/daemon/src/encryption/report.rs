@@ -100,6 +100,7 @@ impl Readings<'_> {
             return Some(format!("encryption is unavailable on this host: {}", why(missing)));
         }
 
+        // A conflict closes the network if its traffic could be mistaken for the other network's.
         let other = self.snapshot.cluster.conflict(network.id);
         if let Some(other) = other.filter(|other| is_mistakable(other, network)) {
             return Some(format!(
@@ -113,6 +114,8 @@ impl Readings<'_> {
         let Some(plane) = self.plane.networks.get(&network.id) else {
             return Some(SETTING_UP.into());
         };
+        // Once the tunnel serves the network's TAP device, the tunnel knows of any fault. Until
+        // then, report why the data plane has not set the device up.
         match plane.carriage {
             Some(Carriage::Sealed { served: true }) => {
                 self.tunnel.networks.get(&network.id)?.fault.clone()

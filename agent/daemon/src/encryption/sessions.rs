@@ -24,8 +24,8 @@ use super::{
 };
 use crate::control::Snapshots;
 
-/// The task that gives the tunnel a root key for every open TLS session, and a fault for each peer
-/// without one.
+/// The task that gives the tunnel a root key for every open TLS session. For each peer that has no
+/// key, it gives the tunnel the reason instead.
 pub(super) struct Sessions {
     pub(super) me: NodeId,
     pub(super) local: VtepAddr,

@@ -12,7 +12,8 @@ use weft_seal::path::relay_overhead;
 /// The prefix that marks half of a split datagram. It cannot clash with real traffic, because in
 /// QUIC it would be a long header with an unknown version.
 const MAGIC: &[u8] = b"\x80weft";
-/// The magic, the datagram's ID (4 bytes) and the index of the half (1 byte).
+/// The length of each half's header: `MAGIC`, the datagram's ID (4 bytes) and the index of the half
+/// (1 byte).
 const HEADER: usize = MAGIC.len() + 5;
 /// The largest datagram that fits an MTU of 1280 with IPv6 and UDP headers.
 const MAX_WHOLE: usize = 1280 - 40 - 8 - relay_overhead() as usize;
@@ -43,6 +44,7 @@ impl Reassembler {
             return Some(part);
         }
 
+        // The two halves of a datagram have the same header, except for the index in its last byte.
         let index_byte = HEADER - 1;
         let is_other_half = |(node, other): &(NodeId, Bytes)| {
             *node == from
@@ -50,6 +52,8 @@ impl Reassembler {
                 && other[index_byte] != part[index_byte]
         };
         let Some(at) = self.waiting.iter().position(is_other_half) else {
+            // Keep this half until the other arrives, and drop the oldest half if the queue is
+            // full.
             self.waiting.truncate(MAX_WAITING - 1);
             self.waiting.push_front((from, part));
             return None;

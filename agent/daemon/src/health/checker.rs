@@ -38,8 +38,9 @@ pub(super) struct DesiredChecks {
 /// The effect of a container's pause on its health check.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) enum Paused {
-    /// Another backend is available, so the paused container's check is allowed to fail. A standby
-    /// then takes over, and older releases avoid the backend too.
+    /// Another backend is available, so the paused container's check is allowed to fail. The
+    /// failure makes a standby take over. It also makes hosts of older releases, which know nothing
+    /// of pauses, avoid the backend.
     Replaced,
     /// No other backend is available. The check keeps its result, so that connections wait for the
     /// pause to end.
@@ -276,16 +277,18 @@ impl<P: Prober> Checker<P> {
     /// Sends the current check results to the core if they have changed, and schedules the next
     /// slow-start step.
     fn publish(&mut self) {
+        // Start from Docker's own health results, and add the result of each service's check.
         let mut by_endpoint = self.engine_results();
         let now = Instant::now();
         self.next_ramp_step = None;
 
         for (Subject { endpoint, service }, running) in &self.running {
             let Some(result) = running.tally.result() else { continue };
+            // A backend in slow start reports its current weight instead of `Healthy`.
             let result = match running.ramp(now) {
-                Some((percent, next)) => {
-                    self.next_ramp_step =
-                        Some(self.next_ramp_step.map_or(next, |earliest| earliest.min(next)));
+                Some((percent, next_step)) => {
+                    let earliest = self.next_ramp_step.map_or(next_step, |at| at.min(next_step));
+                    self.next_ramp_step = Some(earliest);
                     CheckResult::Warming(percent)
                 }
                 None => result.clone(),
@@ -294,6 +297,7 @@ impl<P: Prober> Checker<P> {
             verdicts.insert(service.clone(), result);
         }
 
+        // Group the endpoints by network, as the core expects.
         let mut results = CheckResults::new();
         for ((network, endpoint), verdicts) in by_endpoint {
             let condition = Condition { endpoint, draining: false, verdicts };
@@ -404,9 +408,9 @@ struct ProbeSchedule {
 impl ProbeSchedule {
     /// Creates a schedule. The two jitter values are random numbers from 0 to 1.
     ///
-    /// A new backend is probed almost immediately, and a backend with a check result within one
-    /// interval. The second probe is early by a random amount, which spreads out checks that
-    /// started together.
+    /// A new backend is probed almost immediately. If the backend already has a check result
+    /// (`is_known`), its first probe can wait for up to one interval. The second probe comes early
+    /// by a random amount, which spreads out checks that started together.
     fn new(target: &Target, is_known: bool, first_jitter: f64, second_jitter: f64) -> Self {
         let interval = Duration::from_millis(target.check.interval.max(1).into());
         let first = if is_known {

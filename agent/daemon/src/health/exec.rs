@@ -95,7 +95,8 @@ pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     command
 }
 
-/// A script that runs its arguments in a transient unit, with the script's own output.
+/// A shell script that runs its arguments as a command in a transient systemd unit, and sends that
+/// command's output to the script's own standard output and error.
 ///
 /// The unit opens that output through `/proc`. `systemd-run --pipe` would send the descriptors over
 /// the system bus, but SELinux forbids the bus to use a service's pipes.
@@ -181,28 +182,10 @@ impl Running {
         let mut out = Vec::new();
         let mut err = Vec::new();
 
-        let status = {
-            let read = async {
-                tokio::join!(read_output(stdout, &mut out), read_output(stderr, &mut err));
-            };
-            tokio::pin!(read);
-
-            // Read the output while waiting, or a full pipe would block the program.
-            let mut reading = true;
-            let status = loop {
-                tokio::select! {
-                    status = self.child.wait() => break status,
-                    () = &mut read, if reading => reading = false,
-                }
-            };
-
-            if reading {
-                // Wait only briefly for the rest, because a background process may keep the pipes
-                // open.
-                let _ = time::timeout(OUTPUT_TIMEOUT, read).await;
-            }
-            status
-        };
+        let status = wait_while_reading(&mut self.child, async {
+            tokio::join!(read_output(stdout, &mut out), read_output(stderr, &mut err));
+        })
+        .await;
 
         // The child has been reaped, so its process ID may have been reused and must not be killed.
         self.group.0 = None;
@@ -217,6 +200,28 @@ impl Running {
             Err(error) => Err(Failure::Exit { status: error.to_string(), output: String::new() }),
         }
     }
+}
+
+/// Waits for `child` to exit while driving `read`, which drains its output. The program would
+/// otherwise block on a full pipe.
+async fn wait_while_reading(
+    child: &mut Child,
+    read: impl Future<Output = ()>,
+) -> std::io::Result<std::process::ExitStatus> {
+    tokio::pin!(read);
+    let mut is_reading = true;
+    let status = loop {
+        tokio::select! {
+            status = child.wait() => break status,
+            () = &mut read, if is_reading => is_reading = false,
+        }
+    };
+
+    if is_reading {
+        // Wait only briefly for the rest, because a background process may keep the pipes open.
+        let _ = time::timeout(OUTPUT_TIMEOUT, read).await;
+    }
+    status
 }
 
 impl Drop for Group {

@@ -58,7 +58,8 @@ async fn exchange(
         }
     };
 
-    // Poll the connection too, or hyper would make no progress.
+    // hyper does its I/O only while the connection is polled, so poll it alongside the exchange. If
+    // the connection ends first, keep waiting for the exchange, which has the result.
     tokio::pin!(connection, exchange);
     let mut open = true;
     loop {

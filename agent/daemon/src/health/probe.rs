@@ -79,6 +79,8 @@ async fn first_success<T, F>(mut attempts: Vec<Pin<Box<F>>>) -> Result<T, Failur
 where
     F: Future<Output = Result<T, Failure>>,
 {
+    // Poll all attempts concurrently. `failures[i]` is set once attempt `i` has failed, and that
+    // attempt must not be polled again.
     let mut failures: Vec<Option<Failure>> = attempts.iter().map(|_| None).collect();
     poll_fn(|context| {
         for (attempt, failure) in attempts.iter_mut().zip(&mut failures) {

@@ -44,50 +44,60 @@ impl Tally {
     }
 
     /// Records one probe result. Returns whether the check result changed.
-    ///
-    /// `against` counts the consecutive probes that contradict the current result, which flips at a
-    /// threshold. `flaps` counts the changes to unhealthy, and is reset once `steady`, the run of
-    /// successes while healthy, is long enough.
     pub(super) fn count(&mut self, outcome: Result<(), Failure>) -> bool {
-        match (self.is_healthy(), outcome) {
-            (true, Ok(())) => {
-                self.against = 0;
-                self.steady += 1;
-                if self.steady >= STABLE_SUCCESSES {
-                    self.flaps = 0;
-                }
+        match outcome {
+            Ok(()) if self.is_healthy() => {
+                self.stay_healthy();
                 false
             }
-            (false, Ok(())) => {
-                self.against += 1;
-                let risen = self.against >= self.successes();
-                if risen {
-                    self.set(CheckResult::Healthy, None);
-                }
-                risen
-            }
-            (true, Err(failure)) => {
-                self.against += 1;
-                self.steady = 0;
-                let fallen = self.against >= self.fall;
-                if fallen {
-                    self.flaps += 1;
-                    self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
-                }
-                fallen
-            }
-            (false, Err(failure)) => {
-                self.against = 0;
-                // A new check result is published to all nodes, so update it only if the cause differs,
-                // not just the text.
-                let is_new_cause =
-                    !self.cause.as_ref().is_some_and(|cause| cause.has_same_cause(&failure));
-                if is_new_cause {
-                    self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
-                }
-                is_new_cause
-            }
+            Ok(()) => self.count_towards_recovery(),
+            Err(failure) if self.is_healthy() => self.count_towards_failure(failure),
+            Err(failure) => self.stay_unhealthy(failure),
         }
+    }
+
+    /// Records a success of a healthy backend. A long run of successes clears its earlier flaps.
+    fn stay_healthy(&mut self) {
+        self.against = 0;
+        self.steady += 1;
+        if self.steady >= STABLE_SUCCESSES {
+            self.flaps = 0;
+        }
+    }
+
+    /// Records a success of a backend that is not healthy. Returns whether it has become healthy.
+    fn count_towards_recovery(&mut self) -> bool {
+        self.against += 1;
+        let has_recovered = self.against >= self.successes();
+        if has_recovered {
+            self.set(CheckResult::Healthy, None);
+        }
+        has_recovered
+    }
+
+    /// Records a failure of a healthy backend. Returns whether it has become unhealthy.
+    fn count_towards_failure(&mut self, failure: Failure) -> bool {
+        self.against += 1;
+        self.steady = 0;
+        let has_failed = self.against >= self.fall;
+        if has_failed {
+            self.flaps += 1;
+            self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
+        }
+        has_failed
+    }
+
+    /// Records a failure of a backend that is not healthy. Returns whether the check result changed.
+    ///
+    /// Each new check result is published to all nodes. The result therefore changes only if the
+    /// failure has a new cause, and not if merely its text differs.
+    fn stay_unhealthy(&mut self, failure: Failure) -> bool {
+        self.against = 0;
+        let is_new_cause = !self.cause.as_ref().is_some_and(|cause| cause.has_same_cause(&failure));
+        if is_new_cause {
+            self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
+        }
+        is_new_cause
     }
 
     /// Returns the number of consecutive successes needed to become healthy. The first flap adds no

@@ -8,9 +8,12 @@ use std::{
 };
 
 use weft_api::types::Sandbox;
-use weft_control::{Snapshot, state::EndpointState};
+use weft_control::{
+    Snapshot,
+    state::{EndpointState, LocalEndpoint},
+};
 use weft_host::container::labels;
-use weft_model::{Check, Endpoint, EndpointId, Label, NetworkId, Probe};
+use weft_model::{Check, Endpoint, EndpointId, Label, Network, NetworkId, Probe};
 
 /// The key of a health check: one endpoint as a backend of one service.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -50,6 +53,26 @@ pub(super) struct ProgramContext {
 }
 
 impl Target {
+    /// Describes how to run `check` on the endpoint `local`, as a backend of `service`.
+    fn new(local: &LocalEndpoint, network: &Network, service: &Label, check: &Check) -> Self {
+        let with_gateway = |ip| network.pool_of(ip).map(|pool| (ip, pool.gateway));
+        Self {
+            network: network.id,
+            check: check.clone(),
+            addresses: local.endpoint.ips().filter_map(with_gateway).collect(),
+            engine: match check.probe {
+                Probe::Engine => engine(&local.sandbox, &local.endpoint),
+                Probe::Tcp { .. } | Probe::Http(_) | Probe::Exec { .. } => None,
+            },
+            program: Arc::new(ProgramContext {
+                sandbox: local.sandbox.clone(),
+                endpoint: local.endpoint.clone(),
+                network: network.name.clone(),
+                service: service.clone(),
+            }),
+        }
+    }
+
     /// Returns the destination and source address of a probe to `port`, for each of the endpoint's
     /// addresses.
     pub(super) fn at(&self, port: NonZeroU16) -> impl Iterator<Item = (SocketAddr, IpAddr)> {
@@ -74,26 +97,9 @@ pub(super) fn targets(snapshot: &Snapshot) -> BTreeMap<Subject, Target> {
                     continue;
                 }
 
-                let gateway = |ip| network.pool_of(ip).map(|pool| (ip, pool.gateway));
                 let subject =
                     Subject { endpoint: local.endpoint.id, service: service.name.clone() };
-                let target = Target {
-                    network: id,
-                    check: check.clone(),
-                    addresses: local.endpoint.ips().filter_map(gateway).collect(),
-                    engine: match check.probe {
-                        Probe::Engine => engine(&local.sandbox, &local.endpoint),
-                        Probe::Tcp { .. } | Probe::Http(_) | Probe::Exec { .. } => None,
-                    },
-                    program: Arc::new(ProgramContext {
-                        sandbox: local.sandbox.clone(),
-                        endpoint: local.endpoint.clone(),
-                        network: network.name.clone(),
-                        service: service.name.clone(),
-                    }),
-                };
-
-                targets.insert(subject, target);
+                targets.insert(subject, Target::new(local, network, service.name, check));
             }
         }
     }

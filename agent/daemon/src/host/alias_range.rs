@@ -24,8 +24,9 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// Returns the stored choice, or makes and stores one. `setting` is the explicit `uplink_pool`, and
-    /// `others` has the addresses in use that `node` does not list.
+    /// Returns the stored choice, or makes and stores a new one. `setting` is the `uplink_pool`
+    /// setting, if the operator has set it. `others` are further ranges to avoid, in addition to
+    /// the routes of `node` and the subnets of this host's networks.
     pub(crate) fn load(
         state_dir: &Path,
         setting: Option<Ipv4Net>,
@@ -61,8 +62,9 @@ impl Choice {
     ) -> Self {
         let range = match (stored, setting) {
             (Some(stored), _) if stored.uplink_pool == setting => stored.range,
-            // Use no aliases after an upgrade, because the operator may have rules for the addresses
-            // and ports of the earlier release.
+            // An agent has run here but stored no choice, so it was a release without aliases. Keep
+            // them off, because the operator's firewall rules may match the addresses and ports
+            // that the earlier release used.
             (None, _) if has_run => None,
             (_, Some(pool)) => halves(pool).map(|(_, upper)| upper),
             (_, None) => free(),

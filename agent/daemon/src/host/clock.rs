@@ -18,6 +18,7 @@ pub fn every(period: Duration) -> Interval {
     static FIRST: OnceLock<Instant> = OnceLock::new();
     let first = *FIRST.get_or_init(Instant::now);
     let now = Instant::now();
+    // Start at the latest time in the past that is a whole number of periods after the first call.
     let phase = now.saturating_duration_since(first).as_nanos() % period.as_nanos();
     let last_tick = now - Duration::from_nanos(u64::try_from(phase).unwrap_or(0));
     let mut ticks = interval_at(last_tick, period);

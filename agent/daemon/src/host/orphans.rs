@@ -7,8 +7,9 @@ use weft_host::{sandbox::Locate, text_file};
 use weft_model::{CollectTree as _, EndpointId};
 use weft_vxlan::{DataPlane, FoundPort, KernelError};
 
-/// Returns the bridge ports in the kernel as orphans. Call this only for a node without state,
-/// which owns none of them.
+/// Returns an orphan for each container that is attached to a weft bridge in the kernel. Call this
+/// only if the node has no stored state, because containers that the agent knows would be reported
+/// too.
 ///
 /// # Errors
 ///

@@ -1,4 +1,5 @@
-//! Collects the private ranges that this host's site uses outside the main routing table.
+//! Collects the private address ranges that are in use around this host but do not appear in its
+//! main routing table. weft avoids them when it chooses a subnet.
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_host::container::docker_config::DockerConfig;

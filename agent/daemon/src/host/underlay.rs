@@ -94,7 +94,7 @@ pub struct Updates {
 /// The state that the watcher keeps from one poll to the next.
 struct Polls {
     /// The time of the last successful read, or `None` if the next poll must read the host.
-    settled: Option<time::Instant>,
+    last_read: Option<time::Instant>,
     /// The smallest path MTU at the time of the last successful read.
     path_mtu: u16,
     /// The VTEP addresses of the cluster members.
@@ -184,34 +184,19 @@ impl Watcher {
     fn read(&self, peers: &[VtepAddr], addresses: &[HostAddress]) -> Result<Host, UnderlayError> {
         let vtep = VtepAddr::from(self.address.ip());
         let assigned = addresses.iter().find(|address| address.ip == vtep.ip());
-        let (underlay, address) = match (assigned, &self.last) {
-            (Some(assigned), _) => {
-                let underlay = Underlay::of(vtep, peers, &self.host)?;
-                let address = LastAddress::of(assigned, self.selection.origin, addresses);
-                let mtu = Some(underlay.mtu);
-                (underlay, LastAddress { mtu, ..address })
-            }
-            (None, Some(last)) if last.ip == vtep.ip() => {
-                let underlay = Underlay::absent(&last.interface, last.subnet, &self.host)?;
-                (Underlay { mtu: last.mtu.unwrap_or(underlay.mtu), ..underlay }, last.clone())
-            }
-            (None, _) => return Err(UnderlayError::NoSuchAddress { vtep }),
+        let (underlay, address) = match assigned {
+            Some(assigned) => self.present_underlay(assigned, peers, addresses)?,
+            None => self.missing_underlay()?,
         };
-
-        // While the address is missing, pin its interface in case a route returns before it does.
         let pinned_interface = match assigned {
             Some(assigned) => self.selection.pinned_interface(assigned),
             None if address.origin == Some(Origin::Detected) => None,
+            // The operator's chosen address is missing. Confine VXLAN traffic to that address's
+            // last interface, in case another route to the peers appears before the address
+            // returns.
             None => address.interface.parse().ok(),
         };
-
-        // Add the underlay address even beyond the limit, because `weft status` reports it as
-        // missing if it is not in this list.
-        let mut listed: Vec<_> = underlay.addresses.into_iter().take(MAX_ADDRESSES).collect();
-        listed
-            .extend(assigned.map(|assigned| assigned.ip).into_iter().chain(self.selection.public));
-        listed.sort();
-        listed.dedup();
+        let listed = self.listed_addresses(underlay.addresses, assigned);
 
         let mtu = u16::try_from(underlay.mtu).unwrap_or(u16::MAX);
         let resolvers = self.resolvers();
@@ -251,6 +236,47 @@ impl Watcher {
         })
     }
 
+    /// Describes the underlay while the host has the underlay address, which is `assigned`.
+    fn present_underlay(
+        &self,
+        assigned: &HostAddress,
+        peers: &[VtepAddr],
+        addresses: &[HostAddress],
+    ) -> Result<(Underlay, LastAddress), UnderlayError> {
+        let underlay = Underlay::of(VtepAddr::from(self.address.ip()), peers, &self.host)?;
+        let address = LastAddress::of(assigned, self.selection.origin, addresses);
+        let mtu = Some(underlay.mtu);
+        Ok((underlay, LastAddress { mtu, ..address }))
+    }
+
+    /// Describes the underlay from the last known details of the address, which the host lacks now.
+    /// Fails if the host never had the address.
+    fn missing_underlay(&self) -> Result<(Underlay, LastAddress), UnderlayError> {
+        let vtep = VtepAddr::from(self.address.ip());
+        let Some(last) = self.last.as_ref().filter(|last| last.ip == vtep.ip()) else {
+            return Err(UnderlayError::NoSuchAddress { vtep });
+        };
+        let underlay = Underlay::absent(&last.interface, last.subnet, &self.host)?;
+        Ok((Underlay { mtu: last.mtu.unwrap_or(underlay.mtu), ..underlay }, last.clone()))
+    }
+
+    /// Returns the addresses for this node's record: up to `MAX_ADDRESSES` of those `on_host`, the
+    /// underlay address if it is `assigned`, and the configured public address.
+    fn listed_addresses(
+        &self,
+        on_host: impl IntoIterator<Item = IpAddr>,
+        assigned: Option<&HostAddress>,
+    ) -> Vec<IpAddr> {
+        let mut listed: Vec<_> = on_host.into_iter().take(MAX_ADDRESSES).collect();
+        // Add the underlay address even beyond the limit, because `weft status` reports it as
+        // missing if it is not in this list.
+        listed.extend(assigned.map(|assigned| assigned.ip));
+        listed.extend(self.selection.public);
+        listed.sort();
+        listed.dedup();
+        listed
+    }
+
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
     pub(crate) async fn run_reporting(
         mut self,
@@ -268,7 +294,7 @@ impl Watcher {
         }
 
         let vteps = peers(&sources.view.borrow_and_update());
-        let mut polls = Polls { settled: None, path_mtu: u16::MAX, vteps, successor: None };
+        let mut polls = Polls { last_read: None, path_mtu: u16::MAX, vteps, successor: None };
         let mut interval = clock::every(INTERVAL);
         loop {
             let refresh = tokio::select! {
@@ -276,35 +302,34 @@ impl Watcher {
                 _ = interval.tick() => None,
                 Some(reply) = refreshes.recv() => Some(reply),
             };
-            // `settled` is the time of the last complete read. Clearing it forces another read.
+
+            // Force another read if the kernel has reported a change, or if it cannot report any.
             let may_have_changed = changes.as_ref().map_or(true, UnderlayChanges::have_come);
             if may_have_changed {
-                polls.settled = None;
+                polls.last_read = None;
             }
+
             // A refresh request needs only the current routes.
             if let Some(reply) = refresh {
                 let _ = reply.send(self.refresh_routes(&polls, &updates.node));
                 continue;
             }
 
-            // Drop the fallback addresses that a peer now has.
-            let have_fallbacks_changed =
-                self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip));
-            if have_fallbacks_changed {
-                Fallbacks::file(&updates.state_dir).write_later(self.fallbacks.clone());
-            }
-
+            self.forget_fallbacks_on_peers(&sources, &updates);
             if !self.is_read_due(&mut polls, &mut sources, &updates) {
                 continue;
             }
-            polls.settled = None;
+
+            // The read counts as complete only once its result is published below.
+            polls.last_read = None;
             let Some((successor, host)) = self.poll(&polls.vteps, &findings) else { continue };
 
-            // `successor` is the address that replaces the current one, if any. Wait until two polls
-            // agree on it, because the address may only be moving between interfaces.
-            let previous = std::mem::replace(&mut polls.successor, successor);
+            // If another address has replaced the underlay address, restart the agent. Wait until
+            // two polls agree, because the address may only be moving between interfaces.
+            let is_confirmed = polls.successor == successor;
+            polls.successor = successor;
             if let Some(next) = successor {
-                if previous != successor {
+                if !is_confirmed {
                     continue;
                 }
                 let old = self.address.ip();
@@ -313,7 +338,8 @@ impl Watcher {
                 return;
             }
 
-            polls.settled = Some(time::Instant::now());
+            // The underlay address is unchanged, so publish what was read.
+            polls.last_read = Some(time::Instant::now());
             polls.path_mtu = narrowest(&sources.paths.borrow());
             publish_node(&updates.node, host.node, polls.path_mtu);
             replace(&updates.resolvers, host.resolvers);
@@ -323,11 +349,21 @@ impl Watcher {
         file.flush().await;
     }
 
+    /// Forgets each former underlay address that a peer has taken over, so that this host does not
+    /// try to return to it.
+    fn forget_fallbacks_on_peers(&mut self, sources: &Sources, updates: &Updates) {
+        let has_changed =
+            self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip));
+        if has_changed {
+            Fallbacks::file(&updates.state_dir).write_later(self.fallbacks.clone());
+        }
+    }
+
     /// Publishes the current routes and addresses if they may have changed, and returns the record.
     fn refresh_routes(&self, polls: &Polls, node: &watch::Sender<Node>) -> Node {
         // Keep the old record if the read fails or the underlay address is missing. The next poll
         // handles both cases.
-        if polls.settled.is_none()
+        if polls.last_read.is_none()
             && let Ok(Host { node: seen, .. }) = self.look(&polls.vteps)
             && has_underlay_address(&seen)
         {
@@ -337,7 +373,8 @@ impl Watcher {
         node.borrow().clone()
     }
 
-    /// Updates the members in `polls`. Returns whether an input has changed or the last read is stale.
+    /// Returns whether the host must be read again, because an input has changed or the last read
+    /// is old. Also stores the members' current VTEP addresses in `polls`.
     fn is_read_due(&self, polls: &mut Polls, sources: &mut Sources, updates: &Updates) -> bool {
         // If gossip has stopped, treat the cluster view as unchanged.
         if sources.view.has_changed().unwrap_or(false) {
@@ -348,7 +385,7 @@ impl Watcher {
             }
         }
 
-        let is_stale = polls.settled.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL);
+        let is_stale = polls.last_read.is_none_or(|at| at.elapsed() >= RESYNC_INTERVAL);
         narrowest(&sources.paths.borrow()) != polls.path_mtu
             || self.public_addresses() != updates.node.borrow().public_addresses
             || self.resolvers() != *updates.resolvers.borrow()
@@ -382,7 +419,8 @@ impl Watcher {
         (selection != self.selection).then_some(selection)
     }
 
-    /// Returns the configured public address, then the observed one.
+    /// Returns this host's public addresses: first the configured address, then the address at
+    /// which peers see the host.
     fn public_addresses(&self) -> Vec<IpAddr> {
         let observed = self.tunnel.as_ref().and_then(|status| status.borrow().observed);
         let mut addresses: Vec<_> = self.selection.public.into_iter().chain(observed).collect();

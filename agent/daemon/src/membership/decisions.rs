@@ -1,5 +1,8 @@
 //! Permanent, signed membership decisions: node removals, issuer changes and CA rotation. Every
 //! member persists and enforces them.
+//!
+//! A signed decision is a *statement*. An *issuer* is a node that may sign certificates and
+//! removals, either because it holds the cluster CA key or because that key has appointed it.
 
 mod follower;
 mod member_list;
@@ -77,7 +80,8 @@ impl Decisions {
             self.dismiss(node, &issuer.authority).await?;
         }
 
-        // Record the loss of the CA key in a marker file, so that `weft status` can report it.
+        // If no other member holds the CA key, this removal loses the key. Record that in a marker
+        // file, so that `weft status` can report it.
         let is_last_key_holder =
             matches!(self.key_holders().as_slice(), [(only, _)] if *only == node);
         if is_last_key_holder {
@@ -165,8 +169,8 @@ impl Decisions {
         self.sign_again(current.root().authority(), &next).await
     }
 
-    /// Signs the statements of the `former` CA again with the `current` CA, skipping those already
-    /// signed. Statements that are not signed again expire with the former CA.
+    /// Has the `current` CA sign each decision of the `former` CA that it has not signed yet, and
+    /// then the member list. The former CA's statements become invalid when that CA is retired.
     async fn sign_again(&self, former: Option<NodeId>, current: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         let decisions_by = |authority| {
@@ -182,6 +186,7 @@ impl Decisions {
 
         for decision in decisions_by(former).filter(|decision| !already_signed.contains(decision)) {
             let renewed = match decision {
+                // A replacement announces a CA's successor, so the successor must not repeat it.
                 Decision::Replace { .. } => continue,
                 // A renewed appointment has a new certificate, so recognise it by its node.
                 Decision::Appoint { node, .. } if is_appointed(node) => continue,
@@ -293,8 +298,9 @@ impl Decisions {
         ca_key::holders(&self.carrier.identity(), &self.snapshots.borrow().cluster, &self.known())
     }
 
-    /// Revokes an issuer's role. The decisions and certificates that it has signed stay valid,
-    /// provided that this host has received them.
+    /// Revokes an issuer's role. The decisions and certificates that the issuer has signed stay
+    /// valid, provided that this host has received them: `authority` signs the decisions again, and
+    /// the dismissal lists the nodes whose certificates remain acceptable.
     async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         for statement in known.iter().filter(|statement| statement.by == Some(node)) {

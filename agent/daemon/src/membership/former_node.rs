@@ -11,7 +11,8 @@ const DIRECTORY: &str = "former-node";
 const NODE_FILES: [&str; 6] =
     ["state.json", "book.json", "docker.json", "peer-cache", "peers.json", "peer-addresses.json"];
 
-/// Moves the node's state to `former-node/` if no agent has run with `identity` yet.
+/// Moves the state files to `former-node/` if no agent has run with `identity` yet. They must then
+/// have been written under the host's previous identity.
 ///
 /// # Errors
 ///

@@ -17,13 +17,14 @@ use weft_storage::{Persisted, StateFile};
 
 use crate::host::clock;
 
-/// The downtime in seconds after which a node counts as returning from an absence. Downtime is
-/// measured from the last timestamp mark, so this exceeds the interval between marks. A plain
-/// restart therefore never counts.
+/// The downtime in seconds after which a starting node counts as returning from a long absence.
+/// Downtime is measured from a timestamp that the agent stores every 10 minutes. This limit is
+/// longer than that, so that a plain restart never counts as an absence.
 const LONG_DOWNTIME_SECONDS: u64 = 20 * 60;
 /// The time for which a node that returns from a long downtime fetches only membership statements,
-/// to learn of removals. It must be well below the timeout of the check for a stale state
-/// directory, which needs a connection.
+/// so that it learns which nodes were removed before it accepts their records. The delay must be
+/// much shorter than the window for detecting a copied state directory, because that check needs a
+/// normal connection.
 const RETURN_HOLD: Duration = Duration::from_secs(1);
 
 /// This host's rules for accepting peers, including the persisted list of blocked nodes.

@@ -24,7 +24,8 @@ impl Names {
         known: &Statements,
         blocked: BTreeMap<NodeId, Label>,
     ) -> Self {
-        // The member list follows a rename only after a delay, so a node's own record wins.
+        // Let a node's own record override its entry in the member list, because the list is
+        // updated only some time after a rename.
         let mut current = known.members();
         let members = view.members.values();
         current.extend(

@@ -28,8 +28,9 @@ pub async fn follow(
             issuer: Some(can_issue(&identity, OffsetDateTime::now_utc())),
             ..observed.borrow_and_update().clone()
         };
-        // Send even an unchanged record, because the control task may have fetched a different one
-        // from the underlay watcher in the meantime.
+        // Send the record even if it has not changed here. The control task can also request a
+        // record directly from the underlay watcher, so its current copy may differ from the last
+        // one sent.
         complete.send_replace(node);
 
         if published != *identity.certificate() {

@@ -54,10 +54,12 @@ pub(crate) async fn keep_reporting(
     findings: Reporter,
     stop: CancellationToken,
 ) {
-    // The content of the files is unknown at startup, so the first pass writes all of them.
+    // `saved` is the cache as it is on disk. It is `None` at startup and after a failed write,
+    // which makes the next pass write all files.
     let mut saved = None;
     let mut pause = MIN_WRITE_INTERVAL;
     loop {
+        // Wait for a change. At shutdown, make one last pass to save the latest records.
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,
             Some(Ok(())) => false,
@@ -69,19 +71,15 @@ pub(crate) async fn keep_reporting(
         if saved.as_ref() != Some(&cache) {
             let started = time::Instant::now();
             let before = saved.take().unwrap_or_default();
-            let after = cache.clone();
-            let state_dir = state_dir.clone();
-            let written = off_worker(move || save(&state_dir, &before, &after)).await;
-            findings.set(
-                written.as_ref().err().map(|error| unwritable("the peer cache", Chain(error))),
-            );
+            let written = save_reporting(&state_dir, before, cache.clone(), &findings).await;
 
-            // Spend at most 5% of the time on writing.
+            // Pause 20 times as long as the write took, to spend at most 5% of the time on writing.
             pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
             match written {
                 Ok(()) => saved = Some(cache.clone()),
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to write the peer cache");
+                    // Make the loop retry after the pause, even if the view stays the same.
                     view.mark_changed();
                     pause = pause.max(RETRY_DELAY);
                 }
@@ -95,6 +93,19 @@ pub(crate) async fn keep_reporting(
         // changes.
         let _ = stop.run_until_cancelled(time::sleep(pause)).await;
     }
+}
+
+/// Runs [`save`] on a blocking thread, and sets or clears the finding about a failed write.
+async fn save_reporting(
+    state_dir: &Path,
+    before: PeerCache,
+    after: PeerCache,
+    findings: &Reporter,
+) -> Result<(), FileError> {
+    let state_dir = state_dir.to_owned();
+    let written = off_worker(move || save(&state_dir, &before, &after)).await;
+    findings.set(written.as_ref().err().map(|error| unwritable("the peer cache", Chain(error))));
+    written
 }
 
 /// Updates the cache files from `before` to `after`. Blocks.

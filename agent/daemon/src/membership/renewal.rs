@@ -41,11 +41,12 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
     let mut last_warning = Instant::now();
     while stop.run_until_cancelled(interval.tick()).await.is_some() {
         let identity = carrier.identity();
+        // Renew if the certificate's dates call for it, or if the cluster has a new CA.
         let is_from_current_ca = is_by_present_authority(&identity, identity.certificate());
         let Validity { from, until } = identity.certificate().validity();
         let now = OffsetDateTime::now_utc().unix_timestamp();
-        let is_due = is_renewal_due(from.unix_timestamp(), until.unix_timestamp(), now);
-        if is_from_current_ca && !is_due {
+        let is_due_by_date = is_renewal_due(from.unix_timestamp(), until.unix_timestamp(), now);
+        if is_from_current_ca && !is_due_by_date {
             continue;
         }
 
@@ -53,23 +54,18 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         let carrier = Arc::clone(&carrier);
         let renewed = off_worker(move || {
             let certificate = obtained?;
-            // Reject a certificate from the former CA, unless this node's certificate is due for
-            // renewal anyway.
-            if !is_due && !is_by_present_authority(&carrier.identity(), &certificate) {
+            // If the only reason to renew is a new CA, a certificate from the former CA is no use.
+            if !is_due_by_date && !is_by_present_authority(&carrier.identity(), &certificate) {
                 return Err(RenewalError::NoIssuer);
             }
-            let until = certificate.validity().until;
-            let presented = carrier.present(certificate);
-            presented
-                .map(|()| until)
-                .map_err(|error| RenewalError::Failed(Chain(&error).to_string()))
+            install(&carrier, certificate)
         });
 
         match renewed.await {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // Log only at debug level, because after a CA replacement the issuers need a few
             // seconds to get their own new certificates.
-            Err(error) if !is_due => {
+            Err(error) if !is_due_by_date => {
                 tracing::debug!(%error, "no certificate from the new cluster CA is available yet");
             }
             // Keep looking for an issuer on each tick, but warn only once per `RETRY`.
@@ -77,11 +73,24 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             Err(error) => {
                 tracing::warn!(%error, "failed to renew the node certificate; will retry");
                 last_warning = Instant::now();
+                // An issuer has refused, or the certificate could not be stored, so back off.
                 if matches!(error, RenewalError::Failed(_)) {
                     interval.reset_after(RETRY);
                 }
             }
         }
+    }
+}
+
+/// Makes `certificate` this node's certificate, and returns the time at which it expires. Blocks.
+fn install(
+    carrier: &QuicCarrier,
+    certificate: Certificate,
+) -> Result<OffsetDateTime, RenewalError> {
+    let until = certificate.validity().until;
+    match carrier.present(certificate) {
+        Ok(()) => Ok(until),
+        Err(error) => Err(RenewalError::Failed(Chain(&error).to_string())),
     }
 }
 

@@ -15,9 +15,9 @@ use weft_host::state_files::{last_known_peers_file, live_peers_file};
 pub use weft_host::state_files::{load_peer_addresses as load, restored_marker};
 use weft_model::{CollectTree as _, Node, NodeId};
 
-/// Persists the address of each peer until it is removed, and keeps contacting the peers that gossip
-/// has dropped. The sides of a partition therefore find each other after any time. Runs until `stop`
-/// is cancelled.
+/// Persists each peer's addresses until the peer is removed from the cluster, and keeps contacting
+/// the peers that gossip has dropped from its view. The two sides of a partition therefore find
+/// each other again, however long the partition has lasted. Runs until `stop` is cancelled.
 pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
     let file = last_known_peers_file(&state_dir);
     let mut views = gossip.view();
@@ -31,7 +31,8 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
             .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
             .collect_tree();
         if previous_peers.is_empty() && !current_peers.is_empty() {
-            // A restored node has now reached a peer, so delete its marker if there is one.
+            // A node that was restored from a backup has a marker file until it first reaches a
+            // peer. That has just happened, so delete the marker if there is one.
             let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
         }
 

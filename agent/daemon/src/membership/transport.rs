@@ -35,8 +35,9 @@ pub struct CarrierOptions {
     pub relay: Option<quic::RelayPath>,
 }
 
-/// Binds the agent's QUIC port for the members of `roster`. The underlay address may be missing for
-/// now, for example while a VPN is down.
+/// Binds the agent's QUIC port, and accepts the peers that `roster` allows. If the port is bound to
+/// the underlay address, binding succeeds even while the host lacks that address, for example while
+/// a VPN is down.
 pub(crate) fn start(quic: QuicConfig, roster: Roster) -> anyhow::Result<QuicCarrier> {
     let bind = quic.bind;
     if quic.advertise != Some(bind) {
@@ -134,7 +135,8 @@ fn latest_view(cell: &ViewCell) -> Option<Arc<ClusterView>> {
     cell.get().map(|views| Arc::clone(&views.borrow()))
 }
 
-/// Makes `quic` check names against every member, including those that are not in the view.
+/// Makes `quic` check a joining node's name against all members, including the absent and blocked
+/// nodes that the cluster view lacks.
 pub(crate) fn check_all_names(
     quic: &mut QuicConfig,
     gossip: Arc<OnceLock<Gossip>>,

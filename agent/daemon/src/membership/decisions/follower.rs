@@ -20,8 +20,9 @@ use weft_storage::{FileError, StateFile, off_worker};
 use super::RETRY;
 use crate::findings::{Reporter, unwritable};
 
-/// The file that stores the member list and the undone removals. It is separate from the decisions
-/// file, because release 0.1.0 would send these entries to peers as decisions.
+/// The file that stores the signed member list and the records of undone removals. They cannot go
+/// into the decisions file, because release 0.1.0 would mistake them for decisions and send them to
+/// its peers.
 const ENTRIES: &str = "identity/members.json";
 
 /// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
@@ -108,16 +109,19 @@ impl Follower {
             let this = Arc::clone(&self);
             let on_disk = saved.take();
             let latest = Arc::clone(&known);
-            let written =
-                off_worker(move || (this.update_identity(&latest), this.write(on_disk, &latest)));
-            let (certificates, files) = written.await;
+            let update = move || (this.update_identity(&latest), this.write(on_disk, &latest));
+            let (certificates, files) = off_worker(update).await;
             if files.is_ok() {
                 self.kept.send_replace(Arc::clone(&known));
                 saved = Some(known);
             }
 
-            let error = files.err().map(|error| Chain(&error).to_string());
-            let error = error.or_else(|| certificates.err().map(|error| Chain(&error).to_string()));
+            // Report one error. If both steps failed, prefer that of the statement files.
+            let error = match (files, certificates) {
+                (Err(error), _) => Some(Chain(&error).to_string()),
+                (Ok(()), Err(error)) => Some(Chain(&error).to_string()),
+                (Ok(()), Ok(())) => None,
+            };
             findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
             if let Some(error) = error {
                 tracing::warn!(%error, "failed to persist membership decisions");
@@ -158,6 +162,7 @@ impl Follower {
     fn follow_authority(&self, known: &Statements) -> Result<(), IdentityError> {
         loop {
             let present = self.carrier.identity().ca().authority();
+            // Follow the chain of replacements, because this node may have missed several.
             let Some((key, certificate)) = known.successor_of(present) else { break };
             match Certificate::from_base64(certificate) {
                 Ok(certificate) if certificate.authority() == Some(key) => {
@@ -175,7 +180,8 @@ impl Follower {
         }
 
         let identity = self.carrier.identity();
-        // Drop the former CAs once all are retired. They follow the current CA in the list.
+        // Stop trusting the former CAs once all of them are retired. `authorities` lists the
+        // current CA first and the former ones after it.
         let has_former = identity.authorities().count() > 1;
         let are_all_retired =
             identity.authorities().skip(1).all(|ca| known.is_retired(ca.authority()));

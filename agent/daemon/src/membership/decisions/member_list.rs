@@ -1,4 +1,5 @@
-//! Maintains the member list on an issuer, and reports it on every node.
+//! Maintains the member list on an issuer, and reports it on every node. The member list holds one
+//! signed entry per member. A listed node can return even after its certificate has expired.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -97,8 +98,9 @@ impl Decisions {
         changed
     }
 
-    /// Adds a node to the member list, so that it can return with an expired certificate. Also
-    /// confirms it as a member after an undone removal.
+    /// Adds a node to the member list, so that it can return with an expired certificate. If an
+    /// earlier removal of the node has been undone, the entry also confirms that the node is a
+    /// member again.
     pub async fn admit(&self, node: NodeId) -> Result<(), Refusal> {
         let issuer = self.issuer()?;
         let known = self.known();

@@ -35,22 +35,7 @@ impl Decisions {
             )));
         }
 
-        let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));
-        if self.carrier.identity().issuer().is_some() {
-            self.carrier.reserve_name(&name, node).map_err(cannot)?;
-        }
-        if node == self.me {
-            let obtained = renewal::obtain(&self.carrier, &self.gossip, &name).await;
-            let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
-            let carrier = Arc::clone(&self.carrier);
-            let name = name.clone();
-            let renamed = off_worker(move || carrier.rename(name, certificate)).await;
-            renamed.map_err(|error| failed(&error))?;
-        } else {
-            let (address, certificate) = self.certify(node, &old, &name).await?;
-            let sent = self.carrier.rename_peer(node, address, &certificate).await;
-            sent.map_err(|failure| cannot(failure.text))?;
-        }
+        self.install_name(node, &old, &name).await?;
 
         // Wait for the node's new record, but ignore a timeout. The name is already persisted, so a
         // late record only delays the change in `weft nodes`.
@@ -58,12 +43,35 @@ impl Decisions {
         let shown = snapshots.wait_for(|now| now.cluster.node_name(node) == name.as_str());
         let _ = timeout(WRITE_TIMEOUT, shown).await;
 
-        // Update the member list now. The periodic update would miss the new name if the node
-        // stopped first. No signer is outgoing, so the other entries keep their signatures.
+        // Update the member list now, because the periodic update would miss the new name if the
+        // node stopped first. `|_| false` leaves the entries of other members as they are.
         match self.carrier.identity().issuer() {
             Some(issuer) => self.sign_entries(&issuer.authority, |_| false).await,
             None => Ok(()),
         }
+    }
+
+    /// Gives `node`, which is this node or a peer, a certificate with its `new` name.
+    async fn install_name(&self, node: NodeId, old: &Label, new: &Label) -> Result<(), Refusal> {
+        let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));
+        // An issuer reserves the name first, so that it does not grant the name to a joining node.
+        if self.carrier.identity().issuer().is_some() {
+            self.carrier.reserve_name(new, node).map_err(cannot)?;
+        }
+
+        if node == self.me {
+            let obtained = renewal::obtain(&self.carrier, &self.gossip, new).await;
+            let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
+            let carrier = Arc::clone(&self.carrier);
+            let name = new.clone();
+            let renamed = off_worker(move || carrier.rename(name, certificate)).await;
+            renamed.map_err(|error| failed(&error))?;
+        } else {
+            let (address, certificate) = self.certify(node, old, new).await?;
+            let sent = self.carrier.rename_peer(node, address, &certificate).await;
+            sent.map_err(|failure| cannot(failure.text))?;
+        }
+        Ok(())
     }
 
     /// Returns the address of the peer `node`, and a certificate for it with the name `new`.

@@ -10,7 +10,8 @@ use weft_control::{
 pub(super) use weft_host::checks::Cause;
 use weft_model::{Label, NetworkId};
 
-/// The user of a host port that a service or container also publishes.
+/// The other party in a port conflict: it already uses a host port that a service or container
+/// wants to publish.
 #[derive(Debug)]
 pub(super) enum PortHolder<'a> {
     Service(String),

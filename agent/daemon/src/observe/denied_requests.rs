@@ -18,7 +18,7 @@ use crate::{
 };
 
 const INTERVAL: Duration = Duration::from_secs(10);
-/// A denial is reported only if this many further samples all show it.
+/// The number of further samples that must all show a denial before it is reported.
 const CONFIRMATIONS: u32 = 10;
 const CONFIRMATION_INTERVAL: Duration = Duration::from_millis(500);
 

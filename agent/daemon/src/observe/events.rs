@@ -87,6 +87,8 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
         let is_unchanged =
             last_cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
         let mut new_changes = Vec::new();
+
+        // Compare the findings after each cluster change, and otherwise at `FINDINGS_INTERVAL`.
         let are_findings_stale = last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL);
         if !is_unchanged || are_findings_stale {
             last_check = Some(Instant::now());
@@ -94,6 +96,7 @@ async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
             new_changes = changes(&findings, &current);
             findings = current;
         }
+
         if !is_unchanged {
             // The first snapshot after startup has no predecessor and produces no events.
             let last = last_cluster.replace(Arc::clone(&snapshot.cluster));
@@ -171,7 +174,8 @@ fn diff(before: &Cluster, after: &Cluster) -> Vec<Change> {
     changes(&facts(before, after), &facts(after, before))
 }
 
-/// Returns the facts of `cluster`, skipping the networks that are unchanged in `other`.
+/// Returns the name and state of each node, container and service in `cluster`. Skips the networks
+/// that are identical in `other`, because they cannot produce an event.
 fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
     let mut facts = Facts::new();
     let mut note = |key, subject: String, state: String| {

@@ -25,18 +25,28 @@ use weft_storage::StateFile;
 pub(super) use self::ledger::{Crash, Engine};
 use self::ledger::{Exit, Ledger, Millis};
 use crate::{
-    engines::{docker, exit::Failure, podman},
+    engines::{
+        docker,
+        exit::{Account, Failure},
+        podman,
+    },
     snapshots::Snapshots,
 };
 
-/// The interval at which the exits are compared with the cluster, while there are any.
+/// The interval at which the recorded exits are checked against the cluster's state. The checks
+/// pause while no exit is recorded.
 const TICK: Duration = Duration::from_secs(1);
 /// The largest factor by which the interval between engine queries about one exit can grow.
 const MAX_BACKOFF: u32 = 10;
+/// The interval between queries about an exit is the exit's age divided by this number.
+const AGE_PER_PAUSE: u32 = 30;
+/// The shortest interval between Podman queries about one exit. It is longer than for Docker,
+/// because each query starts two processes.
+const PODMAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of containers that the engines are asked about in one tick.
 const MAX_QUESTIONS: usize = 8;
-/// The maximum number of seconds between a stop request to Podman and an exit for that exit to
-/// count as requested.
+/// An exit counts as a deliberate stop if Podman received a stop request at most this many seconds
+/// earlier.
 const PODMAN_STOP_SECONDS: u64 = 15;
 
 /// A handle to the exits of this host's backends. Clones share them.
@@ -83,10 +93,12 @@ impl Exits {
 
     /// Follows the local endpoints until `stop` is cancelled.
     pub(crate) async fn run(self, docker: Option<docker::Handle>, stop: CancellationToken) {
-        // Follow the snapshots concurrently, so that a slow engine cannot hide a container's short run.
+        // Follow the snapshots concurrently with the engine queries. Otherwise a container could
+        // start and exit unnoticed while a slow engine is being queried.
         let follow = async {
             let mut snapshots = self.0.snapshots.clone();
             loop {
+                // `change` applies the latest snapshot to the ledger, so no further edit is needed.
                 self.change(|_| ());
                 if snapshots.changed().await.is_err() {
                     return;
@@ -155,22 +167,18 @@ impl Exits {
         }
     }
 
-    /// Asks the container's engine about `exit` and records the result. Returns the delay before
-    /// the next query.
+    /// Asks the container's engine for its account of `exit`, which says how the container ended
+    /// and whether it runs again. Records the account, and returns the delay before the next query.
     async fn ask(&self, exit: &Exit, docker: Option<&docker::Handle>) -> Duration {
         let endpoint = &exit.endpoint;
         let (account, pause) = match (exit.engine, docker, engine_of(&endpoint.labels)) {
-            (Some(Engine::Docker), Some(docker), _) => match docker.account(endpoint).await {
-                // Docker closes its API before it stops its containers at shutdown, so this exit is
-                // not a crash.
-                Err(docker::NoAccount::Stopped) if exit.failure.is_none() => (Ok(None), TICK),
-                account => (account.map_err(|why| why.to_string()), TICK),
-            },
-            // Ask Podman less often, because each question starts two processes.
+            (Some(Engine::Docker), Some(docker), _) => (docker_account(docker, exit).await, TICK),
             (Some(Engine::Podman), _, Some((_, id))) => {
-                let since = (exit.at / 1000).saturating_sub(PODMAN_STOP_SECONDS);
-                (podman::exit::account(id, &endpoint.labels, since).await, 10 * TICK)
+                let exit_seconds = exit.at / 1000;
+                let since = exit_seconds.saturating_sub(PODMAN_STOP_SECONDS);
+                (podman::exit::account(id, &endpoint.labels, since).await, PODMAN_INTERVAL)
             }
+            // No engine can be asked, so treat the container as unknown.
             _ => (Ok(None), TICK),
         };
 
@@ -183,7 +191,7 @@ impl Exits {
 
         // Back off as the exit ages, because an old exit rarely changes.
         let age = Duration::from_millis(now().saturating_sub(exit.at));
-        (age / 30).clamp(pause, pause * MAX_BACKOFF)
+        (age / AGE_PER_PAUSE).clamp(pause, pause * MAX_BACKOFF)
     }
 
     /// Applies the latest snapshot and `edit` to the ledger, and persists the result.
@@ -204,6 +212,17 @@ impl Exits {
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
         self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Asks Docker how the container of `exit` ended. Returns `None` if Docker does not have the
+/// container, or if the exit is explained by Docker's own shutdown.
+async fn docker_account(docker: &docker::Handle, exit: &Exit) -> Result<Option<Account>, String> {
+    match docker.account(&exit.endpoint).await {
+        // At shutdown, Docker closes its API and then stops its containers. An exit that has no
+        // known failure while the API is closed is therefore not a crash.
+        Err(docker::NoAccount::Stopped) if exit.failure.is_none() => Ok(None),
+        account => account.map_err(|why| why.to_string()),
     }
 }
 

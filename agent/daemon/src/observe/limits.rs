@@ -89,6 +89,7 @@ impl Sample {
 
         let (problem, remedy) = match self.resource {
             Resource::Neighbours(family) => {
+                // `gc_thresh2` is the table's soft limit, and `gc_thresh3` its hard limit.
                 let prefix = format!("net.{family}.neigh.default.gc_thresh").to_lowercase();
                 (
                     format!(
@@ -191,7 +192,8 @@ impl Limits {
         Arc::clone(&self.latest.borrow())
     }
 
-    /// Renews the samples. If the kernel is slow, the earlier ones stay in use for now.
+    /// Takes new samples. If that takes longer than `REFRESH_TIMEOUT`, returns early, and the
+    /// previous samples stay in use until the new ones are ready.
     pub(crate) async fn refresh(&self) {
         let refreshed = async {
             let mut sampler = Arc::clone(&self.sampler).lock_owned().await;
@@ -208,7 +210,8 @@ impl Limits {
         let _ = timeout(REFRESH_TIMEOUT, refreshed).await;
     }
 
-    /// Renews the samples periodically, for the event log, until `stop` is cancelled.
+    /// Takes new samples periodically until `stop` is cancelled, so that the event log records a
+    /// warning even if no client requests the status.
     pub(crate) async fn run(self, stop: CancellationToken) {
         let mut interval = clock::every(INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
@@ -290,8 +293,9 @@ fn sample_network(
 
 /// The earlier readings of one neighbour table.
 ///
-/// Warnings also depend on evictions and overflows between readings. The entry count alone includes
-/// weft's permanent entries, and would miss a burst between two samples.
+/// A high entry count alone does not justify a warning, because it includes weft's permanent
+/// entries. It would also miss a burst between two samples. Warnings therefore use the kernel's
+/// counts of evictions and overflows since the previous reading.
 #[derive(Debug, Default)]
 struct NeighbourHistory {
     last: Option<NeighbourTable>,

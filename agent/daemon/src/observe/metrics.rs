@@ -137,7 +137,8 @@ impl Sources {
 }
 
 /// Returns the `network` label value of each network: its name, or its short ID if another network
-/// owns that name. Duplicate label sets would make the whole response invalid.
+/// owns that name. The values must be unique, because two series with the same labels would make
+/// the whole response invalid.
 fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
     let mut labels = BTreeMap::new();
     for network in cluster.networks() {

@@ -1,4 +1,5 @@
-//! Derives this host's notes, and collects those of all hosts on request.
+//! Derives this host's notes, and collects the notes of all hosts on request. A note is advice in
+//! `weft status` that, unlike a finding, does not count as a problem.
 
 mod clear_text;
 mod packet_loss;
@@ -23,7 +24,8 @@ use super::{
 const MAX_PER_HOST: usize = 50;
 
 impl Report {
-    /// Returns the notes that only this host can derive. Their `nodes` are empty.
+    /// Returns the notes that only this host can derive. Their `nodes` field is left empty, and is
+    /// filled in when the notes of all hosts are merged.
     pub(crate) fn local_notes(&self) -> Vec<Note> {
         let mut lossy = self.plane.lossy_peers();
         for (&peer, loss) in self.encryption.loss().iter() {

@@ -39,7 +39,8 @@ pub enum Role {
     Container,
 }
 
-/// The targets that a scraper can reach.
+/// Describes the Prometheus server that asks for targets, so that it gets only targets that it can
+/// reach.
 #[derive(Default)]
 pub(crate) struct Scraper<'a> {
     pub(crate) relay: Relay<'a>,
@@ -117,8 +118,8 @@ fn agent(cluster: &Cluster, member: &Member, relay: Relay<'_>) -> Option<TargetG
         meta("version", &node.version),
     ]);
 
-    // Drop the direct target of an agent that has left. A relayed target stays, and shows as down
-    // until the node is removed.
+    // An agent that has left the cluster gets no direct target. It can still get a relayed target,
+    // which Prometheus shows as down until the node is removed.
     let direct = if member.liveness == Liveness::Left { None } else { node.metrics };
     let can_be_relayed = node.supports(Capability::PeerMetrics);
     let relay_address = match relay {
@@ -149,6 +150,8 @@ fn containers(
     network: &Network,
     listed: &mut BTreeSet<(NodeId, SandboxId)>,
 ) -> Vec<TargetGroup> {
+    // Find the first service that each endpoint backs, for endpoints that name no service
+    // themselves.
     let mut services: BTreeMap<EndpointId, &Label> = BTreeMap::new();
     for service in cluster.services(network.id) {
         for backend in service.backends() {
@@ -160,6 +163,9 @@ fn containers(
         .endpoints(network.id)
         .filter_map(|placed| Some((placed, ScrapeSettings::read(&placed.endpoint.labels)?)))
         .collect();
+
+    // Skip the containers that were listed for another network. A container is identified by its
+    // node and its sandbox.
     let sandbox = |placed: &Placed<'_>| (placed.node, placed.endpoint.sandbox.clone());
     labelled.retain(|(placed, _)| !listed.contains(&sandbox(placed)));
     listed.extend(labelled.iter().map(|(placed, _)| sandbox(placed)));

@@ -305,7 +305,8 @@ impl Report {
         tables.chain(self.service_tables()).collect()
     }
 
-    /// Returns, by network name, the reason why the flow cache or its tunnel shortcut is off.
+    /// Returns, by network name, the reason why one of two optimisations is off: the flow cache, or
+    /// only its tunnel shortcut, which lets VXLAN packets bypass the host's firewall.
     fn flow_cache_off(&self) -> BTreeMap<String, String> {
         let plane = self.plane.status().borrow().clone();
         let snapshot = self.snapshot();

@@ -30,8 +30,8 @@ impl Diagnosis {
         let snapshot = self.report.snapshot();
         let status = self.report.encryption();
 
-        // In a large cluster, two agents may have had no session yet, and therefore no keys. Send
-        // any request to open one.
+        // Tunnel keys are exchanged over the QUIC session between two agents. In a large cluster,
+        // two agents may not have had a session yet, so open one with an arbitrary request.
         let mut dials = JoinSet::new();
         for peer in status.peers.iter().filter(|peer| !peer.confirmed).map(|peer| peer.node_id) {
             if snapshot.cluster.agent(peer).is_running() && self.carrier.sessions(peer).is_empty() {
@@ -63,7 +63,9 @@ impl Diagnosis {
                 && cluster.node(*id).is_some_and(|node| node.sealing.is_some())
         };
         let participants: BTreeSet<_> = tested.iter().copied().filter(has_tunnel).collect_tree();
-        // Choose the one host that also tests the paths to the untested members. Prefer this host.
+
+        // One host, the witness, also tests the paths to the other members. It is this host, unless
+        // there are participants and this host is not among them.
         let witness = match participants.first() {
             Some(first) if !participants.contains(&snapshot.me) => *first,
             Some(_) | None => snapshot.me,
@@ -104,8 +106,8 @@ impl Diagnosis {
         pending
     }
 
-    /// Polls `host` until it encrypts `network` or no longer carries it. Fails with the reason
-    /// otherwise.
+    /// Polls `host` until it encrypts `network` or no longer uses the network. Fails with the
+    /// reason if the host cannot be read, or has not switched within `SWITCH_TIMEOUT`.
     async fn await_switch_of(&self, host: NodeId, network: &Network) -> Result<(), String> {
         let deadline = Instant::now() + SWITCH_TIMEOUT;
         while hosts(&self.report.snapshot().cluster, network).contains(&host) {

@@ -55,6 +55,7 @@ impl Diagnosis {
             return Ok(steps.into_inner());
         }
 
+        // Ping the gateway. `gateway_resolver` is set only if weft provides the gateway.
         if attached.gateway_resolver.is_some()
             && let Some(&gateway) = attached.gateways.first()
         {
@@ -66,6 +67,7 @@ impl Diagnosis {
             check_gateway(&mut steps, &attached, &sandbox, gateway, last_seen).await;
         }
 
+        // The host's own endpoint has no container whose DNS settings could be checked.
         if attached.reference != Some(Sandbox::Host) {
             resolver(&mut steps, &attached, &sandbox).await;
         }
@@ -190,6 +192,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
         );
     };
 
+    // Find the first of the container's DNS servers that belongs to weft.
     let servers = resolv_conf::parse(&text, |_| None).servers;
     let weft_servers: Vec<IpAddr> =
         attached.name_servers().chain(attached.gateways.clone()).collect();

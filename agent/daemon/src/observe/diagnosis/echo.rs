@@ -105,19 +105,9 @@ impl Pinger {
             let started = Instant::now();
             round_starts.push(started);
 
-            // Send each smaller size once. In a retry, send several copies of the full size.
-            let copies = iter::repeat_n(largest, if round == 0 { 1 } else { RETRY_COPIES });
-            let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain(copies);
-            // Resend every size above the largest reply so far, because its packet may have been
-            // lost at random.
-            for size in sizes.filter(|size| echo.largest.is_none_or(|passed| *size > passed)) {
-                match self.send(size, round) {
-                    // Skip a size that exceeds the MTU of a local interface.
-                    Err(error) if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) => {}
-                    sent => sent?,
-                }
-            }
+            self.send_round(round, largest, echo.largest)?;
 
+            // Collect replies until the round's time is up. A read timeout must not be zero.
             while let Some(left) = TIMEOUT.checked_sub(started.elapsed()) {
                 match self.receive(left.max(Duration::from_millis(1)))? {
                     Some((_, Reply::Echo { size, round: sent_in_round })) => {
@@ -138,6 +128,25 @@ impl Pinger {
         Ok(echo)
     }
 
+    /// Sends the requests of one round: each of `SIZES` below `largest`, and then `largest` itself,
+    /// which later rounds send several times.
+    ///
+    /// `passed` is the largest size that has had a reply. Only sizes above it are sent again,
+    /// because their earlier packets may have been lost at random.
+    fn send_round(&self, round: u8, largest: u16, passed: Option<u16>) -> io::Result<()> {
+        let copies = iter::repeat_n(largest, if round == 0 { 1 } else { RETRY_COPIES });
+        let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain(copies);
+
+        for size in sizes.filter(|size| passed.is_none_or(|passed| *size > passed)) {
+            match self.send(size, round) {
+                // Skip a size that exceeds the MTU of a local interface.
+                Err(error) if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) => {}
+                sent => sent?,
+            }
+        }
+        Ok(())
+    }
+
     /// Sends an echo request of `size` bytes. The size also serves as the sequence number, and
     /// `round` as the payload.
     fn send(&self, size: u16, round: u8) -> io::Result<()> {
@@ -147,12 +156,12 @@ impl Pinger {
             (IpAddr::V4(source), IpAddr::V4(target)) => {
                 PacketBuilder::ipv4(source.octets(), target.octets(), HOPS)
                     .icmpv4_echo_request(self.identifier, size)
-                    .write(&mut packet, &payload(20 + 8))
+                    .write(&mut packet, &payload(IPV4_HEADER_LEN + ICMP_HEADER_LEN))
             }
             (IpAddr::V6(source), IpAddr::V6(target)) => {
                 PacketBuilder::ipv6(source.octets(), target.octets(), HOPS)
                     .icmpv6_echo_request(self.identifier, size)
-                    .write(&mut packet, &payload(40 + 8))
+                    .write(&mut packet, &payload(IPV6_HEADER_LEN + ICMP_HEADER_LEN))
             }
             (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => {
                 return Err(ErrorKind::AddrNotAvailable.into());
@@ -183,8 +192,6 @@ impl Pinger {
 /// Parses a packet from the raw socket. Returns `None` unless it responds to a request with our
 /// `identifier`. IPv4 packets include the IP header, and IPv6 packets do not.
 fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
-    const ICMP_HEADER_LEN: usize = 8;
-    const IPV6_HEADER_LEN: usize = 40;
     const IDENTIFIER_OFFSET: usize = 4;
     const SEQUENCE_OFFSET: usize = 6;
     const MTU_OFFSET: usize = 6;
@@ -223,6 +230,10 @@ fn ipv4_payload(packet: &[u8]) -> Option<&[u8]> {
 fn u16_at(bytes: &[u8], offset: usize) -> Option<u16> {
     Some(u16::from_be_bytes(bytes.get(offset..offset + 2)?.try_into().ok()?))
 }
+
+const IPV4_HEADER_LEN: usize = 20;
+const IPV6_HEADER_LEN: usize = 40;
+const ICMP_HEADER_LEN: usize = 8;
 
 const ICMP_ECHOREPLY: u8 = 0;
 const ICMP_DEST_UNREACH: u8 = 3;

@@ -55,7 +55,8 @@ impl Diagnosis {
         for read in reads.join_all().await {
             match read {
                 Ok(mut remote) => {
-                    // Leave out the peer's bridge networks, whose names are not unique.
+                    // Keep only the records of the selected networks. This also drops the peer's
+                    // host-local bridge networks, whose names may clash with those on other hosts.
                     let is_selected = |id| networks.iter().any(|network| network.id == id);
                     remote.flows.retain(|observed| is_selected(observed.flow.network_id));
                     remote.refused_names.retain(|refused| is_selected(refused.network_id));
@@ -70,8 +71,11 @@ impl Diagnosis {
         Ok(judged(self.report.snapshot(), report).await)
     }
 
-    /// Suggests policies for the networks in `names`. They allow the flows observed in the last
-    /// `since` seconds, and deny everything else.
+    /// Suggests policies for the networks in `names`. The policies allow the flows observed in the
+    /// last `since` seconds, and deny everything else.
+    ///
+    /// `clusters` has the values of `--cluster`. Each names containers that form a clustered
+    /// application, such as a replicated database.
     pub(crate) async fn suggestion(
         &self,
         names: &[&str],
@@ -91,21 +95,7 @@ impl Diagnosis {
             unread_nodes.extend(self.add_servers(network.id, docker, &mut hints.servers).await);
         }
 
-        // Collect the flows of the requested and related networks, and how long each was observed.
-        let mut report = Observations::default();
-        let mut periods = BTreeMap::new();
-        for network in requested.iter().copied().chain(flows::related(&cluster, &requested)) {
-            let mut query = FlowQuery::all_of(network.id.to_string());
-            query.since = since.or(query.since);
-            let observed = self.observations(&query).await?;
-            if let Some(seconds) = observed.observed_seconds {
-                periods.insert(network.name.clone(), seconds);
-            }
-            report.merge(observed);
-        }
-
-        report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
-        report.gaps.dedup();
+        let (report, periods) = self.observe_with_related(&cluster, &requested, since).await?;
         let start_warnings = self.unseen_starts(&networks, since, &report.exited, docker).await;
 
         let suggest = move || {
@@ -121,18 +111,38 @@ impl Diagnosis {
             )
         }));
 
-        // A network that records no flows has no observation period of its own. Report the longest
-        // period for it, so that it does not appear to have been observed too briefly.
-        let longest = periods.values().copied().max().unwrap_or_default();
-        let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);
-        suggestion.observed_seconds = period(&suggestion.network);
-        for other in &mut suggestion.other_networks {
-            other.observed_seconds = period(&other.network);
-        }
+        set_observed_periods(&mut suggestion, &periods);
         Ok(suggestion)
     }
 
-    /// Adds the containers of `network` to `servers`. Returns the nodes that have not reported theirs.
+    /// Collects the flows of the `requested` networks and of the networks related to them. Also
+    /// returns the number of seconds for which each network was observed.
+    async fn observe_with_related(
+        &self,
+        cluster: &Cluster,
+        requested: &[&Network],
+        since: Option<u64>,
+    ) -> Result<(Observations, BTreeMap<Label, u64>), Refusal> {
+        let mut report = Observations::default();
+        let mut periods = BTreeMap::new();
+        for network in requested.iter().copied().chain(flows::related(cluster, requested)) {
+            let mut query = FlowQuery::all_of(network.id.to_string());
+            query.since = since.or(query.since);
+            let observed = self.observations(&query).await?;
+            if let Some(seconds) = observed.observed_seconds {
+                periods.insert(network.name.clone(), seconds);
+            }
+            report.merge(observed);
+        }
+
+        // A host that does not respond leaves the same gap in every network, so keep only one.
+        report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
+        report.gaps.dedup();
+        Ok((report, periods))
+    }
+
+    /// Asks each node for the details of its containers on `network`, such as their listening
+    /// ports, and adds them to `servers`. Returns the names of the nodes that did not respond.
     async fn add_servers(
         &self,
         network: NetworkId,
@@ -221,6 +231,19 @@ impl Diagnosis {
             Err(_) => format!("its agent did not respond within {} s", PEER_TIMEOUT.as_secs()),
         };
         Err(gap(&node, FlowGapReason::Unreachable, &why))
+    }
+}
+
+/// Fills in for how many seconds each network of `suggestion` was observed.
+///
+/// A network that records no flows has no entry in `periods`. It gets the longest period, so that
+/// it does not appear to have been observed too briefly.
+fn set_observed_periods(suggestion: &mut Suggestion, periods: &BTreeMap<Label, u64>) {
+    let longest = periods.values().copied().max().unwrap_or_default();
+    let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);
+    suggestion.observed_seconds = period(&suggestion.network);
+    for other in &mut suggestion.other_networks {
+        other.observed_seconds = period(&other.network);
     }
 }
 

@@ -7,7 +7,7 @@ use weft_api::types::Outcome;
 use weft_desired::HostRoute;
 use weft_host::checks::Steps;
 use weft_model::{Family, NetworkId};
-use weft_vxlan::RouteQuery;
+use weft_vxlan::{RouteQuery, Status};
 
 use super::{Diagnosis, Port};
 use crate::observe::causes::Cause;
@@ -29,8 +29,8 @@ impl Diagnosis {
     /// Reports policy routing of the traffic between the networks and the Internet.
     pub(super) async fn check_routing(&self, steps: &mut Steps) {
         for to in EXTERNAL {
-            // Check only the first network, because routing rules seldom distinguish weft's
-            // networks.
+            // Check only the first network, because a host's routing rules usually treat all weft
+            // networks alike.
             if let Some(&uplink) = self.uplinks(to).first() {
                 let packets = "egress and the replies of published ports";
                 self.detours(steps, uplink, to, packets, Outcome::Unknown).await;
@@ -58,6 +58,7 @@ impl Diagnosis {
         let plane = self.report.data_plane();
         let status = plane.status().borrow().clone();
         let Some(applied) = &status.services.host.applied else { return };
+        // The kernel forwards the entries of `ports`, and the agent relays those of `proxies`.
         let published = applied.ports.iter().chain(&applied.proxies).find(|(host_port, _)| {
             (host_port.protocol, host_port.port) == port && host_port.family == Family::of(client)
         });
@@ -73,21 +74,18 @@ impl Diagnosis {
         if !applied.ports.contains_key(host_port) {
             return;
         }
-        // The port forwards to an uplink address. Find the network with a frontend on that address.
-        let network = status.services.networks.iter().find(|(_, tables)| {
-            let mut frontends = tables.applied.iter().flat_map(|balance| balance.frontends.keys());
-            frontends.any(|frontend| frontend.ip == target.ip())
-        });
-        if let Some((&network, _)) = network {
+        if let Some(network) = network_behind(&status, target.ip()) {
             let uplink = Uplink { network, address: target.ip() };
             let packets = format!("the replies of {name} to {client}");
             self.detours(steps, uplink, client, &packets, Outcome::Failed).await;
         }
     }
 
-    /// Reports policy routing rules that divert an uplink's traffic. Diverting packets addressed to
-    /// the network is always a failure. Diverting the network's `packets` for `to` is reported with
-    /// `outcome`.
+    /// Reports the policy routing rules that divert an uplink's traffic from its normal route.
+    ///
+    /// Checks both directions. A diversion of the packets towards the network is always a failure.
+    /// A diversion of the packets from the network to `to` is reported with `outcome`, and
+    /// `packets` describes those packets in the message.
     async fn detours(
         &self,
         steps: &mut Steps,
@@ -96,7 +94,8 @@ impl Diagnosis {
         packets: &str,
         outcome: Outcome,
     ) {
-        // Name the whole range, because the suggested rule must cover the aliases of all containers.
+        // Each container's traffic reaches the host from its own alias address. Put the whole alias
+        // range in the message, so that the suggested `ip rule` covers all containers.
         let ranges = self.report.data_plane().observed().aliases.ranges;
         let range = ranges.into_iter().find(|range| range.contains(&from));
         let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
@@ -132,4 +131,16 @@ impl Diagnosis {
             .filter(|uplink| uplink.address.is_ipv4() == ip.is_ipv4())
             .collect()
     }
+}
+
+/// Returns the network that receives a published port's packets, which the host forwards to the
+/// uplink address `ip`. That is the network whose load balancer has a frontend on `ip`.
+fn network_behind(status: &Status, ip: IpAddr) -> Option<NetworkId> {
+    for (network, tables) in &status.services.networks {
+        let mut frontends = tables.applied.iter().flat_map(|balance| balance.frontends.keys());
+        if frontends.any(|frontend| frontend.ip == ip) {
+            return Some(*network);
+        }
+    }
+    None
 }

@@ -32,8 +32,9 @@ pub(super) fn unexplained(to: IpAddr) -> String {
 }
 
 impl Diagnosis {
-    /// Sends a TCP SYN to `port`, or else a ping, from a container on `network`. Returns a clause
-    /// about the place where it was last seen, which is empty if that cannot be observed.
+    /// Sends a probe from a container on `network`: a TCP SYN if `port` is given, and a ping
+    /// otherwise. Returns a clause for an error message that says where the probe or its reply was
+    /// last seen. Returns an empty string if the packets cannot be captured.
     pub(super) async fn last_seen(
         &self,
         sandbox: &Namespace,

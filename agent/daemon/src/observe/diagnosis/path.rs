@@ -30,7 +30,8 @@ pub(super) enum Loss {
 }
 
 impl Diagnosis {
-    /// Tests the VXLAN path to a peer, if the two hosts probe it.
+    /// Reports whether VXLAN packets reach a peer, and looks for the cause if they do not. Adds no
+    /// step if the data plane does not monitor the path to that peer.
     pub(super) async fn vxlan(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let plane = self.report.data_plane();
         let Some(path) = plane.paths().borrow().get(&node).copied() else { return };

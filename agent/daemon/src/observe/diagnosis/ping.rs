@@ -139,7 +139,8 @@ impl Diagnosis {
         };
 
         if cluster.is_alive(node) && self.local_cause(snapshot, to).await.is_none() {
-            // A stopped agent and a blocked port look the same from here, so name both.
+            // This host cannot tell a stopped agent from a blocked port, so the remedy covers both
+            // cases.
             let remedy = format!(
                 "if the agent on {name} is stopped, run `systemctl start weft` there; \
                  otherwise allow UDP port {} in its firewall and its provider's",
@@ -185,7 +186,8 @@ impl Diagnosis {
 
         let vtep = SocketAddr::new(peer, self.config.vxlan_port);
         if let Some(cause) = self.local_cause(&snapshot, vtep).await {
-            // Probe again, because the background probes notice a fault on an idle path late.
+            // Report the cause only if the path really is down. If the background probes show no
+            // fault, send a fresh probe, because they are slow to notice a fault on an idle path.
             let is_down = !self.report.data_plane().carries_connections(node)
                 || self.probe(node).await.is_some();
             if is_down {
@@ -341,6 +343,7 @@ impl Diagnosis {
                                   `weft status` to see the path MTU between the hosts";
                     steps.lost("network", evidence, remedy.into());
                 }
+                // An earlier step has found the cause of the loss, so do not look for it again.
                 Ok(_) if steps.explains_loss() => {
                     steps.lost("network", format!("{route}: no reply"), String::new())
                 }
@@ -358,8 +361,9 @@ impl Diagnosis {
     }
 }
 
-/// Records the result of pinging `peer` with packets of up to `link_mtu` bytes. A narrower path
-/// passes if all `networks` are encrypted, and both tunnels cut their packets to fit.
+/// Records the result of pinging `peer` with packets of up to `link_mtu` bytes. A path with a
+/// smaller MTU still passes if all `networks` are encrypted and the peer supports split frames,
+/// because the tunnel then splits large packets to fit.
 fn underlay_step(
     steps: &mut Steps,
     peer: &Node,

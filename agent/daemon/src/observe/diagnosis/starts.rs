@@ -38,25 +38,8 @@ impl Diagnosis {
         for network in networks {
             let query =
                 StartQuery { network: network.id, since: since.unwrap_or(FLOW_HISTORY.as_secs()) };
-            let mut nodes =
-                peers(&snapshot, &[network], &FlowQuery::all_of(network.id.to_string()));
-            nodes.insert(snapshot.me);
-            let reads = Vec::from_iter(
-                nodes.iter().map(|node| self.starts(&snapshot, *node, docker, query)),
-            );
-            let reads = future::join_all(reads).await;
-
-            let mut merged = Starts::default();
-            for (node, read) in nodes.into_iter().zip(reads) {
-                let is_complete = read.as_ref().is_some_and(|starts| !starts.incomplete);
-                if !is_complete {
-                    unread.insert(snapshot.cluster.node_name(node));
-                }
-                let Starts { seen, stopped, .. } = read.unwrap_or_default();
-                merged.seen.extend(seen);
-                merged.stopped.extend(stopped);
-            }
-            unseen.extend(merged.unseen(&snapshot.cluster, network.id, exited));
+            let starts = self.cluster_starts(&snapshot, network, docker, query, &mut unread).await;
+            unseen.extend(starts.unseen(&snapshot.cluster, network.id, exited));
         }
 
         let mut warnings = Vec::new();
@@ -76,6 +59,35 @@ impl Diagnosis {
             ));
         }
         warnings
+    }
+
+    /// Sends `query` to all hosts of `network` at once, and merges their responses. Adds the name of
+    /// each host whose response is missing or incomplete to `unread`.
+    async fn cluster_starts(
+        &self,
+        snapshot: &Snapshot,
+        network: &Arc<Network>,
+        docker: Option<&docker::Handle>,
+        query: StartQuery,
+        unread: &mut BTreeSet<String>,
+    ) -> Starts {
+        let mut nodes = peers(snapshot, &[network], &FlowQuery::all_of(network.id.to_string()));
+        nodes.insert(snapshot.me);
+        let reads =
+            Vec::from_iter(nodes.iter().map(|node| self.starts(snapshot, *node, docker, query)));
+        let reads = future::join_all(reads).await;
+
+        let mut merged = Starts::default();
+        for (node, read) in nodes.into_iter().zip(reads) {
+            let is_complete = read.as_ref().is_some_and(|starts| !starts.incomplete);
+            if !is_complete {
+                unread.insert(snapshot.cluster.node_name(node));
+            }
+            let Starts { seen, stopped, .. } = read.unwrap_or_default();
+            merged.seen.extend(seen);
+            merged.stopped.extend(stopped);
+        }
+        merged
     }
 
     /// Returns which services started on `node` while flows were being recorded. Returns `None` if

@@ -178,8 +178,9 @@ impl<'a> Trace<'a> {
         Vec::new()
     }
 
-    /// Records a failed step for a DNS answer with `code` and no address. If a hidden record has
-    /// `name`, the step also says why it is hidden.
+    /// Records a failed step for a DNS answer that has the response code `code` and no address. If
+    /// a container or service has `name` but was left out of the answer, the step also gives the
+    /// reason.
     fn missing_name(&mut self, server: IpAddr, name: &str, code: &str) {
         let records = self.diagnosis.report.why(name).map(|why| why.records).unwrap_or_default();
         let hidden = records.into_iter().find_map(|record| {
@@ -199,6 +200,7 @@ impl<'a> Trace<'a> {
     async fn follow(&mut self, ip: IpAddr, port: Option<Port>) {
         let cluster = &self.snapshot.cluster;
         let from = &self.local.endpoint.name;
+        // Continue from the source's endpoint on the network whose subnet contains `ip`.
         let direct = self
             .attachments()
             .into_iter()
@@ -225,6 +227,7 @@ impl<'a> Trace<'a> {
         }
         self.steps.passed("network", format!("{from} and {ip} are on network {}", network.name));
 
+        // The address belongs to a service, to the network's gateway or to a container.
         if let Some(service) =
             cluster.services(network.id).find(|service| service.vips.contains(&ip))
         {

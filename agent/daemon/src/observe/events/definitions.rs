@@ -71,8 +71,9 @@ impl Diff<'_> {
         let state = if is_disabled { "disabled" } else { "there" };
 
         if self.before.network(network.id).is_none() {
-            // Do not name the creator of a revived network, because any host can revive one that
-            // was removed as unused.
+            // Do not name the creator if the network had been removed and has now come back. Any
+            // host can restore a network that was removed as unused, so the creator may not have
+            // made this change.
             let creator = (!self.before.is_removed(network.id)).then_some(network.creator);
             self.push(network_change(network, state), creator);
         } else if is_disabled != was_disabled {

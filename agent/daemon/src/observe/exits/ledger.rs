@@ -205,8 +205,8 @@ impl Ledger {
         };
         let ongoing_outage = previous_crash.filter(|exit| exit.recovered.is_none());
 
-        // Inherit the container's earlier failure, so that its finding stays until the engine has
-        // responded.
+        // If the same container has an unresolved crash, copy that crash's failure. The finding
+        // then stays in place until the engine has reported the cause of this exit.
         let inherited_failure = match ongoing_outage {
             Some(exit) if exit.is_of(endpoint) => exit.failure,
             _ => None,
@@ -362,8 +362,9 @@ impl Exit {
         let since = |id| self.ready.get(&id).copied().unwrap_or(now);
         self.ready = ready.map(|(id, _)| (id, since(id))).collect_tree();
 
-        // Keep the exit open while the engine restarts the container, because it becomes an outage
-        // if the other replicas are stopped.
+        // The service has recovered once a backend has been ready for long enough. Do not record
+        // that while the engine is still restarting this container, because its crash would become
+        // an outage if the other replicas were stopped.
         let is_stable = |since: &Millis| now.saturating_sub(*since) >= self.stable_after();
         if self.phase != Some(Phase::Restarting) && self.ready.values().any(is_stable) {
             self.recovered = Some(now);
@@ -373,7 +374,8 @@ impl Exit {
         !is_old_job
     }
 
-    /// Returns this exit as a crash, if it has left its group without a backend for the grace time.
+    /// Returns this exit as a crash if the container failed, and its group has had no working
+    /// backend for at least `GRACE`.
     fn crash(&self, cluster: &Cluster, state: &LocalState, now: Millis) -> Option<Crash> {
         if self.recovered.is_some() {
             return None;
@@ -452,9 +454,11 @@ impl Group {
         Some(Self { network, service, project })
     }
 
-    /// Lists the group's backends with their readiness. The container that has `returned` from its
-    /// crash counts as ready even if it is drained or unhealthy, because the crash is not the cause
-    /// of that.
+    /// Lists the group's backends with their readiness.
+    ///
+    /// `returned` is the new endpoint of the crashed container, if it runs again. That backend
+    /// counts as ready even if it is drained or unhealthy, because those states are not caused by
+    /// the crash.
     fn backends<'a>(
         &'a self,
         cluster: &'a Cluster,

@@ -24,11 +24,14 @@ use crate::{
     membership::renewal::may_be_issuer,
 };
 
-/// The remaining certificate lifetime below which renewal must have failed repeatedly.
+/// A certificate with less than this lifetime left is reported, because its renewal must have
+/// failed repeatedly by then.
 const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
 
 pub(super) fn findings(Readings { snapshot, membership, now, .. }: &Readings) -> Vec<Found> {
     let cluster = &snapshot.cluster;
+    // Take the recent connection failures, and pick out those that were caused by an expired
+    // certificate or by a wrong clock.
     let mut recent = membership.failures.clone();
     recent.retain(|_, last| (*now - last.at).abs() < FAILURE_WINDOW);
     let own_expired = (membership.certificate_expires <= *now).then_some(snapshot.me);

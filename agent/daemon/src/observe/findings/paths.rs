@@ -130,64 +130,59 @@ impl<'a> Paths<'a> {
         let local = self.cluster.node(self.me).map(|node| node.vtep.to_string());
         let local = local.unwrap_or_else(|| "this host".into());
         let cannot_reach = format!("{} cannot reach {names}", self.networks(&nodes));
-        let from_cause =
-            |id, Cause { evidence, remedy }| (id, format!("{cannot_reach}: {evidence}"), remedy);
+        let subject = format!("node {names}");
 
-        let (id, problem, remedy) = match fault {
+        match fault {
             Fault::Diverted(route) => {
                 let is_ipv6 = hosts.iter().any(|(_, path)| path.vtep.ip().is_ipv6());
-                let cause =
-                    Cause::detour("VXLAN packets", route, &format!("from {local}"), is_ipv6);
-                from_cause(
-                    FindingId::VxlanUnreachable,
-                    cause.expect("a diverted route has a detour"),
-                )
+                let Cause { evidence, remedy } =
+                    Cause::detour("VXLAN packets", route, &format!("from {local}"), is_ipv6)
+                        .expect("a diverted route has a detour");
+                let problem = format!("{cannot_reach}: {evidence}");
+                found(FindingId::VxlanUnreachable, subject, problem, remedy)
             }
             Fault::TcpLost { interface } => {
-                from_cause(FindingId::VxlanOffload, Cause::lost_tcp(&names, interface))
+                let Cause { evidence, remedy } = Cause::lost_tcp(&names, interface);
+                let problem = format!("{cannot_reach}: {evidence}");
+                found(FindingId::VxlanOffload, subject, problem, remedy)
             }
             Fault::BehindNat => {
                 let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
-                (
-                    FindingId::VxlanNat,
-                    format!(
-                        "{cannot_reach}: there is a NAT between {local} and {addresses} (packets \
-                         arrive from {seen})"
-                    ),
-                    "VXLAN does not work through a NAT, but encrypted networks do; run \
-                     `weft network update NAME --encrypted`"
-                        .into(),
-                )
+                let problem = format!(
+                    "{cannot_reach}: there is a NAT between {local} and {addresses} (packets \
+                     arrive from {seen})"
+                );
+                let remedy = "VXLAN does not work through a NAT, but encrypted networks do; run \
+                              `weft network update NAME --encrypted`";
+                found(FindingId::VxlanNat, subject, problem, remedy)
             }
-            // Name both directions in the remedy. An idle peer rarely probes, so receiving nothing
-            // from it does not show which direction fails.
-            Fault::NotReceived => (
-                FindingId::VxlanUnreachable,
-                format!("{cannot_reach}: no VXLAN packets from {addresses} arrive at this host"),
-                self.unexplained(
-                    &nodes,
-                    port,
-                    &format!("from {addresses} on this host and from {local} on {names}"),
-                ),
-            ),
-            Fault::NotDelivered => (
-                FindingId::VxlanUnreachable,
-                format!(
+            Fault::NotReceived => {
+                let problem = format!(
+                    "{cannot_reach}: no VXLAN packets from {addresses} arrive at this host"
+                );
+                // Name both directions in the remedy. An idle peer rarely sends probes of its own,
+                // so receiving nothing from it does not show which direction fails.
+                let required = format!("from {addresses} on this host and from {local} on {names}");
+                let remedy = self.unexplained(&nodes, port, &required);
+                found(FindingId::VxlanUnreachable, subject, problem, remedy)
+            }
+            Fault::NotDelivered => {
+                let problem = format!(
                     "{cannot_reach}: VXLAN packets from this host do not arrive at {addresses}, \
                      although the reverse direction works"
-                ),
-                self.unexplained(&nodes, port, &format!("from {local} on {names}")),
-            ),
-            Fault::Narrow { link_mtu, path_mtu } => (
-                FindingId::VxlanNarrow,
-                describe_narrow_path(&names, link_mtu, path_mtu),
-                format!(
+                );
+                let remedy = self.unexplained(&nodes, port, &format!("from {local} on {names}"));
+                found(FindingId::VxlanUnreachable, subject, problem, remedy)
+            }
+            Fault::Narrow { link_mtu, path_mtu } => {
+                let problem = describe_narrow_path(&names, link_mtu, path_mtu);
+                let remedy = format!(
                     "raise the MTU of every link between the hosts to {link_mtu} bytes, or \
                      lower the MTU of the interfaces to the path MTU"
-                ),
-            ),
-        };
-        found(id, format!("node {names}"), problem, remedy)
+                );
+                found(FindingId::VxlanNarrow, subject, problem, remedy)
+            }
+        }
     }
 
     /// Returns the remedy for a loss without a known cause. `required` states where `port` must be open.

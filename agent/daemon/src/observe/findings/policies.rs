@@ -7,12 +7,14 @@ use weft_model::{Label, PolicyRule, PolicyTarget, command};
 
 use crate::findings::{Found, found};
 
-/// Reports the learning policies, because they lift a network's default deny.
+/// Reports each learning policy. Such a policy temporarily allows traffic that the network would
+/// deny by default, so the operator should know that it is active.
 pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
     of_policies(cluster, learning_policy)
 }
 
-/// Reports the deny policies that this release applies more widely than a newer one intended.
+/// Reports the deny policies that were written by a newer release and that this release cannot
+/// fully parse. This host applies them to more connections than their author intended.
 pub(super) fn unreadable(cluster: &Cluster) -> Vec<Found> {
     of_policies(cluster, widened_policy)
 }

@@ -1,4 +1,5 @@
-//! Reports the short names on which projects collide.
+//! Reports DNS names that several projects on one network use, such as a `db` service in two
+//! Compose projects. A client may then reach the wrong project's container, or get no address.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +40,9 @@ pub(super) fn findings(
     by_subject.into_values().chain(outdated_hosts(&snapshot.cluster)).collect()
 }
 
-/// Returns the qualified names of the containers that have `name`, by project.
+/// Finds the containers on `network` that have `name`. Returns, for each of their projects, an
+/// unambiguous name that clients can use instead. The key is `None` for containers outside any
+/// project.
 fn holders(
     cluster: &Cluster,
     network: NetworkId,
@@ -117,7 +120,8 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
         return None;
     }
 
-    // Find the hosts whose project lists claim this name for the project.
+    // Each host publishes a list of the service names in its projects. Find the hosts that list
+    // this name for the client's project, so that the remedy can name them.
     let mut project_lists = ProjectLists::default();
     project_lists.update(cluster.members());
     let hosts = project_lists.iter().filter(|(_, project_list)| {

@@ -24,7 +24,8 @@ use crate::{findings::Found, observe::exits::Crash};
 pub(in crate::observe) struct Readings {
     pub now: OffsetDateTime,
     pub snapshot: Arc<Snapshot>,
-    /// The findings that tasks have reported, because only they can detect them.
+    /// The findings that background tasks have reported, because they cannot be derived from the
+    /// other fields.
     pub reported: Vec<Found>,
     pub plane: Arc<Status>,
     pub observed: PlaneStatus,
@@ -43,7 +44,8 @@ pub(in crate::observe) struct Membership {
     pub name: Label,
     pub address: SocketAddr,
     pub certificate_expires: OffsetDateTime,
-    /// Whether this node cannot issue certificates, and has had the time to reach an issuer.
+    /// Whether this node depends on another node to issue its certificates, and has been running
+    /// for long enough that it should have reached one.
     pub needs_issuer: bool,
     /// Whether this host has removed the last member that is known to hold the CA key.
     pub removed_ca_key: bool,

@@ -18,31 +18,43 @@ const WARNING_PERCENT: u64 = 90;
 /// `network`. Containers and VIPs on all hosts count.
 pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)> {
     let layout = Layout::of(network);
-    let is_dynamic = |ip: &IpAddr| layout.block_of(*ip).is_some();
     let containers = cluster.endpoints(network.id).flat_map(|placed| placed.endpoint.ips());
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
-    let assigned = containers.chain(vips).filter(|ip| is_dynamic(ip) && layout.is_usable(*ip));
-    let assigned: BTreeSet<IpAddr> = assigned.collect_tree();
+    let assigned: BTreeSet<IpAddr> = containers
+        .chain(vips)
+        .filter(|ip| is_dynamic(&layout, *ip) && layout.is_usable(*ip))
+        .collect_tree();
 
-    let of_pool = |pool: &Pool| {
+    let mut usage = Vec::new();
+    for pool in &network.pools {
         let family = pool.subnet.family();
-        let net = pool.subnet.net();
-        let blocks = layout.blocks(family)?;
-
-        // The blocks can include addresses that are never assigned. Subtract those from the
-        // capacity.
-        let mut reserved = BTreeSet::from([net.network(), net.broadcast(), pool.gateway]);
-        reserved.extend(pool.aux.values());
-        reserved.retain(|ip| is_dynamic(ip) && !layout.is_usable(*ip));
-
+        let Some(limit) = capacity(&layout, pool) else { continue };
         let used = assigned.iter().filter(|ip| Family::of(**ip) == family).count() as u64;
-        let limit = u64::from(blocks.count()) * u64::from(blocks.size()) - reserved.len() as u64;
-        Some((family, Usage { used, limit }))
-    };
-    network.pools.iter().filter_map(of_pool).collect()
+        usage.push((family, Usage { used, limit }));
+    }
+    usage
 }
 
-/// Reports the subnets that have few addresses left, or none for the node `me`.
+/// Returns the number of addresses in `pool` that weft can assign automatically, or `None` if the
+/// pool has no range for automatic addresses. That range is divided into blocks of equal size.
+fn capacity(layout: &Layout<'_>, pool: &Pool) -> Option<u64> {
+    let net = pool.subnet.net();
+    let blocks = layout.blocks(pool.subnet.family())?;
+
+    // The blocks can include addresses that are never assigned, such as the gateway's.
+    let mut reserved = BTreeSet::from([net.network(), net.broadcast(), pool.gateway]);
+    reserved.extend(pool.aux.values());
+    reserved.retain(|ip| is_dynamic(layout, *ip) && !layout.is_usable(*ip));
+
+    Some(u64::from(blocks.count()) * u64::from(blocks.size()) - reserved.len() as u64)
+}
+
+/// Returns whether `ip` is in the range from which weft assigns addresses automatically.
+fn is_dynamic(layout: &Layout<'_>, ip: IpAddr) -> bool {
+    layout.block_of(ip).is_some()
+}
+
+/// Reports the subnets that are nearly full, or in which the node `me` cannot get an address.
 pub(crate) fn findings(cluster: &Cluster, me: NodeId) -> impl Iterator<Item = Found> {
     cluster.networks().flat_map(move |network| {
         let subnets = usage(cluster, network).into_iter();

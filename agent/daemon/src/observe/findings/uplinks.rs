@@ -1,4 +1,5 @@
-//! Findings about address ranges, egress and published ports that do not fit the site.
+//! Findings about conflicts between weft's egress and published ports and the surrounding
+//! infrastructure: overlapping address ranges, firewall rules that miss containers, and small MTUs.
 
 use ipnet::IpNet;
 use weft_api::types::FindingId;
@@ -33,7 +34,8 @@ pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found
     missed.into_iter().chain(overlap).chain(hidden).chain(twins).chain(narrow).collect()
 }
 
-/// Reports a route, a member or a local network that overlaps the alias range.
+/// Reports a route, a cluster member's address or a local network that overlaps the alias `range`.
+/// That range has the addresses which stand for containers in the host's firewall.
 fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> {
     let Snapshot { me, cluster, .. } = snapshot;
     let network = with_uplink(snapshot)

@@ -33,6 +33,9 @@ impl Reading {
         label: impl Fn(NetworkId) -> Option<(&'static str, String)>,
     ) -> fmt::Result {
         let label = &label;
+
+        // `resources` gives one series per sample, with the value that `read` selects. A resource of
+        // the host itself has an empty `network` label.
         let resources = |read: fn(Usage) -> u64| {
             self.samples.iter().filter_map(move |sample| {
                 let network = match &sample.network {
@@ -53,6 +56,7 @@ impl Reading {
             resources(|usage| usage.limit),
         )?;
 
+        // `subnets` does the same for each subnet.
         let subnets = |read: fn(Usage) -> u64| {
             self.subnets.iter().filter_map(move |(id, family, usage)| {
                 Some(([label(*id)?, ("family", family.to_string().to_lowercase())], read(*usage)))

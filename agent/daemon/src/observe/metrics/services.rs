@@ -216,6 +216,8 @@ impl Reading {
         let host = &self.status.host;
         let host_labels = [("network", String::new())];
 
+        // `series` gives one series per network, with the counter that `read` selects. The host's
+        // own rules for published ports add a series with an empty `network` label.
         let series = |read: fn(&NetworkServicesStatus) -> u64| {
             rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
         };
@@ -264,8 +266,8 @@ impl Reading {
     }
 }
 
-/// Counts each service's backends by state. Empty states are included, so that their series do not
-/// disappear.
+/// Counts each service's backends by state. States without a backend get a count of zero, so that
+/// their series do not disappear.
 fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
     let mut counts = BTreeMap::new();
     for network in cluster.networks() {

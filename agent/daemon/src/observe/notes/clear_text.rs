@@ -1,4 +1,5 @@
-//! The note on plain networks whose traffic passes between public addresses.
+//! Builds the note that warns about unencrypted networks whose traffic passes between public
+//! addresses.
 
 use std::collections::BTreeSet;
 

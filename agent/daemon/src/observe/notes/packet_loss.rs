@@ -1,4 +1,4 @@
-//! The note on paths that work, but keep losing packets.
+//! Builds the note that warns about paths to peers which work, but keep losing packets.
 
 use std::collections::BTreeSet;
 

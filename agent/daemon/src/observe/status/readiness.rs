@@ -1,7 +1,8 @@
 //! Decides whether external load balancers should send connections to this host.
 //!
-//! The result depends on what the kernel has, not on whether it matches the latest desired state.
-//! A change of backends therefore never takes the host out of rotation.
+//! The result depends only on whether the kernel has rules that forward the published ports. The
+//! rules need not match the latest desired state, so a host does not become unready while a change
+//! of backends is being applied.
 
 use std::sync::Arc;
 

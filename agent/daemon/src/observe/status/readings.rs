@@ -14,7 +14,7 @@ use crate::{
     observe::findings::{self, DnsReadings, Membership, Readings},
 };
 
-/// The time that a starting agent gets to reach an issuer.
+/// How long after its start an agent waits before it reports that no issuer is reachable.
 const SEARCH_TIME: Duration = Duration::from_secs(5);
 
 impl Report {

@@ -62,8 +62,8 @@ impl Report {
             return Ok(service);
         };
 
-        // For an undeclared service, remove the project from the name, because all projects share
-        // one backend pool.
+        // The kernel has one backend pool for an undeclared service, which all projects share. So
+        // look the pool up under the service's name without its project.
         let qualified = if service.mode == ServiceMode::Implied {
             QualifiedName::of_record(name)
         } else {
@@ -227,6 +227,8 @@ impl Reading<'_> {
         let definition = part.definition();
         let record = part.record();
 
+        // Without a definition, the preference and the health check come from the backends' labels.
+        // If the backends differ, the most restrictive preference and the first check apply.
         let of_labels = || part.backends().map(|backend| backend.prefer()).max();
         let prefer = definition.map(|definition| definition.prefer).or_else(of_labels);
         let check = match definition {
@@ -234,8 +236,8 @@ impl Reading<'_> {
             None => part.backends().find_map(|backend| service.check(&backend)),
         };
 
-        // List even a port that another service has taken. API clients send this list back in
-        // updates, and would otherwise remove the port.
+        // Include the ports that another service has taken. API clients send this list back when
+        // they update the service, so a port that is missing here would be unpublished.
         let published: Vec<_> = match definition {
             Some(definition) => definition.published.iter().collect(),
             None => part.label_ports().collect(),

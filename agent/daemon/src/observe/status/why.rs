@@ -1,5 +1,5 @@
-//! `weft why`: lists the records of a DNS name, the reason why any is hidden, and the answer on
-//! each network.
+//! `weft why`: lists the containers and services that have a DNS name, the reason why any of them
+//! is left out of the answers, and the answer on each network.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -162,7 +162,8 @@ impl Search<'_> {
 
         let is_used = endpoint.ips().any(|ip| self.used.contains(&ip));
         match self.snapshot.cluster.reach(self.network.id, member.id) {
-            // A container on a lost host is not hidden while it serves as the last resort.
+            // DNS still returns a container on an unreachable host if the name has no other
+            // address. Such a container is not hidden.
             Reach::Lost { .. } if is_used => None,
             Reach::PathFailed if !is_used && reason.is_none() => {
                 Some("the path to its host has failed, and a replica is reachable".into())

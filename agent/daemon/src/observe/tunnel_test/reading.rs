@@ -64,7 +64,8 @@ impl From<EncryptionStatus> for TunnelReading {
     }
 }
 
-/// The peers that one host does not reach directly.
+/// The result of one host's probes: the peers that it cannot reach, and those that it reaches only
+/// through a relay.
 #[derive(Default)]
 pub(super) struct Paths {
     /// The peers that have not replied, each with the tunnel's reason if it has one.
@@ -85,8 +86,9 @@ struct Awaited {
 
 impl Replies {
     pub(super) fn new(first: TunnelReading, peers: BTreeSet<NodeId>) -> Self {
-        // Wait for two changes, because the first may come from a reply that arrived just before the
-        // first reading.
+        // If the host has started new probes, wait for two changes, because the first may come from
+        // a reply that arrived just before the first reading. Periodic probes are too rare for
+        // that, so one change must do.
         let changes = if first.probing { 2 } else { 1 };
         let awaited = peers.into_iter().map(|peer| (peer, Awaited { changes, last: None }));
         let mut replies = Self(awaited.collect_tree());

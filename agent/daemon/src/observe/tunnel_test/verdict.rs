@@ -81,19 +81,15 @@ pub(super) fn silence(cluster: &Cluster, host: NodeId) -> String {
     format!("the agent on {} does not respond{}", cluster.node_name(host), at.unwrap_or_default())
 }
 
-/// Names the hosts that cannot reach `node`. A blocked port fails the probes in both directions, so
-/// such a path is described only for the host with more failures.
+/// Describes which hosts cannot reach `node`, whose ID is `id`. Returns `None` if all can, or if
+/// each failure is blamed on the sender.
 fn failed_paths(cluster: &Cluster, id: NodeId, node: &Node, results: &Results) -> Option<String> {
-    let outbound = results.get(&id).and_then(|paths| paths.as_ref().ok());
     let failed = readable(results).filter_map(|(from, paths)| {
         let reason = paths.failed.get(&id)?;
-        let is_senders_fault = outbound.is_some_and(|outbound| {
-            let fails_both_ways = outbound.failed.contains_key(&from);
-            // The node IDs break a tie, so that exactly one of the two hosts is reported.
-            let sender_has_more_failures = (paths.failed.len(), from) > (outbound.failed.len(), id);
-            fails_both_ways && sender_has_more_failures
-        });
-        (!is_senders_fault).then(|| (cluster.node_name(from), reason))
+        if is_senders_fault(results, from, paths, id) {
+            return None;
+        }
+        Some((cluster.node_name(from), reason))
     });
 
     let (senders, reasons): (Vec<_>, Vec<_>) = failed.take(MAX_NAMES).unzip();
@@ -101,8 +97,26 @@ fn failed_paths(cluster: &Cluster, id: NodeId, node: &Node, results: &Results) -
     Some(format!("{} cannot reach {} on {}{reason}", senders.join(", "), node.name, ports(node)?))
 }
 
-/// Describes a relayed path to the host `id`. Only hosts with a lower ID count, so that each path
-/// appears once.
+/// Returns whether the failed path from `sender` to `receiver` is blamed on the sender.
+///
+/// A blocked port fails the probes in both directions. Such a path is reported only for the host
+/// with more failed paths, which is more likely to be the cause.
+fn is_senders_fault(
+    results: &Results,
+    sender: NodeId,
+    sender_paths: &Paths,
+    receiver: NodeId,
+) -> bool {
+    let Some(Ok(receiver_paths)) = results.get(&receiver) else { return false };
+    let fails_both_ways = receiver_paths.failed.contains_key(&sender);
+    // The node IDs break a tie, so that exactly one of the two hosts is reported.
+    let sender_has_more_failures =
+        (sender_paths.failed.len(), sender) > (receiver_paths.failed.len(), receiver);
+    fails_both_ways && sender_has_more_failures
+}
+
+/// Describes a path to the host `id` that works only through a relay. Considers only paths from
+/// hosts with a lower ID, so that each pair of hosts is reported once.
 fn detour(cluster: &Cluster, id: NodeId, results: &Results) -> Option<String> {
     let mut earlier = readable(results).filter(|(from, _)| *from < id);
     let (from, relay) = earlier.find_map(|(from, paths)| Some((from, paths.relayed.get(&id)?)))?;

@@ -147,7 +147,8 @@ impl Trace<'_> {
         true
     }
 
-    /// Returns a selector for `endpoint` that survives a deployment, or else its name.
+    /// Returns a policy selector for `endpoint` that still matches after the container is
+    /// recreated, such as its service. Falls back to the endpoint's name.
     fn selector(&self, endpoint: &Endpoint) -> String {
         let selector = selector(&self.snapshot.cluster, endpoint);
         selector.map_or_else(|| endpoint.name.to_string(), |selector| selector.to_string())
@@ -279,7 +280,8 @@ impl Trace<'_> {
         true
     }
 
-    /// Reports whether a restricted port at `ip` admits the container.
+    /// Checks the container against the `--allow-from` list of the service port that a host
+    /// publishes at `ip`. Adds no step if there is no such port, or if the port admits all clients.
     fn allow_from(&mut self, ip: IpAddr, port: PolicyPort) {
         let Self { snapshot, local, .. } = *self;
         let from = &local.endpoint.name;
@@ -299,14 +301,16 @@ impl Trace<'_> {
             port.protocol,
             list.join(", ")
         );
-        // Compare this host's addresses with the allowed ranges, because traffic to another host is
-        // masqueraded to one of them. If the port is on this host, the source is an internal
-        // address, so the result is inconclusive.
+
+        // If the port is on this host, the connection comes from an address internal to the host,
+        // which is not known here.
         if addresses(here).any(|address| address == ip) {
             let evidence = format!("{rule}; {from} arrives with an address internal to this host");
             return self.steps.unknown("allow-from", evidence);
         }
 
+        // A connection to another host is masqueraded to one of this host's addresses, so compare
+        // those addresses with the allowed ranges.
         let mut sources = addresses(here).filter(|address| Family::of(*address) == Family::of(ip));
         if sources.any(|address| ranges.iter().any(|range| range.contains(address))) {
             let evidence = format!("{rule}, which includes an address of {}", here.name);

@@ -1,6 +1,7 @@
-//! Traces to an outside name that has both IPv4 and IPv6 addresses.
+//! Traces a connection to an external name that has both IPv4 and IPv6 addresses.
 //!
-//! Clients fall back from one family to the other (RFC 8305), so the trace fails only if both do.
+//! Clients fall back from one family to the other (RFC 8305), so the trace fails only if neither
+//! family works.
 
 use std::{mem, net::IpAddr};
 

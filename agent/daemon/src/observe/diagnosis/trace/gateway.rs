@@ -21,6 +21,8 @@ pub(super) fn explain(
     }
 
     let fact = format!("{ip} is the gateway of network {}, and not the host", network.name);
+    // Look for a container that publishes `port` on the gateway's address. That works on a Docker
+    // bridge, but not here.
     let is_bound = |published: &PublishedPort| {
         published.host_ip == Some(ip) && Some((published.protocol, published.host_port)) == port
     };
@@ -36,6 +38,7 @@ pub(super) fn explain(
             ),
             "connect to the container by name, or publish the port on the address of docker0",
         ),
+        // The gateway itself answers pings and DNS queries.
         (None | Some((_, DNS_PORT)), _) => steps.passed("gateway", fact),
         (Some(_), None) if network.internal => steps.failed(
             "gateway",

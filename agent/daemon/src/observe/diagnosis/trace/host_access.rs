@@ -1,4 +1,5 @@
-//! The trace step for a host's connection into a network on which it is not exposed.
+//! The trace step for a connection from the host to a container, when the host has not joined the
+//! network with `weft expose`.
 
 use std::net::IpAddr;
 
@@ -24,7 +25,9 @@ impl Diagnosis {
             return false;
         }
 
-        // The conditions below apply only if the host enters through the network's gateway.
+        // A host without its own endpoint enters through the network's gateway, which
+        // `check_access` tests. There is nothing to test if the host has an endpoint, or the
+        // network has no gateway.
         let is_exposed =
             snapshot.state.endpoints.of(network.id).any(|local| local.sandbox == Sandbox::Host);
         if is_exposed || !network.driver.has_gateway() {

@@ -1,4 +1,4 @@
-//! Traces whose source or destination is the name of a host.
+//! Traces a connection whose source or destination is given as the name of a host.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -41,6 +41,7 @@ impl Trace<'_> {
             && let Some(ip) = address_of_host(self.snapshot, name)
             && self.diagnosis.report.why(name).is_ok_and(|why| why.records.is_empty())
         {
+            // Discard the steps of the DNS lookup, whose failure is expected for a host's name.
             self.steps = self.diagnosis.steps(self.snapshot);
             let from = &self.local.endpoint.name;
             let evidence = format!("host {name} has address {ip}, but {from} cannot use that name");
@@ -74,6 +75,8 @@ impl Diagnosis {
             let others = cluster.networks().map(|network| &**network);
             preferred.chain(others).find(|network| is_in_use(cluster, network, ip))
         };
+
+        // Keep only the addresses that belong to a host or a network of this cluster.
         let mut addresses = self.resolve_on_host(snapshot, to).await;
         addresses.retain(|ip| host_at(snapshot, *ip).is_some() || network_of(*ip).is_some());
 
@@ -87,11 +90,14 @@ impl Diagnosis {
         }
 
         for ip in addresses.into_iter().take(MAX_FOLLOWED) {
+            // Stop at this address if the host has no access to its network.
             if let Some(network) = network_of(ip)
                 && !self.enter(&mut steps, snapshot, network, ip, port).await
             {
                 continue;
             }
+
+            // Check the container behind the address: through a published port, or directly.
             self.follow_published(&mut steps, snapshot, ip, port).await;
             if let Some((_, placed)) = lookup::endpoints(cluster, &ip.to_string()).first() {
                 self.check_backend(&mut steps, snapshot, placed.node, placed.endpoint.id, port)

@@ -78,9 +78,9 @@ impl Trace<'_> {
         }
     }
 
-    /// Adds steps with evidence about a failed connection to `ip`. If none explains the loss, sends
-    /// another probe and returns a clause that says where it was last seen. Otherwise the result is
-    /// empty.
+    /// Adds steps with evidence about a failed connection to `ip`. If no step explains the loss,
+    /// sends another probe and returns a clause that says where that probe was last seen. Otherwise
+    /// returns an empty string.
     async fn investigate(&mut self, ip: IpAddr, port: Option<Port>) -> String {
         let attachments = self.attachments();
         let direct = attachments.iter().find(|attachment| attachment.network.pool_of(ip).is_some());

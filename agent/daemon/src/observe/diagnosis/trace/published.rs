@@ -155,8 +155,9 @@ fn service_port(
     None
 }
 
-/// Returns the first backends that get connections to `port` on `host`, or `None` if the port is
-/// open only on other hosts.
+/// Returns up to `MAX_FOLLOWED` of the backends that receive connections to `port` on `host`.
+/// Returns `None` if the port uses only local backends and `host` has none, because the port is
+/// then closed there.
 fn backends<'a>(
     service: ServiceView<'a>,
     port: &Publication,

@@ -37,8 +37,8 @@ pub(super) fn unusable_settings(cluster: &Cluster) -> Vec<Found> {
 
 /// Reports services that have no working backend.
 pub(super) fn findings(Readings { snapshot, crashes, dns, .. }: &Readings) -> Vec<Found> {
-    // Report nothing yet if the agent has just started, because it suspects every host until it has
-    // contacted it.
+    // A newly started agent treats each peer as unreachable until it has contacted that peer.
+    // Report nothing during that time, because the backends on those peers only seem to be down.
     let mut members = snapshot.cluster.members();
     if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
         return Vec::new();
@@ -68,8 +68,8 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, crashes: &[Crash]) -> Option<Foun
     let node = snapshot.cluster.node_name(snapshot.me);
     let service = format!("service {} of network {network}", group.service.as_service());
 
-    // Name the project in the subject only if several projects have this service, as `outages`
-    // does.
+    // Name the project in the subject only if several projects have this service. `outages` follows
+    // the same rule, so both functions use the same subject for a service.
     let subject = match &group.project {
         Some(project) if spans_projects(&snapshot.cluster, crash, crashes) => {
             format!("{service} in project {project}")
@@ -209,28 +209,19 @@ fn outages(
         return Vec::new();
     }
 
-    let mut projects: BTreeMap<Option<String>, Vec<Backend<'_>>> = BTreeMap::new();
-    for backend in service.backends() {
-        let project =
-            if service.definition().is_some() { None } else { backend.endpoint.project() };
-        projects.entry(project).or_default().push(backend);
-    }
-
+    let projects = backends_by_project(service);
     let name = subject(network, service);
     let mut findings = Vec::new();
     for (project, backends) in &projects {
         if has_crashed(crashes, service, project) {
             continue;
         }
-        // Also count clients whose own project lacks this service, because they resolve it to other
-        // projects' backends.
-        let has_clients = || {
-            clients
-                .projects(network.id, service.short_name())
-                .any(|client| client == project || !projects.contains_key(client))
-        };
-        let is_in_use = || has_port(service, backends) || has_clients();
+
         // Draining a service that nothing uses is not an outage.
+        let is_in_use = || {
+            has_port(service, backends)
+                || has_clients(clients, network, service, project, &projects)
+        };
         if are_drained(cluster, service, backends) && !is_in_use() {
             continue;
         }
@@ -240,6 +231,7 @@ fn outages(
             Some(project) => format!("{name} in project {project}"),
             None => name.clone(),
         };
+        // The subject needs the project only to tell several groups apart.
         let subject = if projects.len() > 1 { &heading } else { &name };
         findings.push(outage.finding(subject, &heading));
     }
@@ -250,6 +242,34 @@ fn outages(
         return port_outages(cluster, network, service);
     }
     findings
+}
+
+type BackendsByProject<'a> = BTreeMap<Option<String>, Vec<Backend<'a>>>;
+
+/// Groups the backends of `service` by project. All backends of a declared service are in one
+/// group, under `None`.
+fn backends_by_project<'a>(service: &ServiceView<'a>) -> BackendsByProject<'a> {
+    let mut projects = BackendsByProject::new();
+    for backend in service.backends() {
+        let project =
+            if service.definition().is_some() { None } else { backend.endpoint.project() };
+        projects.entry(project).or_default().push(backend);
+    }
+    projects
+}
+
+/// Returns whether a local container has tried to resolve the backends that `service` has in
+/// `project`. A client from another project counts if its own project lacks the service, because
+/// DNS then gives it the other projects' backends.
+fn has_clients(
+    clients: &Clients,
+    network: &Network,
+    service: &ServiceView<'_>,
+    project: &Option<String>,
+    projects: &BackendsByProject<'_>,
+) -> bool {
+    let mut client_projects = clients.projects(network.id, service.short_name());
+    client_projects.any(|client| client == project || !projects.contains_key(client))
 }
 
 /// Reports each port that is published through a container label and has no ready backend.

@@ -31,7 +31,7 @@ pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     findings
 }
 
-/// Reports the lost changes to one object.
+/// Reports the changes to one object that were overridden by a concurrent change on another host.
 fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
     let subject = format!("{} of network {}", changes[0].object, network.name);
     let describe = |LostChange { field, writer, wanted, actual, .. }: &LostChange| {
@@ -115,7 +115,8 @@ fn port_conflict(
     found(FindingId::PortConflict, &subject, holder.has(&subject), holder.remedy(&change))
 }
 
-/// Returns the network's name, or its id if the name may belong to another network.
+/// Returns the text by which a suggested command should refer to `network`. That is its name, or
+/// its short ID if it conflicts with another network, which may have the same name.
 fn reference(cluster: &Cluster, network: &Network) -> String {
     cluster.conflict(network.id).map_or_else(|| network.name.to_string(), |_| network.id.short())
 }

@@ -18,7 +18,8 @@ use crate::{
 
 const OTHER_PORT: &str = "choose another port in the label weft.publish";
 
-/// Returns one finding for each service and port, even if its replicas have different faults.
+/// Reports the faults in service labels. Returns at most one finding of each kind for a service or
+/// port, even if its replicas have different faults.
 pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
     let mut findings: Vec<_> =
@@ -71,6 +72,7 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
                 command!("weft service rm {} --network {}", name, network)
             ),
         ),
+        // Other containers of the same service hold the port.
         LabelFaultKind::PortHeld(port, holder) if holder == service => (
             FindingId::LabelConflict,
             of_port(port),
@@ -79,9 +81,12 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
                 .to_owned(),
             format!("{OTHER_PORT}, or remove the other containers"),
         ),
+        // Another service holds the port. `holder.has` already names the subject, so return early.
         LabelFaultKind::PortHeld(port, other) => {
             let subject = of_port(port);
             let holder = PortHolder::service(cluster, other);
+            // The same name on another network suggests that the service is moving between
+            // networks.
             let remedy = if other.name == service.name {
                 "to move the port, drain the containers of the old network, then remove them"
                     .to_owned()

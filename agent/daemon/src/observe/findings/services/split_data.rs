@@ -23,10 +23,10 @@ use crate::findings::{Found, found};
 struct Copies<'a> {
     hosts: BTreeSet<NodeId>,
     volumes: BTreeSet<&'a str>,
-    /// The hosts of other replicas, whose agents are too old to record volumes.
+    /// The hosts whose replicas may also have a volume, but whose agents are too old to report it.
     outdated: BTreeSet<NodeId>,
     is_standby: bool,
-    /// The service's name in its Compose file, which can differ from that in weft.
+    /// The service's name in its Compose file, which can differ from its name in weft.
     compose_service: Option<&'a str>,
 }
 

@@ -1,4 +1,8 @@
 //! Selects the part of a service that a name stands for: all of it, or one project's backends.
+//!
+//! For example, if the projects `shop` and `blog` both run an undeclared service `db`, the cluster
+//! has one service `db` with the backends of both. The status can show it as one part for each
+//! project.
 
 use std::collections::BTreeSet;
 
@@ -31,6 +35,7 @@ impl<'a> Part<'a> {
     /// Returns the services of `network`. With `by_project`, an undeclared service whose name several
     /// projects use has one part for each.
     pub(super) fn all(cluster: &'a Cluster, network: NetworkId, by_project: bool) -> Vec<Self> {
+        // Collect the names of the services that are declared for a single project.
         let scoped =
             cluster.services(network).filter_map(|service| Some(&service.scope()?.service));
         let scoped: BTreeSet<&Label> = scoped.collect_tree();
@@ -43,8 +48,9 @@ impl<'a> Part<'a> {
                     whole.backends().map(|backend| part_name(whole.name, backend.endpoint)),
                 );
             }
-            // Count the projects that use this name, adding one if any project has declared its own
-            // service with that name.
+
+            // Split the service if several projects use its name. A project that has declared its
+            // own service with that name counts as a further user.
             let users = names.len() + usize::from(scoped.contains(whole.name));
             if users > 1 {
                 parts.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));

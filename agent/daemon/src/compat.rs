@@ -174,8 +174,9 @@ pub(crate) mod stale_state {
 
     use crate::{findings::Findings, membership::stale_state::keep_marks_reporting};
 
-    /// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
-    /// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
+    /// Persists this node's gossip generation and a periodic timestamp (the mark), and publishes
+    /// the mark. Peers use the generation and the mark to detect that the node runs from an old
+    /// copy of its state directory. Runs until `stop` is cancelled.
     pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
         keep_marks_reporting(identity, gossip, Findings::of_process().reporter(), stop).await;
     }

@@ -65,7 +65,7 @@ pub struct Control {
     host_ports: HostPorts,
     parents: Parents,
     subscriptions: Subscriptions,
-    /// The registry in which the features report their failures.
+    /// The registry in which the agent's tasks report their failures to `weft status`.
     pub(crate) findings: Findings,
     pub(crate) initial_connections: InitialConnections,
 }
@@ -99,7 +99,8 @@ impl Control {
         self.send_for_network(Request::ExtendNetwork { network, more }).await
     }
 
-    /// Adds an existing network to Docker on all hosts, or with `None` undoes that.
+    /// Makes an existing network available in Docker on all hosts. If `mode` is `None`, takes the
+    /// network out of Docker again.
     pub(crate) async fn set_docker_mode(
         &self,
         network: String,
@@ -190,7 +191,8 @@ impl Control {
         self.send(Request::Describe(endpoint, description)).await.map(drop)
     }
 
-    /// Publishes the Docker API listing of a local endpoint, or withdraws it.
+    /// Publishes the record from which the cluster-wide Docker API describes the container of a
+    /// local endpoint. If `listing` is `None`, deletes that record.
     pub async fn set_listing(
         &self,
         endpoint: EndpointId,
@@ -199,7 +201,8 @@ impl Control {
         self.send(Request::SetListing(endpoint, listing)).await.map(drop)
     }
 
-    /// Publishes the Docker API listing of a local endpoint, with its state and members.
+    /// Like [`set_listing`](Self::set_listing), but takes the extended record, which also has the
+    /// container's state and the other containers that share its network namespace.
     pub(crate) async fn list_container(
         &self,
         endpoint: EndpointId,
@@ -216,7 +219,8 @@ impl Control {
         self.send(Request::SetProjectList(project_list)).await.map(drop)
     }
 
-    /// Makes the floating address claims of local endpoints match their interfaces.
+    /// Updates which floating addresses the local endpoints claim, so that the claims match the
+    /// addresses that `readings` found on the endpoints' interfaces.
     pub async fn correct_floating(&self, readings: Vec<FloatingReading>) -> Result<(), Refusal> {
         self.send(Request::CorrectFloating(readings)).await.map(drop)
     }
@@ -305,7 +309,8 @@ impl Control {
         }
     }
 
-    /// Drains the endpoints of a stopping container for `seconds`, and returns those that exist.
+    /// Drains the endpoints of a stopping container for `seconds`. Returns the subset of
+    /// `endpoints` that exist on this host.
     pub(crate) async fn drain_stopping(
         &self,
         endpoints: BTreeSet<EndpointId>,

@@ -7,8 +7,9 @@
 //! 3. `cluster`: the QUIC transport and gossip, which publish the core's records.
 //! 4. `resolver`: the DNS server, with the stored names.
 //! 5. `workloads`: the Docker plugin, health checks and draining.
-//! 6. The [`control`] task, which connects the core to the others. It starts once the containers
-//!    have DNS, because the reconcilers' first passes would compete with that for the CPU.
+//! 6. The [`control`] task, which connects the core to the other subsystems. It starts only once
+//!    the containers' DNS listeners are open, because it triggers the reconcilers' first passes,
+//!    which would take CPU time away from opening the listeners.
 //! 7. `http`: the API and the metrics listener.
 
 mod controller;
@@ -29,14 +30,16 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::CheckResults;
+use weft_dns::Resolvers;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
 use weft_host::{
     config::AgentConfig,
     logging, socket,
     underlay_address::{self, Fallbacks, Selection},
 };
-use weft_model::EndpointId;
-use weft_vxlan::{Namespace, probe_unless_restarted};
+use weft_model::{EndpointId, Node};
+use weft_seal::{Tunnel, TunnelStatus};
+use weft_vxlan::{DataPlane, Namespace, probe_unless_restarted};
 
 use self::{
     cluster::{Cluster, StoredCluster},
@@ -48,16 +51,22 @@ use self::{
 };
 pub use crate::compat::daemon::run;
 use crate::{
-    control::{self, Inputs, Outputs},
-    engines::docker::Docker,
+    control::{self, Control, Inputs, Outputs},
+    dns::Listeners,
+    engines::docker::{self, Docker},
     findings::Findings,
     host::{restart, state_dir::StateLock, underlay},
     observe::{
-        denied_requests, diagnosis::Diagnosis, events, exits::Exits, flows::Recorder, limits,
+        denied_requests,
+        diagnosis::Diagnosis,
+        events,
+        exits::{Exits, PreviousRun},
+        flows::Recorder,
+        limits,
         status::Report,
     },
     server::Api,
-    snapshots::Input,
+    snapshots::{Input, Snapshots},
 };
 
 /// Runs the agent until it receives SIGTERM or SIGINT.
@@ -78,8 +87,9 @@ pub(crate) fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Resul
     // Declare the state directory's lock before the runtime, so that it is released only after the
     // runtime has finished the writes in progress.
     let mut lock = None;
-    // Use one worker, which is enough because traffic has dedicated threads. With two, each gossip
-    // packet would wake both, which raises the idle CPU use by a fifth.
+    // Use one worker thread, which is enough because container traffic is handled by dedicated
+    // threads. With two workers, each gossip packet would wake both of them, which raises the idle
+    // CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
     let error = match runtime.block_on(serve(config, findings, &mut lock)) {
@@ -186,7 +196,8 @@ struct Agent {
     docker: Option<Docker>,
     /// Cancelled when the host's underlay address changes.
     address_changed: CancellationToken,
-    /// The stored endpoints that had no port at startup. The core reconnects them.
+    /// The endpoints from the state file whose bridge port was missing from the kernel at startup.
+    /// The core attaches them again.
     reconnected: Vec<EndpointId>,
 }
 
@@ -201,20 +212,8 @@ impl Agent {
         let watcher = watcher.reserving(reserved);
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
-
-        // Keep this node's record and its upstream DNS servers current.
-        let (node, node_updates) = watch::channel(observed.node);
-        let node_updates = cluster::complete_node_records(env, &carrier, &gossip, node_updates);
-        let (resolvers, resolver_updates) = watch::channel(observed.resolvers);
-        let address_changed = CancellationToken::new();
-        let sources = underlay::Sources { view: gossip.view(), paths: plane.paths() };
-        let state_dir = env.config.state_dir.clone();
-        let updates =
-            underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
-        let (refresh, refreshes) = mpsc::channel(1);
-        let findings = env.findings.reporter();
-        env.spawn(|stop| watcher.run_reporting(sources, refreshes, updates, findings, stop));
-
+        let Underlay { node_updates, resolver_updates, address_changed, refresh } =
+            Underlay::watch(env, watcher, observed, &plane, &gossip, &carrier);
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
 
@@ -237,7 +236,8 @@ impl Agent {
             control::Task::reporting_to(core, inputs, outputs, &env.tracker, env.findings.clone());
         task.set_underlay(refresh);
 
-        // Serve the stored names.
+        // Answer DNS queries from the stored state, so that running containers need not wait for
+        // the rest of the startup. The egress policies must be in place before a listener opens.
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         let opening = listeners.opening();
         let endpoints = control.follow(Input::Endpoints);
@@ -247,16 +247,12 @@ impl Agent {
         // Connect the tunnel and the path probes to the cluster.
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
-        env.spawn(|stop| {
-            forwarding::check_hosts(plane.clone(), snapshots.clone(), gossip.clone(), stop)
-        });
-        env.spawn(|stop| {
-            forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
-        });
-        let tunnel = encryption.tunnel().ok().map(weft_seal::Tunnel::status);
+        let tunnel = encryption.tunnel().ok().map(Tunnel::status);
         task.set_tunnel(tunnel.clone());
-        env.spawn(|stop| dead_hosts::refuse(plane.clone(), gossip.view(), tunnel, stop));
+        start_failure_detection(env, &plane, &snapshots, &gossip, tunnel);
 
+        // Start the issuer's tasks and the container watchers. Then wait for the DNS listeners, and
+        // let the core program the kernel.
         let decisions =
             cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
         let Workloads { docker, drains } =
@@ -266,16 +262,15 @@ impl Agent {
 
         // Start the tasks that only observe.
         let handle = docker.as_ref().map(Docker::handle);
-        let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));
-        env.spawn(|stop| exits.clone().run(handle.clone(), stop));
-        let limits = limits::Limits::new(snapshots.clone(), &env.config, &env.findings);
-        env.spawn(|stop| limits.clone().run(stop));
-        let denials = denied_requests::report(snapshots.clone(), env.findings.reporter());
-        env.spawn(|stop| stop.run_until_cancelled_owned(denials));
-        let state_dir = &env.config.state_dir;
-        let recorder =
-            Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());
-        env.spawn(|stop| recorder.clone().run(stop));
+        let Monitors { exits, limits, recorder } = Monitors::start(
+            env,
+            &control,
+            &snapshots,
+            &plane,
+            &listeners,
+            handle.as_ref(),
+            previous,
+        );
 
         let report = Report {
             control: control.clone(),
@@ -297,6 +292,97 @@ impl Agent {
         let api =
             Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
         Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })
+    }
+}
+
+/// The channels of the task that watches the host's addresses, routes and DNS servers.
+struct Underlay {
+    /// This node's own record, which changes with the host's network configuration.
+    node_updates: watch::Receiver<Node>,
+    /// The host's upstream DNS servers.
+    resolver_updates: watch::Receiver<Resolvers>,
+    /// Cancelled when the host's underlay address changes.
+    address_changed: CancellationToken,
+    /// Asks the task to read the host's routes and addresses at once.
+    refresh: mpsc::Sender<underlay::Refresh>,
+}
+
+impl Underlay {
+    /// Spawns `watcher`. The channels start with the values in `observed`.
+    fn watch(
+        env: &Environment,
+        watcher: underlay::Watcher,
+        observed: underlay::Host,
+        plane: &DataPlane,
+        gossip: &Gossip,
+        carrier: &QuicCarrier,
+    ) -> Self {
+        let (node, node_updates) = watch::channel(observed.node);
+        let node_updates = cluster::complete_node_records(env, carrier, gossip, node_updates);
+        let (resolvers, resolver_updates) = watch::channel(observed.resolvers);
+        let address_changed = CancellationToken::new();
+
+        let sources = underlay::Sources { view: gossip.view(), paths: plane.paths() };
+        let state_dir = env.config.state_dir.clone();
+        let updates =
+            underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
+        let (refresh, refreshes) = mpsc::channel(1);
+        let findings = env.findings.reporter();
+        env.spawn(|stop| watcher.run_reporting(sources, refreshes, updates, findings, stop));
+
+        Self { node_updates, resolver_updates, address_changed, refresh }
+    }
+}
+
+/// Starts the tasks that combine gossip with the data plane's probes to detect failed hosts, and
+/// that refuse connections to those hosts.
+fn start_failure_detection(
+    env: &Environment,
+    plane: &DataPlane,
+    snapshots: &Snapshots,
+    gossip: &Gossip,
+    tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
+) {
+    env.spawn(|stop| {
+        forwarding::check_hosts(plane.clone(), snapshots.clone(), gossip.clone(), stop)
+    });
+    env.spawn(|stop| forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop));
+    env.spawn(|stop| dead_hosts::refuse(plane.clone(), gossip.view(), tunnel, stop));
+}
+
+/// Handles to the tasks that record container crashes, resource usage and network flows.
+struct Monitors {
+    exits: Exits,
+    limits: limits::Limits,
+    recorder: Recorder,
+}
+
+impl Monitors {
+    /// Starts the three monitors, and the task that reports denied requests for address space.
+    fn start(
+        env: &Environment,
+        control: &Control,
+        snapshots: &Snapshots,
+        plane: &DataPlane,
+        listeners: &Listeners,
+        docker: Option<&docker::Handle>,
+        previous: PreviousRun,
+    ) -> Self {
+        let state_dir = &env.config.state_dir;
+        let exits = Exits::open(state_dir, previous, control.follow(Input::Workloads));
+        env.spawn(|stop| exits.clone().run(docker.cloned(), stop));
+
+        let limits = limits::Limits::new(snapshots.clone(), &env.config, &env.findings);
+        env.spawn(|stop| limits.clone().run(stop));
+
+        let denials = denied_requests::report(snapshots.clone(), env.findings.reporter());
+        env.spawn(|stop| stop.run_until_cancelled_owned(denials));
+
+        let recorder =
+            Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());
+        env.spawn(|stop| recorder.clone().run(stop));
+
+        Self { exits, limits, recorder }
     }
 }
 

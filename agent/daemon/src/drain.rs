@@ -223,8 +223,9 @@ impl Drains {
         {
             let Some(network) = snapshot.cluster.network(local.endpoint.network) else { continue };
 
-            // A container that is drained individually leaves all its Traefik sites, so skip the
-            // lookup.
+            // Look up the Traefik services (sites) that still depend on the endpoint. That is
+            // unnecessary for a container that is drained individually, because it leaves all of
+            // them.
             let sites = if endpoints.draining.contains(id) {
                 None
             } else {
@@ -238,7 +239,10 @@ impl Drains {
         Ok(drains)
     }
 
-    /// Returns the progress of one endpoint's drain. `sites` is its entry in [`kept_sites`].
+    /// Returns the progress of one endpoint's drain.
+    ///
+    /// `sites` lists the Traefik services that still depend on the endpoint. It is empty if the
+    /// endpoint has left all of them, and `None` if [`kept_sites`] has no entry for the endpoint.
     async fn progress(
         &self,
         snapshot: &Snapshot,
@@ -251,28 +255,23 @@ impl Drains {
         let id = local.endpoint.id;
         let name = local.endpoint.name.clone();
 
-        // `serves` lists the services, or else the Traefik sites, that still use the endpoint.
-        // `waits_for` lists the peers that have yet to confirm the drain.
-        let mut serves = fallback_services(cluster, &local.endpoint);
-        let mut waits_for = Vec::new();
-        if serves.is_empty() {
-            // During the warm-up, also wait for unreachable peers, which may just not be contacted
-            // yet.
-            for node_id in awaited(cluster, network.id, id, snapshot.warming_up) {
-                waits_for.push(WaitedFor { node: cluster.node_name(node_id), node_id });
-            }
-        }
+        // If a service keeps using the endpoint as a last resort, new connections do not stop, so
+        // there is no point in waiting for the peers to confirm the drain.
+        let services = fallback_services(cluster, &local.endpoint);
+        let waits_for = if services.is_empty() {
+            unconfirmed_peers(snapshot, network.id, id)
+        } else {
+            Vec::new()
+        };
 
-        let mut grace = Duration::ZERO;
-        match sites {
-            // Add a grace period, because the proxy keeps using a removed endpoint until its next
-            // reload.
-            Some(sites) if sites.is_empty() => grace = PROXY_RELOAD,
-            Some(sites) if serves.is_empty() => serves = sites,
-            Some(_) | None => {}
-        }
+        // Traefik keeps using an endpoint that has left its sites until the next reload, so the
+        // connections that it opens until then also belong to the drain.
+        let has_left_sites = sites.as_ref().is_some_and(Vec::is_empty);
+        let grace = if has_left_sites { PROXY_RELOAD } else { Duration::ZERO };
+        let serves = if services.is_empty() { sites.unwrap_or_default() } else { services };
 
-        // An endpoint that still serves keeps getting connections, so count only its initial ones.
+        // An endpoint that still serves keeps getting new connections, so its count would never
+        // reach zero. Count only the connections that were open when the drain began.
         let narrow = |open: &mut _| {
             if !serves.is_empty() {
                 self.control.initial_connections.narrow(id, open, grace);
@@ -315,6 +314,20 @@ impl Targets {
             Self::Node => !is_host(local),
         })
     }
+}
+
+/// Returns the peers that have yet to confirm the drain of `endpoint`, with their names.
+fn unconfirmed_peers(
+    snapshot: &Snapshot,
+    network: NetworkId,
+    endpoint: EndpointId,
+) -> Vec<WaitedFor> {
+    let cluster = &snapshot.cluster;
+    // Shortly after the agent has started, a peer may appear unreachable only because it has not
+    // been contacted yet, so wait for unreachable peers as well.
+    let with_unreachable = snapshot.warming_up;
+    let nodes = awaited(cluster, network, endpoint, with_unreachable).into_iter();
+    nodes.map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id }).collect()
 }
 
 /// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
@@ -369,7 +382,8 @@ fn find(
     let mut named = by_container(text);
     for local in state.endpoints.by_id.values() {
         let endpoint = &local.endpoint;
-        // Skip the endpoint of `weft expose`. It has the node's name, which means the whole node.
+        // The host's own endpoint (from `weft expose`) has the same name as the node. That name
+        // selects the whole node, so it must not match the endpoint.
         let means_node = is_host(local) && wanted.is_name(&endpoint.name);
         if !means_node
             && (wanted.matches(&endpoint.name, endpoint.id) || wanted.is_service_of(endpoint))

@@ -1,7 +1,7 @@
 //! The registry in which the agent's tasks report their failures to `weft status`.
 //!
-//! A problem that follows from the cluster's or the kernel's state needs no task:
-//! `observe::findings` derives it on request.
+//! Problems that can be computed from the cluster's or the kernel's state are not stored here.
+//! `observe::findings` derives them whenever the status is requested.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,8 @@ use std::{
 use weft_api::types::FindingId;
 pub(crate) use weft_findings::{Found, found};
 
-/// Returns the finding for a file in the state directory that holds `what`.
+/// Returns the finding for a failed write to the state directory. `what` describes the file's
+/// content.
 pub(crate) fn unwritable(what: &str, error: impl std::fmt::Display) -> Found {
     found(
         FindingId::StateUnwritable,

@@ -1,7 +1,9 @@
 //! The connections that were open when the drain of an endpoint began.
 //!
-//! An endpoint that keeps serving also keeps getting new connections, so its drain waits only for
-//! these. A restarted agent starts from the connections that are open then.
+//! A draining endpoint may keep getting new connections, for example as the last backend of a
+//! service. Its drain would never end if it waited for all of them, so it waits only for the
+//! initial connections. They are not persisted: after a restart, the agent uses the connections
+//! that are open at that time.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

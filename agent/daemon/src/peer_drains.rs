@@ -1,7 +1,8 @@
 //! Drains this node or its containers at the request of another member.
 //!
-//! The request uses the QUIC channel for reading a peer's API, where it is the only one that
-//! changes state. It cannot stop a container or be forwarded to a third node.
+//! A drain request travels on the QUIC channel through which agents read each other's API. It is
+//! the only request on that channel that changes state. It cannot stop a container, and is never
+//! forwarded to a third node.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -382,6 +382,7 @@ async fn detach(
     Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<()> {
     match api.control.detach(endpoint.clone(), network.clone()).await {
+        // A crashed container has no endpoint any more. Detaching it dismisses its finding.
         Err(Refusal { kind: RefusalKind::Missing, .. })
             if api.report.exits.dismiss(&endpoint, network.as_deref()) =>
         {

@@ -28,6 +28,8 @@ pub(crate) struct Feeds([watch::Sender<Arc<Snapshot>>; INPUTS.len()]);
 #[derive(Clone, Debug)]
 pub(crate) struct Subscriptions([Snapshots; INPUTS.len()]);
 
+/// All inputs, in the order of their declaration. `input as usize` is thus the index of an input's
+/// channel.
 const INPUTS: [Input; 4] = [Input::Everything, Input::Cluster, Input::Endpoints, Input::Workloads];
 
 impl Input {

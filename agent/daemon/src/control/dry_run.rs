@@ -1,4 +1,5 @@
-//! Tries changes on a copy of the core, off the async worker.
+//! Dry runs: applies changes to a copy of the controller's state, to find out whether they would be
+//! accepted. The work runs on blocking threads, so that it does not stall the async runtime.
 
 use std::sync::Arc;
 
@@ -34,25 +35,38 @@ impl Control {
         let mut copy =
             off_worker(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
 
-        // `advance` applies one batch of changes and returns their count. Move the copy into a new
-        // task for each batch, so that the work ends when the client disconnects.
+        // Apply each batch of changes in a blocking task of its own. A blocking task cannot be
+        // cancelled, so a single task would keep working after the client has disconnected.
         let changes = Arc::<[Change]>::from(changes);
-        let mut index = 0;
-        while index < changes.len() {
+        let mut applied = 0;
+        while applied < changes.len() {
             let control = self.clone();
             let log = no_log.clone();
             let changes = Arc::clone(&changes);
-            let outcome = off_worker(move || {
-                let inspect = |work| control.inspect(work);
-                dispatcher::with_default(&log, || copy.advance(&changes[index..], &inspect))
-                    .map(|count| (copy, index + count))
-            });
-            (copy, index) = match outcome.await {
-                Ok(next) => next,
-                Err(refusal) => return Ok(Err((index, refusal))),
-            };
+            let batch = off_worker(move || control.apply_batch(copy, &changes[applied..], &log));
+
+            match batch.await {
+                Ok((updated_copy, count)) => {
+                    copy = updated_copy;
+                    applied += count;
+                }
+                Err(refusal) => return Ok(Err((applied, refusal))),
+            }
         }
         Ok(Ok(Arc::clone(copy.cluster())))
+    }
+
+    /// Applies the first one or more of `changes` to `copy`, and sends any log output to `log`.
+    /// Returns the updated copy and the number of changes that were applied.
+    fn apply_batch(
+        &self,
+        mut copy: DryRun,
+        changes: &[Change],
+        log: &Dispatch,
+    ) -> Result<(DryRun, usize), Refusal> {
+        let inspect = |work| self.inspect(work);
+        let count = dispatcher::with_default(log, || copy.advance(changes, &inspect))?;
+        Ok((copy, count))
     }
 
     /// Executes a read-only kernel operation for a dry run. Returns `None` for any other operation.

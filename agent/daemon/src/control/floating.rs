@@ -1,5 +1,8 @@
 //! Reads which floating addresses the local containers have assigned to their interfaces.
 //!
+//! A floating address moves between containers, as with VRRP. An endpoint's claim tells the cluster
+//! that its container currently holds the address.
+//!
 //! A container announces an address when it takes it, but sends nothing when it releases it. The
 //! agent polls, because a netlink subscription would keep the container's namespace alive.
 
@@ -28,18 +31,15 @@ pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: Can
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
             let candidates = candidates(&snapshot);
             if candidates.is_empty() {
+                // There is nothing to poll, so sleep until the endpoints change.
                 match snapshots.changed().await {
                     Ok(()) => continue,
                     Err(_) => return,
                 }
             }
 
-            let read_all = move || -> Vec<_> {
-                let readings =
-                    candidates.iter().filter_map(|(local, ips)| read(local, ips)).flatten();
-                readings.filter(FloatingReading::contradicts_claim).collect()
-            };
-            let readings = spawn_blocking(read_all).await.unwrap_or_default();
+            let readings =
+                spawn_blocking(move || wrong_claims(&candidates)).await.unwrap_or_default();
 
             // Only log a failed update, because the next poll finds the same difference and
             // retries.
@@ -64,6 +64,13 @@ fn candidates(snapshot: &Snapshot) -> Vec<(LocalEndpoint, Vec<IpAddr>)> {
             (!ips.is_empty()).then(|| (local.clone(), ips))
         })
         .collect()
+}
+
+/// Reads the interfaces of `candidates`, and returns the readings that contradict an endpoint's
+/// current claim. Blocks.
+fn wrong_claims(candidates: &[(LocalEndpoint, Vec<IpAddr>)]) -> Vec<FloatingReading> {
+    let readings = candidates.iter().filter_map(|(local, ips)| read(local, ips)).flatten();
+    readings.filter(FloatingReading::contradicts_claim).collect()
 }
 
 /// Looks for `ips` on the endpoint's interface. Returns `None` if the interface is not found.

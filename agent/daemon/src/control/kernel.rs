@@ -136,8 +136,8 @@ impl Kernel {
     async fn try_attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
         let AttachWork { spec, default_route, reserved_ifnames, resolvers, endpoint } = work;
         let network = spec.network;
-        // Ignore an invalid label. It was either refused with the request or is reported as a
-        // finding.
+        // Treat an invalid bandwidth label as no limit. The user learns of it elsewhere: either the
+        // request was refused before this point, or `weft status` reports the label.
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels).ok().flatten();
 
         // A DNS failure does not fail the attach, because the sandbox may have its own resolver.
@@ -164,8 +164,8 @@ impl Kernel {
                 .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
         }
 
-        // Skip interfaces that the engine moves into the container, because the move discards the
-        // limit.
+        // Do not set the limit here if the container engine will move the interface into the
+        // container, because moving an interface to another namespace discards its limit.
         if let Some(bandwidth) = bandwidth
             && !matches!(endpoint.sandbox, Sandbox::Engine(_))
         {
@@ -251,7 +251,7 @@ async fn set_default_route(route: DefaultRoute) -> Result<(), String> {
     .await
 }
 
-/// Finds the ports that other processes have bound. If the scan fails, all count as free.
+/// Finds which of `ports` other processes have bound. If the scan fails, reports all ports as free.
 pub(super) fn scan_ports(
     host: &HostPorts,
     request: EndpointId,

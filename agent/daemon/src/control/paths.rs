@@ -1,4 +1,5 @@
-//! Turns the path status of both transports into the core's [`Paths`].
+//! Reports to the core whether each peer is reachable over plain VXLAN and over the encrypted
+//! tunnel. The result is a [`Paths`] value.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,8 +65,9 @@ struct Tunnels {
 }
 
 impl Tunnels {
-    /// Selects the tunnels to monitor: those that this host uses, and those to stopped agents. The
-    /// latter are monitored even if unused, so that every host reports the same states.
+    /// Selects the tunnels to monitor. These are the tunnels that this host uses, and the tunnels
+    /// to hosts whose agent is stopped. A tunnel to a stopped agent is monitored even if this host
+    /// does not use it, so that all hosts report the same state for that peer.
     fn follow(&mut self, me: NodeId, cluster: &Arc<Cluster>, uptime: Duration) {
         if self.cluster.as_ptr() == Arc::as_ptr(cluster) {
             return;

@@ -84,7 +84,8 @@ pub struct Task {
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     snapshots: Feeds,
-    /// The effects that [`resolve_first`](Self::resolve_first) has left for [`run`](Self::run).
+    /// The effects that the core returned during [`resolve_first`](Self::resolve_first), other than
+    /// DNS updates. [`run`](Self::run) executes them when it starts.
     deferred: Vec<Effect>,
     tracker: TaskTracker,
 }
@@ -220,8 +221,8 @@ impl Task {
             let wake = self.next_wake(&mut lost, &mut tick, &stop).await;
             self.cancel_abandoned().await;
 
-            // Recheck the DNS listeners on the first tick after any event, and on each tick until
-            // all are open.
+            // Any event may call for another DNS listener. Clear the flag, so that the ticks check
+            // the listeners again until all of them are open.
             if !matches!(wake, Wake::Tick) {
                 listening = false;
             }

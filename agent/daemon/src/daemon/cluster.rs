@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-/// The issuers' statements that are on disk.
+/// A channel with the membership statements, such as node removals, that have been written to disk.
 type PersistedStatements = watch::Receiver<Arc<Statements>>;
 
 /// The cluster as the state directory records it.
@@ -54,6 +54,8 @@ impl StoredCluster {
         let blocked = local_rules::load_blocked(state_dir)?;
         peers.forget_removed(&blocked.keys().copied().collect_tree());
 
+        // The member list consists of statements too. If none is stored yet, an issuer builds the
+        // first list from its cached peers.
         let entries = decisions::load_entries(state_dir);
         if entries.is_empty() {
             statements.extend(decisions::first_entries(&env.identity, &peers));
@@ -83,6 +85,9 @@ impl Cluster {
         encryption: &Encryption,
     ) -> anyhow::Result<Self> {
         let Environment { config, identity, advertise, tracker, stop, .. } = env;
+
+        // Start the QUIC transport. It consults gossip about peers, but gossip needs the transport
+        // to start, so the transport gets two empty cells that are filled in below.
         let view_cell: transport::ViewCell = Arc::default();
         let (revoked_sender, revoked) = watch::channel(stored.removed);
         let (dismissed_sender, dismissed) =
@@ -99,6 +104,7 @@ impl Cluster {
         transport::check_all_names(&mut quic, Arc::clone(&gossip_cell), Arc::clone(&local));
         let carrier = Arc::new(transport::start(quic, local.roster.clone())?);
 
+        // Start gossip, with the stored statements and the core's records.
         let previous_generation = identity.last_generation()?;
         let generation = identity.next_generation(OffsetDateTime::now_utc())?;
         let roster = local.roster.clone();
@@ -113,56 +119,60 @@ impl Cluster {
         let gossip =
             Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
 
-        // The transport had to start first, so it gets its handles to gossip only now.
+        // Give the transport its handles to gossip. The roster, which decides which peers the
+        // transport accepts, gets one too.
         let _ = view_cell.set(gossip.view());
         let _ = gossip_cell.set(gossip.clone());
         let roster = local.roster.clone();
         let attached = gossip.clone();
         tracker.spawn(async move { roster.attach(attached).await });
 
-        let me = identity.node();
-        let state_dir = &config.state_dir;
+        // The follower persists new statements, and sends the removed nodes and dismissed issuers
+        // to the channels that the transport reads.
         let (kept, decisions_kept) = watch::channel(Arc::default());
         let follower = Follower {
-            state_dir: state_dir.clone(),
-            me,
+            state_dir: config.state_dir.clone(),
+            me: identity.node(),
             carrier: Arc::clone(&carrier),
             statements: gossip.statements(),
             revoked: revoked_sender,
             dismissed: dismissed_sender,
             kept,
         };
-
         let (addresses, known_addresses) = watch::channel(vec![*advertise]);
-        env.spawn(|stop| {
-            stale_state::keep_marks_reporting(
-                identity.clone(),
-                gossip.clone(),
-                env.findings.reporter(),
-                stop,
-            )
-        });
-        env.spawn(|stop| {
-            transport::follow_public_addresses(Arc::clone(&carrier), gossip.view(), stop)
-        });
-        env.spawn(|stop| follower.run_reporting(env.findings.reporter(), stop));
-        env.spawn(|stop| seeds::follow(me, state_dir.clone(), gossip.view(), addresses, stop));
-        env.spawn(|stop| seeds::remember(me, state_dir.clone(), gossip.clone(), stop));
-        env.spawn(|stop| {
-            peer_cache::keep_reporting(
-                stored.peers,
-                me,
-                state_dir.clone(),
-                gossip.view(),
-                env.findings.reporter(),
-                stop,
-            )
-        });
-        env.spawn(|stop| renewal::keep_valid(Arc::clone(&carrier), gossip.clone(), stop));
+        spawn_membership_tasks(env, &carrier, &gossip, follower, stored.peers, addresses);
 
         let tokens = Arc::new(Tokens::new(Arc::clone(&carrier), known_addresses));
         Ok(Self { gossip, carrier, revoked, tokens, decisions_kept, local })
     }
+}
+
+/// Spawns the tasks that persist what gossip learns about the cluster, and that keep this node's
+/// public addresses and certificate current. The addresses for join tokens are sent to `addresses`.
+fn spawn_membership_tasks(
+    env: &Environment,
+    carrier: &Arc<QuicCarrier>,
+    gossip: &Gossip,
+    follower: Follower,
+    peers: PeerCache,
+    addresses: watch::Sender<Vec<SocketAddr>>,
+) {
+    let me = env.identity.node();
+    let state_dir = &env.config.state_dir;
+
+    env.spawn(|stop| {
+        let findings = env.findings.reporter();
+        stale_state::keep_marks_reporting(env.identity.clone(), gossip.clone(), findings, stop)
+    });
+    env.spawn(|stop| transport::follow_public_addresses(Arc::clone(carrier), gossip.view(), stop));
+    env.spawn(|stop| follower.run_reporting(env.findings.reporter(), stop));
+    env.spawn(|stop| seeds::follow(me, state_dir.clone(), gossip.view(), addresses, stop));
+    env.spawn(|stop| seeds::remember(me, state_dir.clone(), gossip.clone(), stop));
+    env.spawn(|stop| {
+        let findings = env.findings.reporter();
+        peer_cache::keep_reporting(peers, me, state_dir.clone(), gossip.view(), findings, stop)
+    });
+    env.spawn(|stop| renewal::keep_valid(Arc::clone(carrier), gossip.clone(), stop));
 }
 
 /// Returns a channel that forwards each node record from `observed`, after filling in this node's

@@ -7,6 +7,7 @@ use ipnet::{IpNet, Ipv4Net};
 use weft_control::{
     Controller, Now, Start,
     projection::{Aliases, HostContext},
+    state::LocalState,
 };
 use weft_model::{CollectTree as _, EndpointId, Node, VtepAddr};
 use weft_vxlan::{DataPlane, published_targets};
@@ -19,7 +20,7 @@ use crate::{
     observe::exits::PreviousRun,
 };
 
-/// Holds an id that changes at every boot.
+/// The kernel file with a random ID that changes at every boot.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Time for which a network stays in the kernel after its last local container has left. It is
@@ -33,7 +34,7 @@ pub(super) struct Restored {
     /// The stored endpoints that have no port in the kernel.
     pub(super) reconnected: Vec<EndpointId>,
     pub(super) previous: PreviousRun,
-    /// The host's alias range, and the rest of the pool that contains it.
+    /// The address ranges of this host that no network may overlap. See `choose_ranges`.
     pub(super) reserved: Vec<IpNet>,
 }
 
@@ -47,22 +48,12 @@ pub(super) async fn restore(
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
 
-    let pool = env.config.uplink_pool().trunc();
-    // Keep the alias range clear of the peers, which may be reached only by the default route.
-    let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
-    let explicit_pool = env.config.uplink_pool.is_some().then_some(pool);
-    let alias_choice = Choice::load(&env.config.state_dir, explicit_pool, &state, node, seeds)?;
-
-    // Reserve the alias range. If it is one half of the uplink pool, also reserve the other half,
-    // from which the uplinks take their own addresses.
-    let link_pool = alias_choice.link_pool(pool);
-    let mut reserved = Vec::from_iter(alias_choice.range.map(IpNet::V4));
-    if link_pool != pool {
-        reserved.push(IpNet::V4(link_pool));
-    }
+    let HostRanges { alias_range, link_pool, reserved } = choose_ranges(env, &state, node, stored)?;
     node.routes.extend(&reserved);
-    let aliases = Aliases { range: alias_choice.range, adopted: published_targets(&env.host) };
+    let aliases = Aliases { range: alias_range, adopted: published_targets(&env.host) };
 
+    // If the state is new, any container in the kernel is an orphan: it was attached before this
+    // host lost its state directory.
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
     let previous = PreviousRun::new(&state, &ports.keys().copied().collect_tree());
@@ -72,10 +63,7 @@ pub(super) async fn restore(
         node: node.clone(),
         ports: ports.into_values().flatten().collect_tree(),
         orphans,
-        boot: std::fs::read_to_string(BOOT_ID)
-            .with_context(|| format!("cannot read {BOOT_ID}: check that /proc is mounted"))?
-            .trim()
-            .to_owned(),
+        boot: read_boot_id()?,
     };
 
     // A stored endpoint that has lost its port in the kernel must be connected again.
@@ -87,6 +75,46 @@ pub(super) async fn restore(
     let core = Controller::restore_with(config, aliases, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
     Ok(Restored { core, file, reconnected, previous, reserved })
+}
+
+/// The address ranges that weft uses between the host and the networks' namespaces.
+struct HostRanges {
+    /// The addresses that stand for containers and services in the host's firewall.
+    alias_range: Option<Ipv4Net>,
+    /// The addresses of the uplinks, which are the links from the host to each network.
+    link_pool: Ipv4Net,
+    /// The ranges that the node advertises as routes, so that no network overlaps them.
+    reserved: Vec<IpNet>,
+}
+
+/// Loads or chooses the alias range, and determines what remains of the uplink pool.
+fn choose_ranges(
+    env: &Environment,
+    state: &LocalState,
+    node: &Node,
+    stored: &StoredCluster,
+) -> anyhow::Result<HostRanges> {
+    let pool = env.config.uplink_pool().trunc();
+    // The alias range must not contain a peer's address. The host's routes do not reveal peers that
+    // are behind the default route, so pass the peers' addresses separately.
+    let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
+    let explicit_pool = env.config.uplink_pool.is_some().then_some(pool);
+    let alias_choice = Choice::load(&env.config.state_dir, explicit_pool, state, node, seeds)?;
+
+    // Reserve the alias range. If it is one half of the uplink pool, also reserve the other half,
+    // from which the uplinks take their own addresses.
+    let link_pool = alias_choice.link_pool(pool);
+    let mut reserved = Vec::from_iter(alias_choice.range.map(IpNet::V4));
+    if link_pool != pool {
+        reserved.push(IpNet::V4(link_pool));
+    }
+    Ok(HostRanges { alias_range: alias_choice.range, link_pool, reserved })
+}
+
+fn read_boot_id() -> anyhow::Result<String> {
+    let text = std::fs::read_to_string(BOOT_ID)
+        .with_context(|| format!("cannot read {BOOT_ID}: check that /proc is mounted"))?;
+    Ok(text.trim().to_owned())
 }
 
 fn core_config(

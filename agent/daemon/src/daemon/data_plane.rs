@@ -19,7 +19,7 @@ use crate::{
 pub(super) struct LocalHost {
     /// Watches the underlay. The caller runs it once gossip has started.
     pub(super) watcher: Watcher,
-    /// The underlay at startup.
+    /// The host's underlay address, node record and DNS servers, as read at startup.
     pub(super) observed: Host,
     pub(super) encryption: Encryption,
     pub(super) plane: DataPlane,
@@ -33,22 +33,19 @@ impl LocalHost {
     pub(super) fn start(env: &Environment, seeds: &[SocketAddr]) -> anyhow::Result<Self> {
         let Environment { config, identity, host, advertise, selection, tracker, stop, .. } = env;
         let peers: Vec<_> = seeds.iter().map(|seed| VtepAddr::from(seed.ip())).collect();
-        let watcher =
-            Watcher::new(host.clone(), identity.name().clone(), *advertise, config.resolvers());
-        let settings =
-            SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
-        let last = LastAddress::file(&config.state_dir).load_or_relearn();
-        let watcher = watcher.selected(*selection, last).sharing(settings);
-        let watcher = watcher.after(env.fallbacks.clone());
+        let watcher = underlay_watcher(env);
 
-        // Read the underlay twice: first for the MTU that the tunnel needs, then for the node's
-        // record, which includes the tunnel's offer.
+        // Read the underlay once to learn the MTU, which the tunnel needs in order to start.
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption =
             Encryption::start_configured(config, identity.node(), advertise.ip(), mtu, tracker);
+
+        // Read it again to build this node's record, which can now also advertise the tunnel's
+        // settings, the metrics listener and the public address that the tunnel observes.
         let watcher = watcher.offering(encryption.offer()).measured(config.metrics);
         let watcher = watcher.observing(encryption.tunnel().ok().map(Tunnel::status));
         let observed = watcher.look(&peers)?;
+        // From now on, the address just read is the watcher's last known underlay address.
         let watcher = watcher.selected(*selection, Some(observed.address.clone()));
 
         let (desired, desired_updates) = watch::channel(None);
@@ -72,4 +69,15 @@ impl LocalHost {
         let parents = Parents::new(host.clone());
         Ok(Self { watcher, observed, encryption, plane, parents, desired })
     }
+}
+
+/// Creates the watcher of the host's addresses and routes. It is told how the underlay address was
+/// selected, and which address the agent used in its last run.
+fn underlay_watcher(env: &Environment) -> Watcher {
+    let Environment { config, identity, host, advertise, selection, .. } = env;
+    let watcher =
+        Watcher::new(host.clone(), identity.name().clone(), *advertise, config.resolvers());
+    let settings = SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
+    let last_address = LastAddress::file(&config.state_dir).load_or_relearn();
+    watcher.selected(*selection, last_address).sharing(settings).after(env.fallbacks.clone())
 }

@@ -67,9 +67,11 @@ pub(super) async fn refuse(
     }
 }
 
-/// The suspect hosts that fail the probes of one transport.
+/// Tracks outages on one transport, either plain VXLAN or the encrypted tunnel. A host has an
+/// outage while its agent is unreachable and the transport's probes to it fail.
 #[derive(Default)]
 struct Outages {
+    /// The time at which each current outage began.
     since: BTreeMap<NodeId, Instant>,
     updated: Option<Instant>,
 }
@@ -111,12 +113,12 @@ fn failed_tunnels(tunnel: &TunnelStatus) -> Vec<NodeId> {
     probed.filter(|(_, peer)| peer.path == PathStatus::Down).map(|(node, _)| *node).collect()
 }
 
-/// The length of an outage after which a host is dead. A connection that starts during a shorter one
-/// succeeds with a retransmitted SYN.
+/// The length of an outage after which a host counts as dead. Connections are not refused earlier,
+/// because TCP retransmits its SYN and so survives a shorter outage.
 const DEAD_AFTER: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How often the refusals of connections to dead hosts are renewed. This is a third of their
-/// lifetime in the kernel.
+/// How often the kernel entries that refuse connections to dead hosts are renewed. The entries
+/// expire after three such intervals.
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 /// The longest gap between updates. After a longer one the outage timers restart, because the agent
 /// was paused and sent no probes.

@@ -1,4 +1,6 @@
-//! Connects the path probes and the failure detector.
+//! Passes information between two ways of checking a peer. The data plane's path probes test
+//! whether the peer's kernel still forwards VXLAN packets. Gossip's failure detector tests whether
+//! the peer's agent responds. Together they distinguish a stopped agent from a dead host.
 
 mod echo;
 
@@ -8,7 +10,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_control::Snapshot;
 use weft_gossip::Gossip;
-use weft_model::{AgentLiveness, CollectTree as _, NodeId};
+use weft_model::{AgentLiveness, ClusterView, CollectTree as _, NodeId};
 use weft_vxlan::DataPlane;
 
 use self::echo::Pings;
@@ -25,20 +27,19 @@ pub(super) async fn report(
     let mut forwarding = plane.forwarding();
     let mut reported = BTreeMap::new();
     loop {
-        let peers: BTreeMap<_, _> = {
-            let view = Arc::clone(&views.borrow_and_update());
-            let members = view.members.keys().map(|&node| (node, view.agent(node)));
-            // Add stopped agents separately, because `members` omits those whose records have not
-            // arrived.
-            let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
-            plane.set_liveness(members.chain(stopped).collect_tree());
+        let view = Arc::clone(&views.borrow_and_update());
+        plane.set_liveness(agent_liveness(&view));
+        drop(view);
 
+        // Collect the peers that reply to path probes, each with its agent's address.
+        let peers: BTreeMap<_, _> = {
             let cluster = Arc::clone(&snapshots.borrow_and_update().cluster);
-            let address = |&node: &_| Some((node, cluster.node(node)?.address));
-            forwarding.borrow_and_update().iter().filter_map(address).collect_tree()
+            let with_address = |&node: &_| Some((node, cluster.node(node)?.address));
+            forwarding.borrow_and_update().iter().filter_map(with_address).collect_tree()
         };
 
-        // The snapshot can lag behind the data plane, so wait for the next if an address is missing.
+        // The snapshot can lag behind the data plane and lack a peer's address. In that case, the
+        // `select!` below also wakes up for the next snapshot.
         let lacks_address = peers.len() < forwarding.borrow().len();
         if peers != reported {
             reported.clone_from(&peers);
@@ -54,6 +55,15 @@ pub(super) async fn report(
             Ok(()) = snapshots.changed(), if lacks_address => {}
         }
     }
+}
+
+/// Returns the state of each node's agent, according to gossip.
+fn agent_liveness(view: &ClusterView) -> BTreeMap<NodeId, AgentLiveness> {
+    let members = view.members.keys().map(|&node| (node, view.agent(node)));
+    // Add the stopped agents separately, because `members` omits any node whose records have not
+    // arrived.
+    let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
+    members.chain(stopped).collect_tree()
 }
 
 /// Whenever the failure detector probes a host, also checks that host with a path probe or a ping,

@@ -31,7 +31,8 @@ pub(super) async fn start(
         }
     });
 
-    // The listeners share one router, and thus its limit on relayed scrapes.
+    // All metrics listeners use clones of one router, so that they share a single limit on the
+    // number of scrapes that this host relays to its peers.
     let scraping = metrics_router(api).merge(discovery::routes().with_state(api.report.clone()));
     network_metrics::start(env, &api.report, scraping.clone());
 

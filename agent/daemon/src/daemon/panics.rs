@@ -20,9 +20,11 @@ pub(super) fn exit_on_panic() {
     }));
 }
 
-/// Makes every later panic block its thread, so that it cannot end a process that calls `exec`.
+/// Makes every later panic block its thread instead of exiting the process. Call this before the
+/// agent restarts itself with `exec`.
 ///
-/// This is needed because Linux refuses new threads during `exec`, so code that spawns one panics.
+/// Linux refuses to create threads while an `exec` is in progress, so code that spawns a thread
+/// then panics. If that panic exited the process, the restart would fail.
 pub(super) fn block_on_panic() {
     panic::set_hook(Box::new(|_| {
         loop {

@@ -27,7 +27,8 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Resolver {
     /// The channel on which the core publishes its DNS names.
     pub(super) directory: watch::Sender<Arc<Directory>>,
-    /// The names being served: the core's, with the history of recently used names.
+    /// The directory that the DNS server uses: the core's current names, plus the names that were
+    /// in use recently, whose queries must not be forwarded upstream.
     pub(super) names: watch::Receiver<Arc<Directory>>,
     pub(super) listeners: Listeners,
     pub(super) sandbox_listeners: SandboxListeners,
@@ -75,8 +76,9 @@ pub(super) async fn wait_until_open(listeners: &Listeners) {
     }
 }
 
-/// Renews the DNS keepalives, now and until the process exits. While they last, containers' queries
-/// go to the agent instead of Docker's DNS server.
+/// Renews the DNS keepalives, now and periodically until the process exits. A keepalive is a timer
+/// in a Docker container. Until it expires, the container's queries go to the agent instead of
+/// Docker's DNS server.
 ///
 /// Call this after every startup step that can fail, so that the keepalives expire if the agent
 /// cannot start.
@@ -93,7 +95,8 @@ pub(super) async fn send_keepalives(listeners: &Listeners) {
     });
 }
 
-/// Applies the egress policies in `snapshots` to external names. Must precede the first listener.
+/// Makes the DNS server enforce the egress policies in `snapshots` when it resolves external names.
+/// Call this before any listener opens, so that no query bypasses the policies.
 pub(super) async fn apply_policies(env: &Environment, listeners: &Listeners, snapshots: Snapshots) {
     let lookups = listeners.lookups().clone();
     let file = lookups.restore(&env.config.state_dir);

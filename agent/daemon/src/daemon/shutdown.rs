@@ -57,8 +57,8 @@ impl Signals {
 impl Agent {
     /// Waits for a signal or an address change. Fails if the state directory is a stale copy.
     pub(super) async fn wait(&self, signals: Signals) -> anyhow::Result<Exit> {
-        // The watchdog's request to the core is part of the select, so a hung core cannot block the
-        // exit.
+        // `feed_watchdog` waits for responses from the core. It runs as one branch of this
+        // `select!`, so that the agent can still exit if the core hangs.
         let stale = tokio::select! {
             () = signals.stop_requested() => return Ok(Exit::Stopped),
             () = self.address_changed.cancelled() => return Ok(Exit::AddressChanged),
@@ -83,8 +83,9 @@ impl Agent {
         }
     }
 
-    /// Detaches the endpoints that only a stale state directory lists as attached. Other hosts may
-    /// be using their addresses.
+    /// Detaches the endpoints that the core attached again at startup. Call this once the state
+    /// directory has proved to be a stale copy, because other hosts may be using the endpoints'
+    /// addresses by now.
     async fn detach_reconnected(&self) {
         for endpoint in &self.reconnected {
             match self.api.control.detach(endpoint.to_string(), None).await {

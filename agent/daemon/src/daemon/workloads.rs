@@ -50,6 +50,8 @@ impl Workloads {
             None
         };
 
+        // Delete the unused networks that an engine has removed, and publish the service names of
+        // this host's projects.
         let handle = docker.as_ref().map(Docker::handle);
         env.spawn(|stop| {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
@@ -58,6 +60,8 @@ impl Workloads {
             projects::follow(control.clone(), handle.clone(), config.state_dir.clone(), stop)
         });
 
+        // Track what can change in running containers: the members of Podman pods, labels and
+        // floating addresses.
         let plane = listeners.plane().clone();
         let workloads = control.follow(Input::Workloads);
         let (pod_sender, pods) = watch::channel(None);
@@ -68,6 +72,8 @@ impl Workloads {
         });
         env.spawn(|stop| floating::follow(control.clone(), workloads.clone(), stop));
 
+        // Adjust Nomad's pause containers, report containers that policies cannot cover, and serve
+        // the cluster-wide Docker API.
         if let Some(docker) = handle.clone() {
             env.spawn(|stop| {
                 nomad::follow(
@@ -81,6 +87,7 @@ impl Workloads {
         env.spawn(|stop| audit::follow(workloads.clone(), env.findings.reporter(), stop));
         docker_api::start(config, control, handle.clone(), pods, tracker, stop);
 
+        // Start the health checks. Without Docker, they get a container list that stays empty.
         let containers = match &handle {
             Some(handle) => handle.containers(),
             None => watch::Sender::default().subscribe(),
@@ -103,8 +110,8 @@ impl Workloads {
     }
 }
 
-/// Writes the file that identifies this host to Compose. A failure is only logged, because it affects
-/// only placement, which refuses such a host.
+/// Writes the file that identifies this host to weft's Compose integration. A failure is only
+/// logged. Its only consequence is that the integration refuses to place services on this host.
 fn write_host_file(Environment { identity, .. }: &Environment) {
     let directory = host_file::DIRECTORY;
     if let Err(error) = host_file::write(Path::new(directory), identity.cluster(), identity.node())

@@ -39,8 +39,9 @@ pub(super) async fn read(
     let mut inbound = read().await?;
     narrow(&mut inbound.open);
 
-    // Remove the health checks. Translated clients also come from the gateway's address, but only a
-    // check has a socket in the gateway's namespace.
+    // Remove the connections of health checks. They come from the gateway's address, but so do real
+    // clients whose address was translated by NAT. The difference is that only a health check has a
+    // socket in the gateway's namespace.
     let may_be_check = |from: &SocketAddr| is_gateway(network, from.ip());
     if inbound.open.iter().any(|(from, _)| may_be_check(from))
         && let Some(gateway) = plane.and_then(|plane| plane.namespace(network.id).ok())
@@ -50,7 +51,10 @@ pub(super) async fn read(
         // first read may be missing from `checks`.
         let still_open = read().await?.open;
         inbound.open.retain(|connection @ (from, _)| {
-            !may_be_check(from) || (still_open.contains(connection) && !checks.contains(connection))
+            if !may_be_check(from) {
+                return true;
+            }
+            still_open.contains(connection) && !checks.contains(connection)
         });
     }
     Ok(peers(cluster, network, endpoint, &inbound, &targets))
@@ -93,7 +97,8 @@ fn peers(
     let metrics = metrics_ports(endpoint, &inbound.listening, targets);
     let mut counts: BTreeMap<(IpAddr, u16), usize> = BTreeMap::new();
     for (from, to) in &inbound.open {
-        // Skip the endpoint's own addresses, from which check programs connect.
+        // Do not count metrics scrapes, or connections from the endpoint's own address. The latter
+        // come from health check programs that run inside the container.
         if !metrics.contains(&to.port()) && endpoint.ips().all(|ip| ip != from.ip()) {
             *counts.entry((from.ip(), to.port())).or_default() += 1;
         }

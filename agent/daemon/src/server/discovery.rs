@@ -54,15 +54,15 @@ pub(crate) enum Listener {
 /// The origin of a request.
 pub(crate) struct Caller {
     listener: Option<Listener>,
-    /// The address at which the client has reached the listener, which NAT or an SSH tunnel can make
-    /// differ from the listener's own.
+    /// The address that the client used to reach the listener, from its `Host` header. Behind NAT
+    /// or an SSH tunnel, it differs from the address to which the listener is bound.
     authority: Option<Authority>,
     source: Option<IpAddr>,
 }
 
 impl Caller {
-    /// Returns the networks of a caller on a network's listener, which are the only ones that it can
-    /// scrape. Returns `None` for any other caller.
+    /// If the request arrived on a network's listener, returns the networks of the calling
+    /// container, because it can scrape only targets on those. Returns `None` for any other caller.
     async fn networks(&self, report: &Report) -> Option<Vec<NetworkId>> {
         let Listener::Network(network) = self.listener? else { return None };
 
@@ -74,9 +74,9 @@ impl Caller {
         })
     }
 
-    /// Decides which agents the caller scrapes through this listener: all if `is_requested`,
-    /// otherwise only those without their own. Relaying needs the listener's address from the
-    /// request.
+    /// Decides which agents the caller scrapes through this listener. If `is_requested`, that is
+    /// all agents. Otherwise it is only the agents that have no reachable listener of their own.
+    /// Relaying is impossible unless the request gives this listener's address.
     fn relay(&self, is_requested: bool) -> Result<Relay<'_>, Refusal> {
         match &self.authority {
             Some(address) if is_requested => Ok(Relay::Always(address.as_str())),

@@ -22,9 +22,11 @@ use crate::{
 };
 
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a strict wait allows for the first records from a peer.
+/// How long to wait for the first records from a peer. A request with `strict` fails after this
+/// time.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
-/// How much longer to wait for the records of all members. It is short because some may be down.
+/// How much longer to wait until the records of all members have arrived. The time is short,
+/// because a member that is down never sends its records.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 routes! { Api;

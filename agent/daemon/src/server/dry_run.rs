@@ -1,4 +1,5 @@
-//! The API route that tries changes, for `weft apply` and for commands that may close a port.
+//! The API route that reports what a list of changes would do, without applying them. It serves
+//! `weft apply`, and the commands that may close a published port.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -27,37 +28,44 @@ routes! { Api;
 }
 
 async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<DryRunOutcome> {
+    let before = Arc::clone(&api.report.snapshot().cluster);
+    let after = match api.control.dry_run(request.changes.clone()).await? {
+        Ok(cluster) => cluster,
+        Err((index, refusal)) => {
+            let refused = Some(RefusedChange { index, error: refusal.message });
+            return Ok(Json(DryRunOutcome { refused, ..DryRunOutcome::default() }));
+        }
+    };
+
     let mut outcome = DryRunOutcome::default();
-    let networks = request.changes.iter().filter_map(|change| match change {
+    for network in after.networks() {
+        outcome.policies.extend(policy_statuses(&after, network));
+        outcome.closed_to_hosts.extend(closed_to_hosts(&before, &after, network));
+
+        // Leave out the internal label that marks a network as reachable from its hosts.
+        let mut network = Network::clone(network);
+        host_access::unmark(&mut network.labels);
+        outcome.networks.push(network);
+    }
+
+    outcome.closed_ports = closed_ports(&before, &after);
+    outcome.name_refusals = name_refusals::after(&api, &request.changes, &after).await?;
+    if request.flows {
+        let networks = networks_with_policy_changes(&request.changes);
+        outcome.broken = Some(broken_flows(&api, networks, after).await?);
+    }
+    Ok(Json(outcome))
+}
+
+/// Returns the names of the networks in which `changes` add or remove a policy.
+fn networks_with_policy_changes(changes: &[Change]) -> BTreeSet<String> {
+    let networks = changes.iter().filter_map(|change| match change {
         Change::AddPolicy { network, .. } | Change::RemovePolicy { network, .. } => {
             Some(network.to_string())
         }
         _ => None,
     });
-    let networks: BTreeSet<String> = networks.collect_tree();
-
-    let before = Arc::clone(&api.report.snapshot().cluster);
-    match api.control.dry_run(request.changes.clone()).await? {
-        Ok(cluster) => {
-            for network in cluster.networks() {
-                outcome.policies.extend(policy_statuses(&cluster, network));
-                outcome.closed_to_hosts.extend(closed_to_hosts(&before, &cluster, network));
-
-                let mut network = Network::clone(network);
-                host_access::unmark(&mut network.labels);
-                outcome.networks.push(network);
-            }
-            outcome.closed_ports = closed_ports(&before, &cluster);
-            outcome.name_refusals = name_refusals::after(&api, &request.changes, &cluster).await?;
-            if request.flows {
-                outcome.broken = Some(broken_flows(&api, networks, cluster).await?);
-            }
-        }
-        Err((index, refusal)) => {
-            outcome.refused = Some(RefusedChange { index, error: refusal.message });
-        }
-    }
-    Ok(Json(outcome))
+    networks.collect_tree()
 }
 
 fn closed_ports(before: &Cluster, after: &Cluster) -> Vec<ClosedPort> {
@@ -79,7 +87,8 @@ fn closed_to_hosts(before: &Cluster, after: &Cluster, network: &Network) -> Opti
         return None;
     }
 
-    // Leave out the exposed hosts, which connect from an address to which policies apply.
+    // Leave out the hosts that have joined the network with `weft expose`. They connect from their
+    // own endpoint, to which the policies apply as to any container.
     let exposed: BTreeSet<_> = after
         .endpoints(network.id)
         .filter(|placed| placed.endpoint.sandbox == HOST_SANDBOX)

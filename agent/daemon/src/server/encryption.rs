@@ -64,7 +64,8 @@ async fn encrypt_network(
     // Fail before the tunnel test if this network cannot be encrypted.
     encryption::encrypted(&snapshot.cluster, network)?;
 
-    // Repeat until all hosts are tested, because a container may start on another during the test.
+    // Test the tunnels between the network's hosts. Repeat until no untested host remains, because
+    // a container may start on another host during a test.
     let mut tested = BTreeSet::new();
     loop {
         let hosts = encryption::hosts(&api.report.snapshot().cluster, network);

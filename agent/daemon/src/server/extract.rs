@@ -46,7 +46,8 @@ async fn body_text(request: Request) -> Result<String, Response> {
 
 fn parse_body<T: DeserializeOwned + JsonSchema>(text: &str) -> Result<T, Problem> {
     let value: Value = serde_json::from_str(text).map_err(|error| invalid_body(&error))?;
-    // Parse the text again, because a `Value` hides duplicate fields and has no line numbers.
+    // Deserialise from the text instead of from `value`, because a `Value` hides duplicate fields
+    // and has no line numbers for error messages.
     let mut json = serde_json::Deserializer::from_str(text);
     let body = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let field = error.path().to_string();

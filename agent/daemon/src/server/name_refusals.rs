@@ -30,6 +30,7 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
         return Ok(());
     }
 
+    // Try the policy on a copy of the cluster, to learn which names DNS would start to refuse.
     let network = network.name.clone();
     let owner = Label::standing_for("dry-run");
     let changes = vec![Change::AddPolicy { network, owner, policy: policy.clone() }];
@@ -38,7 +39,8 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
 
     let lookup_changes = Vec::from_iter(refusals.iter().flat_map(NameRefusal::changes));
     if !lookup_changes.is_empty() {
-        // Try all policies together first, so that none is added if they exceed a limit.
+        // Try the lookup policies together with the new policy first, so that none is added if the
+        // total exceeds a limit.
         api.control
             .dry_run([lookup_changes, changes].concat())
             .await?

@@ -49,11 +49,12 @@ async fn project_on_host(
         Some(docker) => docker.project(&name, paths).await?,
         None => ProjectOnHost::default(),
     };
-    // Hide the result for a name with a slash, which would reveal whether a path outside the
-    // deployment records exists.
+    // `deployed` is found by looking for a file with the project's name. Clear it for a name with a
+    // slash, or a caller could learn whether an arbitrary path exists.
     part.deployed &= !name.contains('/');
 
-    // Add the ports that weft publishes, because Docker lists none where weft is the gateway.
+    // Add the ports that weft publishes for other projects' containers. Docker does not list a
+    // container's published ports if weft is its gateway.
     let endpoints = api.report.endpoints_here();
     let others = endpoints.iter().filter(|endpoint| endpoint.labels.get(PROJECT) != Some(&name));
     for port in others.flat_map(|endpoint| &endpoint.ports) {
@@ -62,6 +63,7 @@ async fn project_on_host(
         }
     }
 
+    // Report the range from which the containers' connections appear to come on this host.
     let aliases = api.report.plane.observed().aliases.range;
     part.source_range = Some(aliases.unwrap_or_else(|| api.diagnosis.config.uplink_pool.into()));
 

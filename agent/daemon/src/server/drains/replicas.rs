@@ -1,5 +1,6 @@
-//! Excludes the direct connections between replicas from a host's drain. The members of a clustered
-//! application stay connected for as long as they run, so the drain would otherwise never end.
+//! Keeps the direct connections between replicas of a service from holding up a host's drain. The
+//! members of a clustered application stay connected for as long as they run, so the drain would
+//! otherwise never end.
 
 use std::{mem, net::SocketAddr};
 

@@ -19,8 +19,9 @@ pub(super) struct UnknownField {
     pub(super) expected: Vec<String>,
 }
 
-/// Response types that extend a request type with read-only fields, each with a field that
-/// identifies it. Clients may send such an object back unchanged.
+/// The schemas of the response types that extend a request type with read-only fields. A client may
+/// send such a response back unchanged as a request. Each schema is paired with a marker: the name
+/// of a read-only field by which that response is recognised.
 static RESPONSES: LazyLock<[(&str, Value); 2]> = LazyLock::new(|| {
     [("network_id", schema::<PolicyStatus>()), ("in_force", schema::<PublicationStatus>())]
 });
@@ -84,24 +85,36 @@ fn visit_object(
         .flat_map(|schema| properties(schema))
         .map(|(name, _)| name.clone())
         .collect();
-    // If the object is a response that the client sends back, its read-only fields are valid too.
-    // A response is recognised by its marker field, and must have all fields of the request.
-    let response = RESPONSES.iter().find(|(marker, response)| {
-        fields.contains_key(*marker)
-            && expected.iter().all(|name| response["properties"].get(name).is_some())
-    });
+    let response = response_schema(fields, &expected);
 
-    fields.iter().find_map(|(name, value)| {
+    for (name, value) in fields {
         let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
         let field_schemas: Vec<_> =
             schemas.iter().filter_map(|schema| field_schema(schema, name)).collect();
-        if !field_schemas.is_empty() {
-            return visit(value, field_schemas, &path);
+
+        if field_schemas.is_empty() {
+            // The request type lacks this field. Accept it only as part of a returned response.
+            let is_read_only =
+                response.is_some_and(|schema| schema["properties"].get(name).is_some());
+            if !is_read_only {
+                return Some(UnknownField { path, expected });
+            }
+        } else if let Some(nested) = visit(value, field_schemas, &path) {
+            return Some(nested);
         }
-        let is_read_only =
-            response.is_some_and(|(_, schema)| schema["properties"].get(name).is_some());
-        (!is_read_only).then(|| UnknownField { path, expected: expected.clone() })
-    })
+    }
+    None
+}
+
+/// Returns the schema of the response type if `fields` are a response that the client sends back.
+/// The object must have the response's marker field, and the response type must have all the
+/// `expected` fields of the request.
+fn response_schema(fields: &Map<String, Value>, expected: &[String]) -> Option<&'static Value> {
+    let (_, schema) = RESPONSES.iter().find(|(marker, schema)| {
+        fields.contains_key(*marker)
+            && expected.iter().all(|name| schema["properties"].get(name).is_some())
+    })?;
+    Some(schema)
 }
 
 /// Returns whether `value` has the required fields and the tag of the enum variant `schema`.

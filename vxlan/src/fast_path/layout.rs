@@ -24,7 +24,8 @@ plain!(u8, u32, Network, Address, Endpoint, Backend, Frontend, Traffic);
 pub(super) const NETWORKS: u16 = 8192;
 /// The `kind` of an endpoint that is an ingress router.
 pub(super) const ROUTER: u16 = 2;
-/// The priority of a path probe that must leave without a UDP checksum, as the shortcut's packets do.
+/// The socket priority that marks a path probe for the tunnel shortcut. The program sends such a
+/// probe without a UDP checksum, so that it tests the same kind of packet as the shortcut sends.
 pub(crate) const SHORTCUT_PROBE: u32 = 0x7765_6670;
 
 #[repr(C)]
@@ -46,7 +47,8 @@ pub(super) struct Network {
     pub(super) vni: u32,
     pub(super) vtep: u32,
     pub(super) mtu: u32,
-    /// Cache entries of another epoch are not used. It is never 0.
+    /// The version of these settings. The flow cache ignores entries from any other epoch, so a new
+    /// value empties it. The epoch is never 0, because that value marks an invalid entry.
     pub(super) epoch: u32,
     pub(super) vxlan_port: u16,
     pub(super) gateway: Mac,
@@ -54,9 +56,10 @@ pub(super) struct Network {
     pub(super) has_services: u8,
     /// Whether the endpoint and backend tables are complete enough to replace the bridge.
     pub(super) may_bridge: u8,
-    /// Whether packets may skip the transmit path of ports and the uplink.
+    /// Whether the programs may redirect a packet straight to the peer end of a port or the uplink,
+    /// which skips that link's qdisc.
     pub(super) may_enter: u8,
-    /// Whether packets may skip the transmit path of the VXLAN device.
+    /// Whether the programs may build VXLAN packets themselves, which skips the VXLAN device.
     pub(super) may_encapsulate: u32,
 }
 
@@ -70,16 +73,18 @@ pub(super) struct Address {
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Endpoint {
-    /// The endpoint's port, or the trunk.
+    /// The index of a local endpoint's bridge port, or of the trunk for a remote endpoint.
     pub(super) link: u32,
-    /// Its host, or 0 if that is this host or cannot be reached by VXLAN over IPv4.
+    /// The underlay address of the endpoint's host. It is 0 for a local endpoint, and for a host
+    /// that VXLAN over IPv4 cannot reach.
     pub(super) vtep: u32,
     pub(super) mac: Mac,
     /// 0 for IPv4, 1 for IPv6, or [`ROUTER`].
     pub(super) kind: u16,
 }
 
-/// The TCP ports of an address that are the target of a service. If the first is 0, all are.
+/// The TCP ports on which an address is the backend of a service. A 0 in the first element stands
+/// for every port.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
 pub(super) struct Backend {

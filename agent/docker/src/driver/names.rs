@@ -57,13 +57,16 @@ pub(super) fn description(
     let mut length: usize = aliases.iter().map(|alias: &DnsName| alias.as_str().len()).sum();
     for text in given.chain(&others).map(String::as_str) {
         let Ok(alias) = DnsName::askable(text) else { continue };
-        length += alias.as_str().len();
-        let is_redundant =
-            alias.as_str() == name.as_str() || aliases.contains(&alias) || text == id;
-        // Once the names seen so far exceed the record's size limit, drop the remaining ones.
-        if !is_redundant && length <= MAX_FIELD_BYTES {
-            aliases.push(alias);
+        if alias.as_str() == name.as_str() || text == id || aliases.contains(&alias) {
+            continue;
         }
+
+        // Once the aliases exceed the record's size limit, drop the remaining ones.
+        length += alias.as_str().len();
+        if length > MAX_FIELD_BYTES {
+            break;
+        }
+        aliases.push(alias);
     }
 
     Description { name, aliases, service, labels: labels::for_record(labels, defaults, selected) }
@@ -188,6 +191,22 @@ mod tests {
         assert_eq!(texts(&found.aliases), ["web", "host1", "web.shop"]);
         assert_eq!(found.service.unwrap().as_str(), "web");
         assert_eq!(found.labels.len(), 2);
+    }
+
+    #[test]
+    fn repeated_aliases_count_once_towards_the_limit() {
+        // Docker repeats each alias in `DNSNames`. These fill three quarters of the limit.
+        let aliases: Vec<_> = (0..MAX_FIELD_BYTES / 40).map(|n| format!("{n:a>30}")).collect();
+        let found = inspected(json!({
+            "Id": "be8560d729bc80c8", "Name": "/shop-web-1",
+            "Config": {"Labels": {PROJECT: "shop", SERVICE: "web"}},
+            "NetworkSettings": {"Networks": {"app": {
+                "EndpointID": "aa", "Aliases": aliases, "DNSNames": aliases,
+            }}},
+        }));
+
+        assert_eq!(texts(&found.aliases)[..aliases.len()], aliases);
+        assert!(texts(&found.aliases).contains(&"web.shop"));
     }
 
     #[test]

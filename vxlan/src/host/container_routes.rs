@@ -7,7 +7,7 @@
 
 use std::{
     collections::BTreeSet,
-    fmt, iter,
+    fmt,
     net::{IpAddr, Ipv4Addr},
 };
 
@@ -37,8 +37,9 @@ use crate::{
 pub(crate) struct ContainerRoutes {
     /// The subnets to route, each with the network's end of the uplink.
     subnets: Vec<(IpNet, IpAddr)>,
-    /// The other hosts and the VIPs, which keep their usual route. A network that still has an older
-    /// release's rules would let the host reach its VIPs, despite their policies.
+    /// The addresses that these routes leave out: those of the other hosts, and the VIPs. With a
+    /// route to a VIP, the host could bypass its policy while the network still has an older
+    /// release's firewall rules.
     spared: Vec<IpNet>,
     /// Whether no route is desired or installed.
     is_idle: bool,
@@ -72,29 +73,28 @@ impl ContainerRoutes {
             && KernelRoutes(netlink).read().is_ok_and(|routing| !self.plan(&routing).is_empty())
     }
 
-    /// Returns the rules that select the routes, without a priority.
+    /// Returns the `ip rule` entries that send the host's own packets for the subnets to the table
+    /// with these routes. The caller assigns their priority.
     ///
-    /// Every route lookup tests every rule. To need fewer, each subnet is widened as far as
-    /// possible without overlapping the aliases.
-    ///
-    /// The site may use the same IPv4 subnet, so IPv4 rules match only unbound sockets and uplink
-    /// addresses. Replies from the host's other addresses keep their usual route.
+    /// The LAN may use the same IPv4 subnet, so IPv4 rules match only two kinds of source: a socket
+    /// that has no address yet, and an uplink's address. Replies from the host's other addresses
+    /// keep their usual route.
     pub(crate) fn rules(&self, pools: UplinkPools<'_>) -> BTreeSet<Rule> {
         let aliases = pools.aliases();
-        let links = pools.links();
+        let link_pools = pools.links();
         let mut rules = BTreeSet::new();
         for (subnet, via) in &self.subnets {
-            let is_usable = |net: &IpNet| is_specific(net) && !overlaps_any(net, &aliases);
-            let to = iter::successors(Some(*subnet), |net| net.supernet().filter(is_usable)).last();
-
-            let rule =
-                |from| Rule { from, to, is_local: true, table: ALIAS_TABLE, ..Rule::default() };
-            if via.is_ipv4() {
-                let link = links.iter().copied().filter(|pool| pool.contains(via));
-                rules.extend(link.chain([UNBOUND.into()]).map(Some).map(rule));
-            } else {
-                rules.insert(rule(None));
+            let to = Some(widen(*subnet, &aliases));
+            let any_source = Rule { to, is_local: true, table: ALIAS_TABLE, ..Rule::default() };
+            if via.is_ipv6() {
+                rules.insert(any_source);
+                continue;
             }
+
+            for pool in link_pools.iter().filter(|pool| pool.contains(via)) {
+                rules.insert(Rule { from: Some(*pool), ..any_source });
+            }
+            rules.insert(Rule { from: Some(UNBOUND.into()), ..any_source });
         }
         rules
     }
@@ -121,6 +121,18 @@ impl ContainerRoutes {
         ops.extend(stale.map(RouteOp::Remove));
         ops
     }
+}
+
+/// Returns the widest prefix around `subnet`, up to a /8, that does not overlap `aliases`. Subnets
+/// that widen to the same prefix share one rule, which matters because every route lookup tests
+/// every rule.
+fn widen(subnet: IpNet, aliases: &[IpNet]) -> IpNet {
+    let is_usable = |net: &IpNet| is_specific(net) && !overlaps_any(net, aliases);
+    let mut widest = subnet;
+    while let Some(wider) = widest.supernet().filter(is_usable) {
+        widest = wider;
+    }
+    widest
 }
 
 /// Returns the subnets that the host may connect to, each with its next hop. Skips a subnet that

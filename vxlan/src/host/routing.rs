@@ -1,7 +1,7 @@
 //! Looks up how the host routes a packet, and recognises policy routing (`ip rule`) that diverts
 //! it, such as that of a VPN exit node.
 
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use weft_desired::{Detour, HostRoute, Prefix};
@@ -11,7 +11,7 @@ use super::aliases::TO_ALIAS;
 use crate::{
     Namespace, NetlinkError,
     sys::{
-        link::family,
+        link::{Link, family},
         netlink::Netlink,
         route::{Route, towards},
     },
@@ -40,10 +40,8 @@ impl RouteQuery {
         let mut netlink = Netlink::open(host)?;
         let links = netlink.links()?;
         let addresses = netlink.all_addresses()?;
-        let name_of =
-            |index| links.values().find(|link| link.index == index).map(|link| link.name.clone());
 
-        let mut main_routes = None;
+        let mut detours = DetourFinder { links: &links, main_routes: None };
         let mut routes = Vec::new();
         for query in queries {
             let source_link = query.source_link(&addresses);
@@ -67,24 +65,14 @@ impl RouteQuery {
             // interface that has the source address is expected, whichever table selects it.
             let is_standard_table = table.is_some_and(|table| STANDARD_TABLES.contains(&table));
             let is_expected_link = link.is_some() && link == source_link;
-            let mut detour = None;
-            if !is_standard_table
-                && !is_expected_link
-                && let Some(priority) = first_rule(&mut netlink, to)?
-            {
-                // It is a detour if the main table would select another interface. Read that table
-                // at most once for all queries.
-                if main_routes.is_none() {
-                    main_routes = Some(netlink.routes()?);
-                }
-                let usual_link = main_link(main_routes.as_deref().unwrap_or_default(), to);
-                if usual_link != link
-                    && let Some(usual) = usual_link.and_then(name_of)
-                {
-                    detour = Some(Detour { table, usual, priority });
-                }
-            }
-            routes.push(HostRoute { interface: link.and_then(name_of), detour });
+            let detour = if is_standard_table || is_expected_link {
+                None
+            } else {
+                detours.find(&mut netlink, to, table, link)?
+            };
+
+            let interface = link.and_then(|index| link_name(&links, index));
+            routes.push(HostRoute { interface, detour });
         }
         Ok(routes)
     }
@@ -95,7 +83,8 @@ impl RouteQuery {
         addresses.iter().find(|(_, prefix)| prefix.ip == from).map(|(index, _)| *index)
     }
 
-    /// Returns the lookup without its input interface, and the destination.
+    /// Builds the netlink request for the route lookup, and returns it with the packet's
+    /// destination. The caller adds the input interface, if the packet has one.
     fn request(self) -> (RouteMessage, IpAddr) {
         let (from, to) = match self {
             Self::Udp { from, to, .. } | Self::FromNetwork { from, to, .. } => (Some(from), to),
@@ -121,6 +110,41 @@ impl RouteQuery {
     }
 }
 
+/// Compares the routes that custom tables select with those of the main table.
+struct DetourFinder<'a> {
+    links: &'a BTreeMap<String, Link>,
+    /// The main table, which is read at most once for all queries.
+    main_routes: Option<Vec<Route>>,
+}
+
+impl DetourFinder<'_> {
+    /// Checks a packet for `to` that `table` sends through `link`. Returns a detour if another
+    /// program has a rule before the main table, and the main table would select another interface.
+    fn find(
+        &mut self,
+        netlink: &mut Netlink,
+        to: IpAddr,
+        table: Option<u32>,
+        link: Option<u32>,
+    ) -> Result<Option<Detour>, NetlinkError> {
+        let Some(priority) = first_rule(netlink, to)? else { return Ok(None) };
+        if self.main_routes.is_none() {
+            self.main_routes = Some(netlink.routes()?);
+        }
+
+        let usual_link = main_link(self.main_routes.as_deref().unwrap_or_default(), to);
+        if usual_link == link {
+            return Ok(None);
+        }
+        let usual = usual_link.and_then(|index| link_name(self.links, index));
+        Ok(usual.map(|usual| Detour { table, usual, priority }))
+    }
+}
+
+fn link_name(links: &BTreeMap<String, Link>, index: u32) -> Option<String> {
+    links.values().find(|link| link.index == index).map(|link| link.name.clone())
+}
+
 /// Returns the interface through which the main table routes `to`.
 fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
     let covers = |route: &&Route| {
@@ -133,7 +157,8 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
     routes.max_by_key(|route| route.header.destination_prefix_length)?.link
 }
 
-/// Returns the priority of the first added rule that precedes the main table, in the family of `ip`.
+/// Returns the priority of the first routing rule that another program has placed before the main
+/// table's rule, in the family of `ip`.
 fn first_rule(netlink: &mut Netlink, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
     let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != ALIAS_TABLE);
     Ok(others
@@ -157,8 +182,8 @@ mod tests {
 
     const NETWORK: NetworkId = NetworkId::new([7; 16]);
 
-    /// Returns the table of each detour of VXLAN, egress and inbound packets on a host with `rules`.
-    /// Table 52 routes everything through a VPN, and 0 stands for a rejected packet.
+    /// Returns the table of each detour of VXLAN, egress and inbound packets on a host with
+    /// `rules`. Table 52 routes everything through a VPN, and 0 stands for a rejected packet.
     fn detours(rules: &str) -> [Option<u32>; 3] {
         let uplink = host_name(NETWORK);
         let script = format!(

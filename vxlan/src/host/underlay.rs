@@ -62,7 +62,8 @@ impl Underlay {
         let vtep_link = links.values().find(|link| link.index == *index);
         let vtep_link = vtep_link.ok_or(UnderlayError::NoSuchAddress { vtep })?;
 
-        // Without a route to a peer, assume the VTEP's interface, or for `lo` the default routes.
+        // Collect the interfaces that lead to the peers. If there are none, assume the VTEP's own
+        // interface. If that leaves only `lo`, use the interfaces of the default routes.
         let routes = netlink.routes()?;
         let mut egress = BTreeSet::new();
         for peer in peers.iter().filter(|peer| **peer != vtep) {
@@ -86,7 +87,8 @@ impl Underlay {
         })
     }
 
-    /// Reads the state of `host` while it lacks its VTEP address, which was in `subnet` on `ifname`.
+    /// Reads the state of `host` while it lacks its VTEP address, which was in `subnet` on
+    /// `ifname`.
     ///
     /// # Errors
     ///
@@ -149,9 +151,9 @@ const CHANGES: [u32; 6] = [
 
 /// Returns the address to advertise to peers when none is configured.
 ///
-/// This is the `src` of the default route or the first address of its interface, preferring IPv4, or
-/// else the first global address. A stable address replaces a temporary or deprecated one of the same
-/// interface.
+/// This is the `src` of the default route or the first address of its interface, preferring IPv4,
+/// or else the first global address. A stable address replaces a temporary or deprecated one of the
+/// same interface.
 ///
 /// # Errors
 ///
@@ -183,7 +185,8 @@ pub fn route_source(host: &Namespace) -> Result<Option<IpAddr>, UnderlayError> {
     let best = default_routes(&routes).first().copied();
     let Some(route @ Route { link: Some(link), source: None, .. }) = best else { return Ok(None) };
 
-    // Skip a link-local gateway, which is usual in IPv6, because it gets a link-local source.
+    // Ask the kernel for its route to the gateway, and then to an external address. Skip a
+    // link-local gateway, which is usual in IPv6, because its route has a link-local source.
     let gateway = route.gateway.filter(|ip| is_global(*ip));
     let external = EXTERNAL
         .into_iter()
@@ -384,6 +387,7 @@ impl RoutedRanges {
         let (main, other): (Vec<_>, Vec<_>) =
             netlink.unicast_routes()?.into_iter().partition(Route::is_main);
 
+        // Find the destinations of the rules that select another program's table.
         let rules = netlink.rules(AddressFamily::Inet)?.into_iter();
         let ignored = [libc::RT_TABLE_UNSPEC.into(), libc::RT_TABLE_MAIN.into(), ALIAS_TABLE];
         let ruled = rules.filter(|rule| !ignored.contains(&rule.table)).filter_map(|rule| rule.to);
@@ -393,15 +397,9 @@ impl RoutedRanges {
         };
         let bridges = foreign_routes(&main, &links).filter(|(_, link)| link.is_some_and(is_bridge));
 
-        let is_external = |route: &&Route| {
-            links
-                .values()
-                .any(|link| Some(link.index) == route.link && !is_ours(link) && link.name != "lo")
+        let has_default = |family| {
+            main.iter().chain(&other).any(|route| leaves_by_default(route, family, &links))
         };
-        let defaults =
-            main.iter().chain(&other).filter(|route| route.is_default()).filter(is_external);
-        let has_default =
-            |family| defaults.clone().any(|route| route.header.address_family == family);
 
         Ok(Self {
             is_ipv6_only: has_default(AddressFamily::Inet6) && !has_default(AddressFamily::Inet),
@@ -409,6 +407,15 @@ impl RoutedRanges {
             bridges: bridges.map(|(net, _)| net).collect(),
         })
     }
+}
+
+/// Returns whether `route` is a default route of `family` through an interface that is neither `lo`
+/// nor one of weft's.
+fn leaves_by_default(route: &Route, family: AddressFamily, links: &BTreeMap<String, Link>) -> bool {
+    let is_external = |link: &Link| !is_ours(link) && link.name != "lo";
+    route.is_default()
+        && route.header.address_family == family
+        && links.values().any(|link| Some(link.index) == route.link && is_external(link))
 }
 
 /// Returns the destination and interface of each host route, excluding default routes and routes to

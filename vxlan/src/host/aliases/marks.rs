@@ -1,10 +1,14 @@
 //! The host's `inet weft-aliases` table, which marks the packets that go to an IPv4 alias.
 //!
-//! Other machines at the site may use the same addresses. Their connections get a conntrack mark,
-//! and all others count as weft's. A weft connection that predates the table therefore keeps
-//! working.
+//! An alias is the address under which the host sees a container or service behind a network's
+//! uplink. Other machines on the LAN or a VPN (the *site*) may use addresses in the same range, so
+//! the host routes a packet to an uplink only if it has the packet mark [`TO_ALIAS`].
 //!
-//! The table is separate, so that it survives a rollback until 0.3.0 has restored its own routes.
+//! The rules flag the site's connections in their conntrack mark, and treat every unflagged
+//! connection as weft's. A weft connection that is older than the table therefore keeps working.
+//!
+//! These rules have a table of their own, which release 0.3.0 does not replace. After a rollback,
+//! they keep the aliases reachable until that release has restored its own routes.
 
 use ipnet::IpNet;
 
@@ -28,8 +32,11 @@ const PREMARKED: u32 = 0x0100_0000;
 /// The priority of the earliest chain that sets [`TO_ALIAS`].
 pub(crate) const FIRST_MARK_PRIORITY: i32 = -110;
 
-/// Builds the table for the IPv4 alias range `range`. With `hides_mark`, received packets lose the
-/// mark before they are routed.
+/// Builds the table for the IPv4 alias range `range`. It sets [`TO_ALIAS`] before a packet is
+/// routed, and clears it afterwards.
+///
+/// Set `hides_mark` if the mark would break another program's routing rule. Received packets then
+/// lose the mark before they are routed.
 pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset {
     let mut chains = vec![
         Chain::new(TABLE, "classify", classify_rules(range)),
@@ -38,46 +45,65 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
         Chain::new(TABLE, "untracked", untracked_rules(host)),
     ];
     chains.extend(around_published_ports());
+    chains.push(mark_received_packets(range));
+    chains.push(mark_local_packets(range));
+    chains.push(unmark_after_routing(range));
+    chains.push(flag_local_connections_to_site(range));
+    if hides_mark {
+        chains.push(unmark_before_routing(range));
+    }
+    Ruleset::new(Vec::new(), chains)
+}
 
+/// Builds the chain that sends received packets to `to-range` or `from-range`, after DNAT.
+fn mark_received_packets(range: IpNet) -> Chain {
     let from = in_range(Side::Source, range);
     let to = in_range(Side::Destination, range);
-    let prerouting = vec![format!("{to} goto to-range"), format!("{from} goto from-range")];
-    chains.push(Chain::hooked(
-        TABLE,
-        "prerouting",
-        ["filter", "prerouting", "dstnat + 10"],
-        prerouting,
-    ));
+    let rules = vec![format!("{to} goto to-range"), format!("{from} goto from-range")];
+    Chain::hooked(TABLE, "prerouting", ["filter", "prerouting", "dstnat + 10"], rules)
+}
 
-    // Mark a local packet before NAT, which reroutes it.
-    let output = vec![
+/// Builds the chain that marks the packets which the host itself sends. It runs before NAT, because
+/// NAT routes a translated packet again, and that lookup needs the mark.
+fn mark_local_packets(range: IpNet) -> Chain {
+    let rules = vec![
         format!("ip daddr {range} ct state untracked goto untracked"),
         "ct state untracked accept".into(),
         "goto classify".into(),
     ];
     let priority = FIRST_MARK_PRIORITY.to_string();
-    chains.push(Chain::hooked(TABLE, "output", ["route", "output", &priority], output));
+    Chain::hooked(TABLE, "output", ["route", "output", &priority], rules)
+}
 
-    // Clear the mark after routing, because other firewalls may compare the whole mark.
-    let unmark = clear_mark();
-    let uplink =
-        |side: &str| format!("{side} \"{HOST_PREFIX}*\" meta nfproto ipv4 {unmark} accept");
-    let clear = vec![uplink("iifname"), format!("{to} {unmark}")];
-    let forward = [vec![uplink("oifname")], clear.clone()].concat();
-    chains.push(Chain::hooked(TABLE, "forward", ["filter", "forward", "raw"], forward));
+/// Builds the chain that clears the mark of forwarded packets once they are routed, because other
+/// firewalls may compare the whole mark.
+fn unmark_after_routing(range: IpNet) -> Chain {
+    let rules = vec![unmark_on_uplink("oifname"), unmark_on_uplink("iifname"), unmark_to(range)];
+    Chain::hooked(TABLE, "forward", ["filter", "forward", "raw"], rules)
+}
 
-    let postrouting = vec![format!("ip daddr {range} fib saddr type local {}", flag_site_server())];
-    chains.push(Chain::hooked(
-        TABLE,
-        "postrouting",
-        ["nat", "postrouting", "srcnat - 10"],
-        postrouting,
-    ));
+/// Builds the chain that clears the mark of received packets before any routing rule sees it.
+fn unmark_before_routing(range: IpNet) -> Chain {
+    let rules = vec![unmark_on_uplink("iifname"), unmark_to(range)];
+    Chain::hooked(TABLE, "hide", ["filter", "prerouting", "dstnat + 11"], rules)
+}
 
-    if hides_mark {
-        chains.push(Chain::hooked(TABLE, "hide", ["filter", "prerouting", "dstnat + 11"], clear));
-    }
-    Ruleset::new(Vec::new(), chains)
+/// Builds the chain that flags a connection from the host which another program has translated into
+/// `range`, so that its later packets are not marked.
+fn flag_local_connections_to_site(range: IpNet) -> Chain {
+    let rules = vec![format!("ip daddr {range} fib saddr type local {}", flag_site_server())];
+    Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 10"], rules)
+}
+
+/// Returns the rule that clears the mark if the interface at `side` (`iifname` or `oifname`) is an
+/// uplink.
+fn unmark_on_uplink(side: &str) -> String {
+    format!("{side} \"{HOST_PREFIX}*\" meta nfproto ipv4 {} accept", clear_mark())
+}
+
+/// Returns the rule that clears the mark of packets whose destination is in `range`.
+fn unmark_to(range: IpNet) -> String {
+    format!("{} {}", in_range(Side::Destination, range), clear_mark())
 }
 
 /// Marks the host's own packets. NAT has yet to run, so the addresses come from conntrack.
@@ -111,13 +137,15 @@ fn to_range_rules(range: IpNet) -> Vec<String> {
     ]
 }
 
-/// Marks the packets from an alias, because the reverse path filter looks up their source with the mark.
+/// Marks the packets from an alias, because the reverse path filter finds the route to their source
+/// only with the mark. A new connection that is not from an uplink is flagged as the site's.
 fn from_range_rules() -> Vec<String> {
     let from_uplink = format!("iifname \"{HOST_PREFIX}*\" meta mark 0");
     vec![format!("{from_uplink} meta mark set {TO_ALIAS:#x} accept"), flag_site_client()]
 }
 
-/// Leaves tunnel packets unmarked. They are untracked too, and a peer may have an address in the range.
+/// Builds the rules for the host's untracked packets to the range. Tunnel packets stay unmarked,
+/// because they go to a peer, whose address may be in the range. All others go on to `classify`.
 fn untracked_rules(host: &HostRules) -> Vec<String> {
     let mut rules = vec![format!("udp dport {} accept", host.vxlan_port)];
     rules.extend(host.sealed_ports.iter().map(|port| format!("udp sport {port} accept")));
@@ -127,16 +155,19 @@ fn untracked_rules(host: &HostRules) -> Vec<String> {
 
 /// Builds the chains that set the mark before those of `weft-publish`, and clear it after them.
 ///
-/// A translation skips the later NAT chains, so the first packet keeps the mark only if it is for a
-/// published port.
+/// The first packet of every connection gets the mark. If `weft-publish` translates the packet to
+/// an alias, the kernel skips the later NAT chains, so the mark stays. Otherwise the later chain
+/// clears the mark, unless another program had set the same bit before ([`PREMARKED`]).
 fn around_published_ports() -> [Chain; 4] {
     let mark = set_mark();
     let unmark = clear_mark();
     let before = vec![
+        // Remember whether the packet already has the bit, and then set it.
         format!("meta nfproto ipv4 meta mark & {TO_ALIAS:#x} != 0 {}", flag(PREMARKED)),
         format!("meta nfproto ipv4 {mark}"),
     ];
     let after = vec![
+        // If the packet had the bit before, keep it and only clear the reminder.
         format!(
             "meta nfproto ipv4 ct mark & {PREMARKED:#x} != 0 ct mark set ct mark & {:#x} accept",
             !PREMARKED

@@ -1,8 +1,12 @@
 //! Routes weft's own connections to the NAT aliases, whatever else the host routes to their range.
 //!
-//! Each uplink has its block in a separate routing table. One rule for each family selects that
-//! table, ahead of the rules of any VPN. The IPv4 rule applies only to packets that [`marks`] has
-//! marked. The IPv6 range is unique, so its rule needs no mark.
+//! An alias is the address under which the host sees a container or service. Each network's uplink
+//! has a block of aliases, and the routes to these blocks are in weft's own routing table. One
+//! `ip rule` for each family selects that table, ahead of the rules of any VPN.
+//!
+//! Machines on the LAN or a VPN may use the IPv4 range too. Where possible, the range is *shared*
+//! with them: the IPv4 rule then applies only to packets that [`marks`] has marked. The IPv6 range
+//! is unique, so its rule needs no mark.
 
 mod marks;
 
@@ -37,11 +41,12 @@ pub(crate) struct AliasRouting {
     ranges: Vec<IpNet>,
     /// Whether the marks are loaded, and no other program's rules conflict with them.
     may_share: bool,
-    /// The last probe that found no route.
+    /// The address in the IPv4 range to which the last probe found no route, if any.
     gap: Option<IpNet>,
     /// Whether the host's other traffic to the IPv4 range takes its usual route.
     pub(crate) is_shared: bool,
-    /// The rules for the table's routes to containers. They get the priority of the aliases' rule.
+    /// The routing rules for the host's own connections to containers, whose routes share the
+    /// aliases' table. These rules are installed at the same priority as the aliases' rule.
     pub(crate) container_rules: BTreeSet<Rule>,
 }
 
@@ -57,10 +62,12 @@ impl AliasRouting {
         is_mark_defeated: bool,
     ) -> Pass {
         self.ranges = UplinkPools(&host.uplink_pools).aliases();
-        // Ignore an error here, because the routing rules are read again below, which reports it.
+        // Hide the mark from routing if it would break another program's routing rule. A read error
+        // is ignored here, because the second read below reports it.
         let rules = netlink.rule_messages(AddressFamily::Inet);
         let hides_mark = rules.is_ok_and(|rules| rules.iter().any(compares_mark));
 
+        // Load the marking rules first, because the routing rules may rely on the mark.
         let ruleset = self.range_v4().map(|range| marks::rules(range, host, hides_mark));
         let elements = Elements::new();
         let desired = ruleset.as_ref().map(|ruleset| (ruleset, &elements));
@@ -84,7 +91,8 @@ impl AliasRouting {
     /// route prevents that, also returns the probed address. A failed lookup keeps the last result.
     ///
     /// The kernel routes the host's own replies before they are marked, and drops them if it finds
-    /// no route. Every block therefore needs one.
+    /// no route. The range can therefore be shared only if unmarked packets have a route to every
+    /// part of it, such as the default route.
     fn probe(&self, netlink: &mut Netlink) -> (bool, Option<IpNet>) {
         if !self.may_share {
             return (false, None);
@@ -143,44 +151,50 @@ enum RuleOp {
 }
 
 /// Plans the `ip rule` changes that place weft's rules directly before those of other programs.
-/// weft has one rule for each alias range in `ranges`, and the container rules in `more`.
+/// weft has one rule for each alias range in `ranges`, followed by `container_rules`.
 ///
-/// The priority cannot be fixed, because the kernel inserts a rule without a priority, such as
-/// wg-quick's, before the first existing rule. Such a rule would always overtake weft's. If weft
-/// used a low number, it would overtake rules that the operator adds later too.
-fn plan(ranges: &[IpNet], is_shared: bool, more: &BTreeSet<Rule>, actual: &Rules) -> Vec<RuleOp> {
+/// No fixed priority would keep weft first, because the kernel inserts a rule without a priority,
+/// such as wg-quick's, before the first existing rule. A very low number would also overtake the
+/// rules that the operator adds later.
+fn plan(
+    ranges: &[IpNet],
+    is_shared: bool,
+    container_rules: &BTreeSet<Rule>,
+    actual: &Rules,
+) -> Vec<RuleOp> {
     let mut ops = Vec::new();
     for (rule_family, rules) in actual {
         let (installed, foreign): (BTreeSet<Rule>, BTreeSet<Rule>) =
             rules.iter().partition(|rule| rule.table == ALIAS_TABLE);
 
-        // If the site shares the IPv4 range, only packets that weft has marked may match.
+        // If the IPv4 range is shared, only packets that weft has marked may match.
         let mark = if is_shared && *rule_family == AddressFamily::Inet { TO_ALIAS } else { 0 };
-        let alias_rules = ranges.iter().map(|range| Rule {
-            to: Some(*range),
-            mark,
-            table: ALIAS_TABLE,
-            ..Rule::default()
-        });
-
-        // The rules are sorted by priority. Skip priority 0, which has the kernel's `local` rule.
-        let first_foreign = foreign.iter().find(|rule| rule.priority > 0);
-        let wanted: Vec<Rule> = match first_foreign {
-            Some(first) => alias_rules
-                .chain(more.iter().copied())
+        let wanted: Vec<Rule> = match priority_before(&foreign) {
+            Some(priority) => ranges
+                .iter()
+                .map(|range| Rule { to: Some(*range), mark, table: ALIAS_TABLE, ..Rule::default() })
+                .chain(container_rules.iter().copied())
                 .filter(|rule| rule.to.is_some_and(|to| family(to.addr()) == *rule_family))
-                .map(|rule| Rule { priority: first.priority - 1, ..rule })
+                .map(|rule| Rule { priority, ..rule })
                 .collect(),
-            // Add nothing, because only a disabled address family lacks the default rules.
             None => Vec::new(),
         };
 
-        ops.extend(
-            wanted.iter().copied().filter(|rule| !installed.contains(rule)).map(RuleOp::Add),
-        );
-        ops.extend(installed.into_iter().filter(|rule| !wanted.contains(rule)).map(RuleOp::Remove));
+        let missing = wanted.iter().copied().filter(|rule| !installed.contains(rule));
+        ops.extend(missing.map(RuleOp::Add));
+        let stale = installed.into_iter().filter(|rule| !wanted.contains(rule));
+        ops.extend(stale.map(RuleOp::Remove));
     }
     ops
+}
+
+/// Returns the priority directly before the first of the `foreign` rules, apart from the kernel's
+/// `local` rule at priority 0. Returns `None` if there is no such rule, which happens only if the
+/// address family is disabled.
+fn priority_before(foreign: &BTreeSet<Rule>) -> Option<u32> {
+    // The set is sorted by priority.
+    let first = foreign.iter().find(|rule| rule.priority > 0)?;
+    Some(first.priority - 1)
 }
 
 /// The [`KernelTable`] for the host's routing rules.

@@ -1,8 +1,9 @@
 //! Finds the rules of other firewalls that drop all egress of a network, or all connections to a
 //! published port.
 //!
-//! The remote address is unknown in the evaluation, and traffic counts as blocked only if no path
-//! through the rules accepts it. A ban or an allow-list therefore blocks nothing.
+//! The search simulates a connection's first packet and its reply in each base chain. The remote
+//! address is left unknown, and traffic counts as blocked only if no path through the rules accepts
+//! it. A rule that bans or allows only certain remote addresses is therefore not reported.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,7 +65,8 @@ impl Traffic {
         Self { ports, egress, outside: outside.clone() }
     }
 
-    /// Evaluates `tables`. `is_settled` is whether the last pass left them without errors or changes.
+    /// Returns the published ports and the egress that `tables` block, each with the responsible
+    /// rule. `is_settled` is whether the last firewall pass had no errors and changed nothing.
     pub(super) fn blocks<'a>(
         &self,
         tables: impl Iterator<Item = &'a Table>,
@@ -100,7 +102,8 @@ impl Traffic {
         blocks
     }
 
-    /// Returns the first responsible rule if `filters` drop all `protocols` on every outside interface.
+    /// Returns the first responsible rule if `filters` drop all `protocols` on every outside
+    /// interface.
     fn blocking_rule(
         &self,
         filters: &[Filter<'_>],
@@ -123,8 +126,9 @@ impl Traffic {
     }
 }
 
-/// Returns a source address under which the host sees each network's egress, IPv4 before IPv6. It is
-/// the alias of the gateway, so that a rule for one container does not match it.
+/// Returns a sample source address for each network's egress, as the host sees it, IPv4 before
+/// IPv6. The sample is the NAT alias of the network's gateway, which a rule for a single container
+/// does not match. A network without aliases uses the address of its end of the uplink.
 pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (NetworkId, IpAddr)> {
     let pools = UplinkPools(&desired.host.uplink_pools);
     let networks = desired.networks.values().filter(|network| !network.internal);
@@ -145,7 +149,8 @@ pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (Network
     })
 }
 
-/// A base chain, as it is once it has weft's exceptions.
+/// A base chain of another firewall, prepared for evaluation as if weft had already added its
+/// exceptions, which accept the uplinks' traffic.
 struct Filter<'a> {
     table: &'a Table,
     name: &'a str,
@@ -207,15 +212,22 @@ impl<'a> Filter<'a> {
         })
     }
 
-    /// Describes `rule`, or else the chain's policy.
+    /// Returns the name of the chain that contains `rule`, which may be the target of a jump.
+    fn chain_of(&self, rule: &Rule) -> &'a str {
+        for (name, chain) in &self.table.chains {
+            if chain.rules.iter().any(|listed| std::ptr::eq(listed, rule)) {
+                return name;
+            }
+        }
+        self.name
+    }
+
+    /// Describes `rule` for the operator, with a command that deletes it if that is advisable.
+    /// `None` stands for the chain's policy.
     fn describe(&self, rule: Option<&Rule>) -> FirewallRule {
         let table = self.table;
-        let program = legacy::program(self.table.family);
-        let has_rule = |chain: &Chain| {
-            chain.rules.iter().any(|listed| rule.is_some_and(|rule| std::ptr::eq(listed, rule)))
-        };
-        let chain = table.chains.iter().find(|(_, chain)| has_rule(chain));
-        let chain = chain.map_or(self.name, |(name, _)| name);
+        let program = legacy::program(table.family);
+        let chain = rule.map_or(self.name, |rule| self.chain_of(rule));
 
         let (text, delete) = match rule {
             None => ("the policy".into(), None),
@@ -228,10 +240,12 @@ impl<'a> Filter<'a> {
             ),
         };
 
-        // Do not suggest deleting the default verdict of an input chain, which would open every port.
+        // Do not suggest deleting the default verdict of an input chain, which would open every
+        // port.
         let is_default = rule
             .is_some_and(|rule| rule.tests.iter().all(|test| test.key != Key::Port))
             && self.hook == NF_INET_LOCAL_IN;
+        // Do not suggest editing a table that another program manages.
         let is_managed = table.is_owned || table.name.starts_with(firewalld::TABLE);
 
         FirewallRule {
@@ -356,6 +370,8 @@ impl Packet<'_> {
 impl Matcher for Packet<'_> {
     /// Returns whether the packet satisfies `test`, or `None` if the tested value is unknown.
     fn passes(self, test: &Test) -> Option<bool> {
+        // Tests on the conntrack status and on interface indexes can be answered only in these two
+        // common forms: `ct status dnat`, and `iif lo` or `oif lo`.
         let tests_only_dnat = test.mask.as_deref() == Some(&IPS_DST_NAT.to_ne_bytes()[..]);
         let tests_only_loopback = || test.constants().all(|index| index == LOOPBACK.to_ne_bytes());
 
@@ -420,8 +436,9 @@ mod tests {
     };
     use crate::{Namespace, sys::nft::Netfilter};
 
-    /// Runs `commands` in a new namespace, and returns the blocked traffic: the published port 8080,
-    /// the proxied port 443 and egress. Also checks that the suggested commands lift the blocks.
+    /// Runs `commands` in a new namespace, and returns the blocked traffic: the published port
+    /// 8080, the proxied port 443 and egress. Also checks that the suggested commands lift the
+    /// blocks.
     fn blocked(commands: &str) -> String {
         let network = NetworkId::new([7; 16]);
         let at = |port| HostPort { ip: None, family: Family::V4, protocol: Protocol::Tcp, port };

@@ -1,8 +1,8 @@
 //! Lets traffic from and to weft's uplinks pass forward chains that drop by default.
 //!
 //! Two accept rules go directly before the chain's default verdict, so every explicit rule is
-//! evaluated first. They move when the operator appends a rule. weft's own table has already
-//! dropped the traffic that its networks do not allow.
+//! evaluated first. When the operator appends a rule, the agent moves the two behind it. Accepting
+//! all of the uplinks' traffic is safe, because weft's own table drops what its networks forbid.
 
 use std::fmt;
 
@@ -87,13 +87,15 @@ impl fmt::Display for Update<'_> {
                 Change::Remove { chain, index } => {
                     let rule = &table.chains[chain].rules[index];
                     lines.push(if table.is_legacy {
-                        // Delete by text, because a number could refer to another rule by now.
+                        // Delete the rule by its text, because another program may have changed the
+                        // rule numbers since they were read.
                         format!("-D {chain} {}", legacy_rule(rule.matches_output))
                     } else {
                         format!("delete rule {table} {chain} handle {}", rule.handle)
                     });
                 }
                 Change::Add { chain, position, .. } if table.is_legacy => {
+                    // Both rules go in at the same position, so the `-i` rule ends up first.
                     let rules = [true, false].map(legacy_rule);
                     lines.extend(rules.map(|rule| format!("-I {chain} {} {rule}", position + 1)));
                 }
@@ -115,6 +117,7 @@ impl fmt::Display for Update<'_> {
     }
 }
 
+/// Returns the iptables rule that accepts packets to an uplink (`output`) or from one.
 fn legacy_rule(output: bool) -> String {
     let side = if output { "-o" } else { "-i" };
     format!("{side} {HOST_PREFIX}+ -m comment --comment {MARK} -j ACCEPT")

@@ -1,8 +1,9 @@
 //! Finds rules that must see every VXLAN packet, because they treat the packets of one peer
 //! differently or change them.
 //!
-//! The fast path shows the host only one of a peer's packets in 100 ms. That is enough for a rule on
-//! addresses, ports and interfaces.
+//! The fast path passes only one of a peer's packets in 100 ms through the host's firewall, and
+//! applies the result to the rest. That works for a rule on addresses, ports and interfaces, but
+//! not for a rate limit, a match on the payload, or a rule that modifies packets.
 
 use std::{collections::BTreeMap, net::Ipv4Addr};
 
@@ -72,13 +73,15 @@ enum Outcome {
 }
 
 impl Packets<'_> {
-    /// Follows the packets through `rules`, and through at most `depth` levels of jumps.
+    /// Searches `rules` for a rule that the packets may reach and that must see each of them.
+    /// Follows at most `depth` levels of jumps.
     ///
     /// `was_inspected` is whether a jump on the way here matched on a rate, a length or the
     /// payload. Any verdict after such a match can differ from packet to packet.
     fn walk(self, table: &Table, rules: &[Rule], was_inspected: bool, depth: u8) -> Outcome {
         let is_base_chain = depth >= MAX_DEPTH;
         for rule in rules {
+            // If the match depends on something unknown, assume that only some packets match.
             let matches_all = match self.matches(rule) {
                 Some(false) => continue,
                 Some(true) => true,
@@ -91,29 +94,35 @@ impl Packets<'_> {
                 // Skip a rule without a verdict, such as rate-limited logging, because it does not
                 // affect the packets.
                 Verdict::Continue => continue,
+                // A plain `return` resumes the calling chain. In a base chain it applies the policy
+                // instead, so the next two arms treat it as a verdict.
                 Verdict::Return if !is_base_chain && !rule.inspects => Outcome::Returned,
                 Verdict::Accept | Verdict::Drop | Verdict::Return if varies_by_packet => {
                     Outcome::Found
                 }
                 Verdict::Accept | Verdict::Drop | Verdict::Return => Outcome::Decided,
-                Verdict::Jump(name) | Verdict::Goto(name) => {
-                    let rules = match table.chains.get(name) {
-                        Some(chain) if depth > 0 => chain.rules.as_slice(),
-                        _ => &[],
-                    };
-                    match self.walk(table, rules, varies_by_packet, depth.saturating_sub(1)) {
-                        Outcome::Returned if matches!(rule.verdict, Verdict::Jump(_)) => continue,
-                        outcome => outcome,
-                    }
-                }
+                Verdict::Jump(name) => match self.enter(table, name, varies_by_packet, depth) {
+                    Outcome::Returned => continue,
+                    outcome => outcome,
+                },
+                Verdict::Goto(name) => self.enter(table, name, varies_by_packet, depth),
             };
 
-            // If only some packets may match, follow the others to the next rule.
-            if matches_all || outcome == Outcome::Found {
+            // Stop if the search has succeeded, or if no packet gets past this rule.
+            if outcome == Outcome::Found || matches_all {
                 return outcome;
             }
         }
         Outcome::Returned
+    }
+
+    /// Follows the packets into the chain `name`. A chain that is missing or nested too deeply
+    /// counts as empty.
+    fn enter(self, table: &Table, name: &str, was_inspected: bool, depth: u8) -> Outcome {
+        match table.chains.get(name) {
+            Some(chain) if depth > 0 => self.walk(table, &chain.rules, was_inspected, depth - 1),
+            _ => Outcome::Returned,
+        }
     }
 }
 

@@ -1,12 +1,13 @@
 //! Lets egress pass firewalld, through a policy that accepts the uplinks' addresses.
 //!
 //! firewalld itself accepts DNAT traffic, and therefore published ports. The policy has the lowest
-//! priority, so the operator's policies win. It does not change which host ports containers can
-//! reach, as binding the uplinks to the `trusted` zone would.
+//! priority, so the operator's policies win. Binding the uplinks to the `trusted` zone would be
+//! simpler, but would also open every host port to containers.
 //!
 //! firewalld 2.x applies no policy to traffic between two interfaces that are in the default zone
-//! only implicitly. The uplinks' addresses are therefore bound to that zone as sources. The policy's
-//! description records the zone, so that the agent moves only its own bindings to a new default zone.
+//! only implicitly. The uplinks' addresses are therefore bound to that zone as sources. The
+//! policy's description records the zone, so that the agent moves only its own bindings to a new
+//! default zone.
 //!
 //! A new policy needs a reload. firewalld 1.x needs no policy if its table is writable. Its zone
 //! chains end with the default verdict, so the ordinary [exceptions](super::exceptions) work there.
@@ -213,6 +214,8 @@ fn move_sources(from: &str, to: &str) -> Result<(), KernelError> {
     let policy =
         fs::read_to_string(FILE).map_err(|source| KernelError::File { path: FILE, source })?;
     let pools = Vec::from_iter(sources(&policy));
+
+    // Change the runtime settings first, and then the permanent ones.
     for scope in [&[][..], &["--permanent"]] {
         let zones = firewall_cmd(&[scope, &[LIST_ZONES]].concat())?;
         let bound = settings(&zones);
@@ -235,6 +238,7 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
     // `nft` compares only the whole bytes of a prefix, or else masks the address.
     let length = usize::from(pool.prefix_len()).div_ceil(8);
     let is_pool = |bytes: &[u8]| bytes.len() >= length && network.starts_with(bytes);
+    // Zone bindings are in the `filter_FORWARD_*` chains, and the policy's rules in `*_weft_allow`.
     ["filter_FORWARD_", "_weft_allow"].into_iter().all(|part| {
         let chains = table.chains.iter().filter(|(name, _)| name.contains(part));
         let tests = chains.flat_map(|(_, chain)| &chain.rules).flat_map(|rule| &rule.tests);
@@ -283,11 +287,13 @@ fn bind_to_default_zone(pools: &[IpNet]) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// Reloads firewalld and restores its zone bindings, or returns a setting that a reload would change.
+/// Reloads firewalld and restores its zone bindings, or returns a setting that a reload would
+/// change.
 fn reload_if_harmless() -> Result<Option<String>, KernelError> {
     let ipsets = firewall_cmd(&["--get-ipsets"])?;
     let ipsets = ipsets.split_whitespace().map(|ipset| vec!["--info-ipset", ipset]);
-    // The zones come last, so that their bindings are current at the reload.
+    // Query the zones last. Their listing then stays in `runtime`, and is as recent as possible
+    // when the bindings are restored from it.
     let others = [vec!["--direct", "--get-all-rules"], vec![LIST_POLICIES], vec![LIST_ZONES]];
 
     let mut runtime = String::new();
@@ -303,16 +309,21 @@ fn reload_if_harmless() -> Result<Option<String>, KernelError> {
 
     firewall_cmd(&["--reload"])?;
     tracing::info!("added the firewalld policy {FILE} and reloaded firewalld");
+    restore_bindings(&runtime)?;
+    Ok(None)
+}
 
+/// Restores the bindings in the zone listing `before` that a reload has discarded.
+fn restore_bindings(before: &str) -> Result<(), KernelError> {
     let reloaded = firewall_cmd(&[LIST_ZONES])?;
-    for &(zone, key, value) in bindings(&runtime).difference(&bindings(&reloaded)) {
+    for &(zone, key, value) in bindings(before).difference(&bindings(&reloaded)) {
         let option = if key == INTERFACES { "--change-interface" } else { "--change-source" };
         let arguments = [format!("--zone={zone}"), format!("{option}={value}")];
         if let Err(error) = firewall_cmd(&arguments.each_ref().map(String::as_str)) {
             tracing::warn!(error = %Chain(&error), "failed to restore a firewalld zone binding");
         }
     }
-    Ok(None)
+    Ok(())
 }
 
 const LIST_ZONES: &str = "--list-all-zones";
@@ -392,7 +403,8 @@ fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
 }
 
 /// Returns the zone bindings that the agent restores after a reload: interfaces, and the sources of
-/// zones that accept everything. Another source may be a ban, which must not lapse meanwhile.
+/// zones that accept everything. A source in any other zone may be a ban. It prevents the reload,
+/// because the ban would lapse until it was restored.
 fn bindings(zones: &str) -> BTreeSet<Setting<'_>> {
     let listed = settings(zones);
     let is_binding = |&(zone, key, _): &Setting<'_>| {

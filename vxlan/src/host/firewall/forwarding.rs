@@ -1,9 +1,9 @@
 //! Confines IP forwarding to weft's networks on a host where only weft has enabled it.
 //!
-//! The kernel treats any non-zero forwarding sysctl as enabled. weft writes [`ENABLED_BY_WEFT`], and
-//! drops other forwarded traffic for as long as it reads that value back. An operator or a program
-//! that needs forwarding writes 1, which lifts the restriction. Docker also sees a value other than
-//! 1, so it sets its `FORWARD` policy as it would without weft.
+//! The kernel treats any non-zero forwarding sysctl as enabled. weft writes [`ENABLED_BY_WEFT`],
+//! and drops other forwarded traffic for as long as it reads that value back. An operator or a
+//! program that needs forwarding writes 1, which lifts the restriction. Docker also sees a value
+//! other than 1, so it sets its `FORWARD` policy as it would without weft.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,8 @@ pub(crate) struct Resets {
 }
 
 impl Resets {
-    /// Starts from the values that a previous agent left, so that a reset before the first pass counts.
+    /// Starts from the values that a previous agent left, so that a reset before the first pass
+    /// counts.
     pub(crate) fn new(host: &Namespace) -> Result<Self, NamespaceError> {
         let Confinement { v4, v6, .. } = Confinement::read(host, [false; 2])?;
         Ok(Self { enabled: [v4, v6], last: BTreeMap::new() })
@@ -89,8 +90,8 @@ impl Confinement {
         })
     }
 
-    /// Returns the assignments that restore the operator's settings, which enabling forwarding for
-    /// the whole host overwrites.
+    /// Returns the assignments that restore the operator's per-interface forwarding settings. The
+    /// kernel overwrites those when weft enables forwarding for the whole host.
     pub(crate) fn restore(&self) -> impl Iterator<Item = Assign> {
         self.exempt.iter().map(|name| Assign { path: path_of(name), value: "1".into() })
     }

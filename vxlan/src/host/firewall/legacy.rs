@@ -15,7 +15,8 @@ use crate::{
     sys::nft::{octets, uapi::*},
 };
 
-/// Reads the filter, mangle and raw tables that exist. Listing another one would create it.
+/// Reads the filter, mangle and raw tables. Skips a table that the kernel has not loaded, because
+/// listing it would create it.
 pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
     namespace.run(|| {
         let mut tables = Vec::new();
@@ -100,7 +101,8 @@ fn words(line: &str) -> Vec<&str> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// Parses the options of an `-A` line. An unknown match or target becomes [`Test::OTHER`].
+/// Parses the options of an `-A` line, such as `! -i lo -p udp --dport 53 -j ACCEPT`. A `!` negates
+/// the next option. An unknown match or target becomes [`Test::OTHER`].
 fn parse_rule(options: &[&str], table: &Table) -> Rule {
     let mut rule = Rule { text: options.join(" "), ..Rule::default() };
     let mut words = options.iter().copied().peekable();
@@ -113,21 +115,15 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
         }
 
         let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
+
+        // Note the matches and targets that conflict with the fast path or with routing by mark.
         rule.inspects |= option == "-m" && XT_INSPECTING.contains(&value);
         rule.checks_source |= matches!((option, value), ("-m", "rpfilter") | ("-j", "FLOWOFFLOAD"));
         rule.alters |= option == "-j" && XT_ALTERING.contains(&value);
 
         match option {
             "-j" | "-g" => {
-                match value {
-                    "ACCEPT" => rule.verdict = Verdict::Accept,
-                    "DROP" | "REJECT" => rule.verdict = Verdict::Drop,
-                    "RETURN" => rule.verdict = Verdict::Return,
-                    "LOG" | "NFLOG" => rule.logs = true,
-                    _ if !table.chains.contains_key(value) => rule.tests.push(Test::OTHER),
-                    _ if option == "-j" => rule.verdict = Verdict::Jump(value.into()),
-                    _ => rule.verdict = Verdict::Goto(value.into()),
-                }
+                parse_target(&mut rule, option, value, table);
                 // Stop parsing, because the remaining options configure the target and match
                 // nothing.
                 break;
@@ -150,6 +146,20 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
     rule
 }
 
+/// Records the `target` of a `-j` or `-g` option in `rule`. A target that is neither a known
+/// verdict nor a chain of `table` adds an unknown test, because its effect is not modelled.
+fn parse_target(rule: &mut Rule, option: &str, target: &str, table: &Table) {
+    match target {
+        "ACCEPT" => rule.verdict = Verdict::Accept,
+        "DROP" | "REJECT" => rule.verdict = Verdict::Drop,
+        "RETURN" => rule.verdict = Verdict::Return,
+        "LOG" | "NFLOG" => rule.logs = true,
+        _ if !table.chains.contains_key(target) => rule.tests.push(Test::OTHER),
+        _ if option == "-j" => rule.verdict = Verdict::Jump(target.into()),
+        _ => rule.verdict = Verdict::Goto(target.into()),
+    }
+}
+
 /// Parses a match on an address, the protocol, a port or the connection.
 fn parse_match(option: &str, value: &str, negated: bool) -> Test {
     match option {
@@ -161,7 +171,7 @@ fn parse_match(option: &str, value: &str, negated: bool) -> Test {
             let protocol = match value {
                 "tcp" => libc::IPPROTO_TCP as u8,
                 "udp" => libc::IPPROTO_UDP as u8,
-                // Only these two matter, so any other number stands for the other protocols.
+                // weft evaluates only TCP and UDP packets, so 0 can stand for every other protocol.
                 _ => 0,
             };
             Test::equals(Key::Protocol, &[protocol], negated)

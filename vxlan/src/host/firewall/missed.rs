@@ -1,4 +1,9 @@
-//! Finds forward rules that would match a container on a bridge, but miss one without an alias.
+//! Finds forward rules of other firewalls that would match a container on a Docker bridge, but miss
+//! a weft container.
+//!
+//! The host usually sees a container under a private NAT alias, with the container's real port. A
+//! network without aliases appears under its uplink's address instead, and its published ports are
+//! translated to hashed port numbers. Rules for private ranges or container ports then miss it.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -24,6 +29,7 @@ pub(crate) struct Hidden {
 impl Hidden {
     pub(crate) fn of(desired: &Desired) -> Self {
         let pools = UplinkPools(&desired.host.uplink_pools);
+        // A network has one gateway for each address family, and needs a block of aliases for each.
         let lacks_aliases = desired
             .networks
             .values()
@@ -32,21 +38,7 @@ impl Hidden {
         let is_not_private =
             egress_sources(desired).any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private()));
 
-        // A port that is translated to an uplink's address, and not to an alias, is hashed.
-        let link_pools = pools.links();
-        let mut ports = BTreeSet::new();
-        for (host_port, target) in &desired.services.host.ports {
-            if link_pools.iter().any(|pool| pool.contains(&target.ip())) {
-                let frontend = Frontend {
-                    ip: target.ip(),
-                    protocol: host_port.protocol,
-                    port: Some(target.port()),
-                };
-                ports.extend(container_port(desired, &frontend));
-            }
-        }
-
-        Self { addresses: lacks_aliases, is_not_private, ports }
+        Self { addresses: lacks_aliases, is_not_private, ports: hashed_ports(desired) }
     }
 
     /// Names a chain of `table` with a rule that may deny forwarded traffic by a hidden property.
@@ -62,6 +54,7 @@ impl Hidden {
             let Some(chain) = table.chains.get(name) else {
                 continue;
             };
+            // Only a drop, or a jump that may lead to a drop, can deny traffic.
             for Rule { tests, verdict, .. } in &chain.rules {
                 match verdict {
                     Verdict::Continue | Verdict::Accept | Verdict::Return => continue,
@@ -92,6 +85,21 @@ impl Hidden {
     }
 }
 
+/// Returns the container ports that the host sees as hashed ports. That happens when a published
+/// port is translated to an uplink's address, and not to an alias.
+fn hashed_ports(desired: &Desired) -> BTreeSet<u16> {
+    let link_pools = UplinkPools(&desired.host.uplink_pools).links();
+    let mut ports = BTreeSet::new();
+    for (host_port, target) in &desired.services.host.ports {
+        if link_pools.iter().any(|pool| pool.contains(&target.ip())) {
+            let protocol = host_port.protocol;
+            let frontend = Frontend { ip: target.ip(), protocol, port: Some(target.port()) };
+            ports.extend(container_port(desired, &frontend));
+        }
+    }
+    ports
+}
+
 /// Returns the port of the first backend of `frontend`.
 fn container_port(desired: &Desired, frontend: &Frontend) -> Option<u16> {
     let mut networks = desired.services.networks.values();
@@ -101,7 +109,8 @@ fn container_port(desired: &Desired, frontend: &Frontend) -> Option<u16> {
 
 /// A typical alias.
 const PRIVATE: [u8; 4] = [10, 119, 0, 2];
-/// A link-local address outside the default `uplink_pool`, so that rules for that pool do not count.
+/// A link-local address outside the default `uplink_pool`, so that rules for that pool do not
+/// count.
 const LINK_LOCAL: [u8; 4] = [169, 254, 1, 1];
 
 #[cfg(test)]

@@ -56,7 +56,8 @@ pub(crate) struct Firewalls {
     /// The count of other programs' nftables transactions at the last read. `None` forces a read.
     transactions: Option<u32>,
     policy: firewalld::Policy,
-    /// The inputs of the last search for blocks, unless the rules have been read since.
+    /// The traffic and the `is_settled` flag with which `blocks` last searched, kept to skip an
+    /// identical search. `None` once the rules may have changed.
     searched: Option<(Traffic, bool)>,
 }
 
@@ -102,8 +103,8 @@ impl Firewalls {
         has_changed
     }
 
-    /// Returns the parts of `traffic` that the firewalls block after `pass`, or `None` if nothing has
-    /// changed since the last call.
+    /// Returns the parts of `traffic` that the firewalls block after `pass`, or `None` if nothing
+    /// has changed since the last call.
     pub(crate) fn blocks(&mut self, traffic: Traffic, pass: &Pass) -> Option<FirewallBlocks> {
         let is_reloading = firewalld::is_reloading(&self.nftables);
         let is_settled = pass.applied == 0 && pass.errors.is_empty() && !is_reloading;
@@ -138,8 +139,8 @@ impl Firewalls {
         })
     }
 
-    /// Names a chain with a rule that must see every VXLAN packet. `towards` are the interfaces that
-    /// lead to the peers.
+    /// Names a chain with a rule that must see every VXLAN packet. `towards` are the interfaces
+    /// that lead to the peers.
     pub(crate) fn fine_rule(
         &self,
         host: &HostRules,
@@ -156,8 +157,8 @@ impl Firewalls {
         self.nftables.iter().chain(&self.legacy).find_map(|table| hidden.missed_rule(table))
     }
 
-    /// Updates weft's exceptions. `wanted` is whether the host has any uplinks, whose addresses
-    /// come from `pools`.
+    /// Adds, moves or removes the exceptions that let the uplinks' traffic pass each firewall.
+    /// `wanted` is whether the host has any uplinks, whose addresses come from `pools`.
     pub(crate) fn reconcile(&mut self, nft: &mut Nft, wanted: bool, pools: &[IpNet]) -> Pass {
         let mut pass = Pass::default();
         let is_reloading = firewalld::is_reloading(&self.nftables);
@@ -166,8 +167,8 @@ impl Firewalls {
                 continue;
             }
 
-            // Leave firewalld's table alone until the policy works, so that an older agent's
-            // exceptions stay in effect.
+            // firewalld gets a policy instead of rules. Leave its table alone until that policy
+            // works, so that any exceptions from an older agent stay in effect.
             if table.name == firewalld::TABLE
                 && let Some(problem) = self.policy.reconcile(table, pools, &self.namespace)
                 && wanted
@@ -177,6 +178,8 @@ impl Firewalls {
             }
 
             let Some(update) = Update::plan(table, wanted) else { continue };
+            // Only its owner can change an owned table. Report that, unless the table already has
+            // the operator's own rules for the uplinks.
             if table.is_owned {
                 if !table.mentions_uplinks() {
                     pass.errors.push(TableError::Blocked(format!(
@@ -194,6 +197,7 @@ impl Firewalls {
             } else {
                 nft.load(&script)
             };
+            // Make the next refresh read the changed rules.
             self.transactions = None;
             match applied {
                 Ok(()) => pass.applied += 1,

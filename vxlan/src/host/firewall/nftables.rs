@@ -64,6 +64,7 @@ fn decode_chain(table: &Table, body: &[u8]) -> Chain {
 
     let priority = nested(body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
     let priority = priority.map(u32::cast_signed);
+
     let precedes_routing = [libc::NF_INET_PRE_ROUTING.cast_unsigned(), NF_INET_LOCAL_OUT];
     let follows_alias_mark = family != NFPROTO_NETDEV
         && hook.is_some_and(|hook| precedes_routing.contains(&hook))
@@ -269,7 +270,8 @@ fn decode_lookup(
     data: &[u8],
     read_set: impl FnOnce(&str) -> Result<Set, NetfilterError>,
 ) -> Result<Vec<Rule>, NetfilterError> {
-    // Treat a named address set as unknown. It can be very large, and changes without a notification.
+    // Treat a named address set as unknown. It can be very large, and changes without a
+    // notification. The names of anonymous sets, which are constant, start with `__`.
     let name = string(data, NFTA_LOOKUP_SET);
     if matches!(loaded.key, Key::Address(_)) && !name.starts_with("__") {
         *loaded = Test::OTHER;
@@ -308,7 +310,7 @@ fn sets_mark(expression: &str, data: &[u8]) -> bool {
 fn inspects(expression: &str, data: &[u8]) -> bool {
     match expression {
         "limit" | "quota" | "numgen" | "hash" | "inner" => true,
-        // A named limit or quota, or a set whose elements have one.
+        // A named object or a set's elements may hold a limit or quota. Only a counter is harmless.
         "objref" => integer(data, NFTA_OBJREF_IMM_TYPE) != Some(NFT_OBJECT_COUNTER),
         "dynset" => {
             let only = nested(data, &[NFTA_DYNSET_EXPR, NFTA_EXPR_NAME]).map(text);

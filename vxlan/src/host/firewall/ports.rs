@@ -47,8 +47,9 @@ pub struct PortFilter {
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[doc(hidden)]
 pub struct PortDenial {
-    /// The command that accepts the ports before that rule. `None` for ufw and firewalld. It leaves
-    /// out the uncertain ports, which the operator may have restricted to the other hosts.
+    /// The command that inserts an accept rule before the denying rule. `None` for ufw and
+    /// firewalld. The command leaves out the [uncertain](PortFilter::uncertain) ports, because the
+    /// operator may have opened those to the other hosts only.
     pub command: Option<String>,
 }
 
@@ -79,7 +80,7 @@ impl PortFilter {
     }
 
     /// Evaluates one chain for `ports`, and builds the commands that open the closed ones. Returns
-    /// `None` if the chain accepts those ports and also any other.
+    /// `None` if the chain accepts those ports, and also the ports that no rule names.
     fn of(
         table: &Table,
         name: &str,
@@ -105,11 +106,9 @@ impl PortFilter {
                 denial: explicit_denial(table, chain, &blocked),
             }
         } else if evaluate(table, chain, packet).reaches_ufw {
-            let direction = if outbound { " out" } else { "" };
-            let rule = format!("allow{direction} {}/udp", ranges(&closed, ':').join(","));
             Remedy {
                 firewall: "ufw".into(),
-                commands: vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))],
+                commands: ufw_commands(outbound, &closed),
                 persistent: true,
                 denial: explicit_denial(table, chain, &blocked),
             }
@@ -176,8 +175,8 @@ fn ports_with(
         .collect_tree()
 }
 
-/// Returns the better access of a tracked and an untracked packet, because the agent turns conntrack
-/// on for the tunnel ports if the rules need it.
+/// Returns the better access of a tracked and an untracked packet, because the agent turns
+/// conntrack on for the tunnel ports if the rules need it.
 fn access(table: &Table, chain: &Chain, packet: Packet<'_>) -> Access {
     let tracked = evaluate(table, chain, Packet { state: STATE_NEW, ..packet });
     let untracked = evaluate(table, chain, Packet { state: STATE_UNTRACKED, ..packet });
@@ -189,6 +188,13 @@ fn access(table: &Table, chain: &Chain, packet: Packet<'_>) -> Access {
 fn is_denied_explicitly(table: &Table, chain: &Chain, packet: Packet<'_>) -> bool {
     let Some(rule) = evaluate(table, chain, packet).dropped_by else { return false };
     rule.tests.iter().any(|test| matches!(test.key, Key::Port | Key::Protocol))
+}
+
+/// Builds the ufw command that opens `ports`, with the command that reverts it.
+fn ufw_commands(outbound: bool, ports: &BTreeSet<u16>) -> Vec<(String, String)> {
+    let direction = if outbound { " out" } else { "" };
+    let rule = format!("allow{direction} {}/udp", ranges(ports, ':').join(","));
+    vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))]
 }
 
 /// Builds the commands that open `ports` in the packet's zone, each with the command that reverts
@@ -260,6 +266,7 @@ fn rule_command(
     };
     let ports = ranges(ports, '-').join(", ");
     let insert = format!("nft '{place} udp dport {{ {ports} }} accept comment \"weft ports\"'");
+    // `nft` deletes rules only by handle, so the command finds the handle by the rule's comment.
     let delete = format!(
         "nft -a list chain {table} {name} | \
          sed -n 's/.* comment \"weft ports\" #/delete rule {table} {name}/p' | nft -f -"
@@ -405,10 +412,12 @@ pub(super) enum DroppedBy<'a> {
     Policy,
 }
 
-/// The matches that led to a chain.
+/// A summary of the rules that a packet has matched on its way from the base chain.
 #[derive(Clone, Copy, Debug)]
 struct Path {
+    /// Whether the packet is known to match all of those rules.
     is_certain: bool,
+    /// Whether one of those rules selects packets by their destination port.
     names_port: bool,
     /// The number of further jumps to follow.
     depth: u8,
@@ -454,6 +463,7 @@ impl<'a> Evaluation<'a> {
     ) -> bool {
         let mut may_return = false;
         for rule in rules {
+            // A rule with an unknown condition may or may not match, so both cases are followed.
             let is_certain = match packet.matches(rule) {
                 Some(false) => continue,
                 Some(true) => true,
@@ -487,8 +497,7 @@ impl<'a> Evaluation<'a> {
                 }
             }
 
-            // Stop at a rule that certainly matches. Otherwise continue, to cover the case in which
-            // it does not.
+            // The packet never gets past a rule that certainly matches.
             if is_certain {
                 return may_return;
             }

@@ -1,7 +1,7 @@
 //! A model of another firewall's filter rules, common to nftables and iptables-legacy.
 //!
-//! The model has only the matches that weft needs to understand. Any other match is [`Test::OTHER`],
-//! which may or may not hold for a packet.
+//! The model has only the matches that weft needs to understand. Any other match is
+//! [`Test::OTHER`], which may or may not hold for a packet.
 
 use std::{
     collections::BTreeMap,
@@ -72,7 +72,8 @@ pub(super) struct Chain {
     /// Whether this base chain sees the packets that the host receives (`true`) or sends (`false`).
     /// `None` if it sees neither.
     pub(super) is_inbound: Option<bool>,
-    /// Whether a base chain runs after weft has marked a packet for an alias, and before it is routed.
+    /// Whether a base chain runs after weft has marked a packet for an alias, and before it is
+    /// routed.
     pub(super) follows_alias_mark: bool,
     /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
@@ -92,7 +93,8 @@ pub(super) struct Rule {
     pub(super) inspects: bool,
     /// Whether the rule marks, changes, copies or queues packets.
     pub(super) alters: bool,
-    /// Whether the rule looks up the route to the packet's source, as a flowtable does too.
+    /// Whether the rule looks up the route to the packet's source. Reverse path filters and
+    /// flowtable offloading both do that.
     pub(super) checks_source: bool,
     /// Whether an nftables rule writes the packet mark.
     pub(super) sets_mark: bool,
@@ -240,15 +242,17 @@ impl Table {
         names.flat_map(Test::constants).any(|name| name == HOST_PREFIX.as_bytes())
     }
 
-    /// Returns the default verdict of `chain`, whose rules are `rules`.
+    /// Finds where the default verdict of `chain` starts among `rules`, and whether it drops.
     ///
-    /// It starts at the first rule that ends evaluation for every packet, or else at the policy.
-    /// Logging rules directly before that point belong to it, because they report denied packets.
+    /// The default verdict is the first rule that accepts or drops every packet, or the chain's
+    /// policy if there is no such rule. Logging rules directly before it count as part of it,
+    /// because they report the packets that it denies.
     pub(super) fn default_verdict(&self, chain: &Chain, rules: &[&Rule]) -> DefaultVerdict {
         let roles: Vec<_> = rules.iter().map(|rule| self.role(rule, MAX_DEPTH)).collect();
         let is_final = |role: &Role| matches!(role, Role::Accept | Role::Drop);
-        // A drop at the top of a chain that drops anyway is an explicit rule, which is meant to
-        // block everything.
+        // If the policy is `drop` and the first of several rules also drops everything, the
+        // operator has locked the chain down on purpose. Treat that rule as explicit, so that weft
+        // inserts nothing before it.
         let is_locked_down = chain.drops && matches!(roles[..], [Role::Drop, _, ..]);
         let first_final = roles.iter().position(is_final).unwrap_or(roles.len());
         let end = if is_locked_down { roles.len() } else { first_final };

@@ -17,7 +17,6 @@ use nix::{
 };
 use socket2::{Domain, Socket, Type};
 use weft_desired::PROBE_PORT;
-use weft_model::CollectTree as _;
 
 use crate::{Namespace, NamespaceError, fast_path::SHORTCUT_PROBE};
 
@@ -26,7 +25,9 @@ use crate::{Namespace, NamespaceError, fast_path::SHORTCUT_PROBE};
 pub(super) struct Connections(BTreeMap<Ipv6Addr, Socket>);
 
 impl Connections {
-    /// Starts a connection to each of `peers`, and returns those for which that failed.
+    /// Starts a connection from `namespace` to each of `peers`. Returns the peers for which no
+    /// attempt could be started. `takes_shortcut` selects the peers whose probe must be sent like
+    /// the packets of the fast path's tunnel shortcut, without a UDP checksum.
     pub(super) async fn start(
         &mut self,
         namespace: &Namespace,
@@ -39,12 +40,14 @@ impl Connections {
 
         let probes: Vec<_> = peers.iter().map(|to| (*to, takes_shortcut(*to))).collect();
         let started = namespace.run_async(move || {
-            let sockets = probes.into_iter().filter_map(|(to, takes_shortcut)| {
-                let failed =
-                    |error: &io::Error| tracing::debug!(%to, %error, "failed to send TCP probe");
-                Some((to, connect(to, takes_shortcut).inspect_err(failed).ok()?))
-            });
-            Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect_tree())
+            let mut sockets = BTreeMap::new();
+            for (to, takes_shortcut) in probes {
+                match connect(to, takes_shortcut) {
+                    Ok(socket) => drop(sockets.insert(to, socket)),
+                    Err(error) => tracing::debug!(%to, %error, "failed to send TCP probe"),
+                }
+            }
+            Ok::<_, NamespaceError>(sockets)
         });
 
         let started = started.await.unwrap_or_default();
@@ -64,6 +67,7 @@ impl Connections {
         }
 
         let ready = self.0.iter().zip(polled).filter(|(_, polled)| polled.any() == Some(true));
+        // A refused connection counts as a response, because the peer's kernel sent the reset.
         let has_responded = |socket: &Socket| match socket.take_error() {
             Ok(error) => error.is_none_or(|error| error.kind() == io::ErrorKind::ConnectionRefused),
             Err(_) => false,

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-/// An open request, which the failure detector repeats for as long as the silence lasts.
+/// An unanswered request to check whether a peer's host is up. The failure detector repeats the
+/// request for as long as it receives nothing from the peer's agent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct HostCheck {
     first_requested: Instant,

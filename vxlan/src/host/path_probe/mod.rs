@@ -91,7 +91,8 @@ impl Opened {
         }
         self.connections.retain(|peer| prober.is_connecting(peer));
 
-        // Pings go last, so that their replies wake the task after the TCP responses have arrived.
+        // Send the pings last. Only a ping's reply wakes this task, and by then the responses to
+        // the earlier TCP probes have arrived too.
         let now = self.receive(prober);
         prober.due(now).into_iter().for_each(|probe| self.socket.send(probe));
         self.socket.receive_requests(prober.has_losses());
@@ -132,6 +133,7 @@ impl ProbeTask {
             next_refresh: Instant::now(),
         };
         let mut published_at = Instant::now();
+        // The peers that the failure detector has asked to check since the last iteration.
         let mut silent = Vec::new();
 
         loop {
@@ -149,6 +151,7 @@ impl ProbeTask {
                 let _ = self.checked_hosts.send(node);
             }
 
+            // Publish at once if all replies are in, and at a limited rate while they arrive.
             if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
                 published_at = Instant::now();
                 self.publish(&prober, &mut targets).await;
@@ -192,7 +195,8 @@ impl ProbeTask {
             targets.hosts.clone_from(&desired.probed);
         }
         targets.next_poll = Instant::now() + POLL_INTERVAL;
-        // Changes of routing rules are not followed, so look the routes up again.
+        // Discard the cached routes of failed paths, because a change of a routing rule may have
+        // gone unnoticed.
         targets.routes.clear();
         if has_underlay_changed || changed.is_some() || targets.next_refresh <= Instant::now() {
             targets.resolved = self.targets(&targets.hosts).await;

@@ -76,8 +76,10 @@ struct Peer {
     rtt: Option<Duration>,
     /// A bitmap of recent small probes, newest in the lowest bit. A set bit is a lost probe.
     history: u32,
+    /// The number of probes that `history` covers, up to `LOSS_WINDOW`.
     counted: u32,
-    /// A longer history, which leaves out late replies and outages.
+    /// Measures loss over a longer time than `history`. Late replies and the probes of an outage
+    /// do not count as lost.
     loss: LossMeter,
     state: VxlanPathState,
     since: Instant,
@@ -184,7 +186,7 @@ impl Prober {
             .collect()
     }
 
-    /// Records that a TCP probe was `answered`, or else failed on this host.
+    /// Records the end of a TCP probe. If `answered` is false, the probe failed on this host.
     pub(super) fn connection_ended(&mut self, to: Ipv6Addr, answered: bool) {
         if let Some(peer) = self.peers.get_mut(&to) {
             peer.tcp.ended(answered);
@@ -478,7 +480,7 @@ impl Peer {
         }
 
         self.loss.path_failed();
-        // A recent request shows that the inbound path works.
+        // If the peer's own echo requests still arrive, only the outbound direction has failed.
         let request_seen =
             self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * inbound);
         self.enter(
@@ -555,7 +557,8 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The failure timeout for a host that has never replied, which may still be creating the probe
 /// network.
 const INITIAL_FAILURE_TIMEOUT: Duration = Duration::from_secs(7);
-/// The time for which a path is watched after its MTU has changed, which may be temporary.
+/// The time for which a path is probed more often after its MTU has changed, because the change may
+/// be temporary.
 const MTU_SETTLING_TIME: Duration = Duration::from_secs(90);
 /// The number of recent probes over which loss is computed.
 const LOSS_WINDOW: u32 = 20;

@@ -1,7 +1,8 @@
 //! The intervals between probes. Does no I/O and reads no clock.
 //!
-//! Busy paths have fixed intervals. The others take turns, so that their traffic stays within a
-//! budget. Probes are aligned to a time grid, because a wakeup costs more than sending a probe.
+//! Paths that carry traffic are probed at fixed intervals. Idle paths take turns, so that their
+//! probes stay within a budget. Probes are aligned to a time grid, so that one wakeup sends many of
+//! them. A wakeup costs more than a probe.
 
 use std::time::Duration;
 
@@ -28,7 +29,8 @@ pub(super) struct Schedule {
     bytes: u64,
 }
 
-/// The intervals of one path. TCP probes have the interval of full-size ones.
+/// The intervals between one path's small pings, and between its MTU-sized pings. TCP probes use
+/// the `full_size` interval too.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pace {
     pub(super) small: Interval,
@@ -61,12 +63,14 @@ impl Schedule {
     pub(super) fn pace(&self, rank: u32, class: Class) -> Pace {
         let (small, full_size) = match class {
             Class::Watched if rotates(self.peers as usize) => {
+                // The watched paths share a budget of probes per second.
                 let rotation = time_to_probe(self.watched, WATCHED_RATE);
                 let small = rotation.max(INTERVAL);
                 let full_size = rotation.max(FULL_SIZE_INTERVAL);
                 (self.turn(rank, small), self.turn(rank, full_size))
             }
             Class::Quiet if rotates(self.peers as usize) => {
+                // Small probes have a budget in packets, and full-size probes a budget in bytes.
                 let rotation = time_to_probe(self.peers, QUIET_RATE);
                 let small = rotation.clamp(INTERVAL, MAX_QUIET_INTERVAL);
                 let budgeted = Duration::from_secs(self.bytes.div_ceil(QUIET_BYTES_PER_SECOND));
@@ -131,7 +135,8 @@ const WATCHED_RATE: u32 = 10;
 /// The number of quiet paths that get a small probe each second.
 const QUIET_RATE: u32 = 3;
 const MAX_QUIET_INTERVAL: Duration = Duration::from_secs(60);
-/// The budget for full-size probes on quiet paths. The replies to the peers' probes add as much.
+/// The budget for full-size probes on quiet paths. The host sends about the same number of bytes
+/// again in replies to its peers' probes.
 const QUIET_BYTES_PER_SECOND: u64 = 400;
 /// Approximate number of hosts probed in one batch, chosen so that the replies fit in the socket
 /// buffer.

@@ -3,9 +3,9 @@
 //! The rules are in the same table as the DNAT maps. One transaction therefore opens a port and
 //! restricts it, and an older agent that replaces the table removes both.
 //!
-//! Other hosts see a container under its host's address, and check that address. For the same
-//! result on its own host, a container is admitted if the underlay address that it connects to is
-//! listed.
+//! A container that connects to another host arrives with its own host's address, so it is admitted
+//! if that address is listed. A local container gets the same result: it is admitted if it connects
+//! to an underlay address of this host that is listed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -40,7 +40,8 @@ pub(crate) struct Containers {
     pub(super) aliases: Vec<IpNet>,
     /// The ranges of the uplinks and aliases, which contain the target of every published port.
     pub(super) pools: Vec<IpNet>,
-    /// The ranges of all source addresses.
+    /// The ranges from which local containers connect: the uplink pools and the subnets of Docker's
+    /// gateway bridge.
     sources: Vec<IpNet>,
     /// The host's addresses on the underlay.
     host: BTreeSet<IpAddr>,
@@ -91,7 +92,8 @@ impl Containers {
         let port = to.port();
         let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
 
-        // A client of the site is no container, even if its address is in the alias range.
+        // `SITE_CLIENT` flags another machine whose address happens to be in the alias range. Check
+        // such a client as if the host had no containers.
         let none = Self::default();
         let local = if connection.mark & SITE_CLIENT == 0 { self } else { &none };
         protocol == Protocol::Udp
@@ -103,47 +105,77 @@ impl Containers {
 /// The chain that drops the first packet of a client that is not admitted. It must run before DNAT.
 pub(super) const CHAIN: &str = "allow-from";
 
-/// Builds [`CHAIN`] and its counterpart for local containers.
+/// Builds the two chains that drop connections to restricted ports. [`CHAIN`] checks the source of
+/// external clients, and hands packets from local containers to `allow-containers`.
 pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [Chain; 2] {
     let links = [format!("{HOST_PREFIX}*"), DOCKER_GATEWAY.to_owned()];
     let mut client_rules =
         Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
     let mut container_rules = Vec::new();
 
-    for (host_port, port, ranges) in port_runs(restrictions) {
+    for (first, numbers, ranges) in port_runs(restrictions) {
         let Some(allowed) = merged(ranges) else { continue };
-        let (ip, nfproto) = family_names(host_port.family);
-        let host = match host_port.ip {
-            Some(host) => format!("{ip} daddr {host}"),
-            None => format!("meta nfproto {nfproto}"),
-        };
-        let protocol = host_port.protocol;
-        let drop_rule = |clients: String| {
-            format!("{host} {protocol} dport {port} {clients}fib daddr type local counter drop")
-        };
-        let from_unlisted = except(ip, "saddr", &allowed);
-
-        // A container passes if it connects to a listed address of the host, but never by its alias.
-        let listed_host_ips = containers
-            .host
-            .iter()
-            .filter(|address| allowed.iter().any(|net| net.contains(*address)));
-        let to_unlisted = except(ip, "daddr", &listed_host_ips.collect::<Vec<_>>());
-        let overlaps =
-            |range: &&IpNet| allowed.iter().any(|net| net.contains(*range) || range.contains(net));
-        let aliases = containers.aliases.iter().filter(overlaps);
-        container_rules
-            .extend(aliases.map(|range| drop_rule(format!("{to_unlisted}{ip} saddr {range} "))));
-        container_rules.push(drop_rule(format!("{to_unlisted}{from_unlisted}")));
-        client_rules.push(drop_rule(from_unlisted));
+        let ports = RestrictedPorts { first, numbers, allowed };
+        container_rules.extend(ports.container_rules(containers));
+        client_rules.push(ports.client_rule());
     }
     [Chain::new(TABLE, "allow-containers", container_rules), Chain::new(TABLE, CHAIN, client_rules)]
 }
 
+/// Consecutive published ports that admit the same clients.
+struct RestrictedPorts {
+    first: HostPort,
+    /// The port numbers, as `FIRST[-LAST]`.
+    numbers: String,
+    allowed: Vec<IpNet>,
+}
+
+impl RestrictedPorts {
+    /// Returns the rule that drops external clients outside the allowed ranges.
+    fn client_rule(&self) -> String {
+        let (ip, _) = family_names(self.first.family);
+        self.drop_rule(&except(ip, "saddr", &self.allowed))
+    }
+
+    /// Returns the rules for local containers. A container passes if it connects to an allowed
+    /// address of the host, or if its source address is allowed and is not an alias.
+    fn container_rules(&self, containers: &Containers) -> Vec<String> {
+        let (ip, _) = family_names(self.first.family);
+        let is_allowed = |address: &&IpAddr| self.allowed.iter().any(|net| net.contains(*address));
+        let allowed_host_ips: Vec<_> = containers.host.iter().filter(is_allowed).collect();
+        let to_unlisted = except(ip, "daddr", &allowed_host_ips);
+        let from_unlisted = except(ip, "saddr", &self.allowed);
+
+        let mut rules = Vec::new();
+        // Drop aliases explicitly where an allowed range would otherwise admit them.
+        for aliases in &containers.aliases {
+            if self.allowed.iter().any(|net| net.contains(aliases) || aliases.contains(net)) {
+                rules.push(self.drop_rule(&format!("{to_unlisted}{ip} saddr {aliases} ")));
+            }
+        }
+        rules.push(self.drop_rule(&format!("{to_unlisted}{from_unlisted}")));
+        rules
+    }
+
+    /// Returns a rule that drops the packets to these ports that match `clients`, which is empty or
+    /// ends with a space.
+    fn drop_rule(&self, clients: &str) -> String {
+        let Self { first, numbers, .. } = self;
+        let (ip, nfproto) = family_names(first.family);
+        let host = match first.ip {
+            Some(host) => format!("{ip} daddr {host}"),
+            None => format!("meta nfproto {nfproto}"),
+        };
+        let protocol = first.protocol;
+        format!("{host} {protocol} dport {numbers} {clients}fib daddr type local counter drop")
+    }
+}
+
 /// Builds the SNAT rules that keep a backend from reopening a revoked UDP flow.
 ///
-/// Its next reply starts a new connection on the host. Masquerading would keep the source port, and
-/// conntrack would then admit the client's packets to the published port as replies.
+/// After the flow's conntrack entry is deleted, the backend's next reply starts a new connection on
+/// the host. Plain masquerading would keep the source port, and conntrack would then admit the
+/// client's packets to the published port as replies. These rules choose a random port instead.
 pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<String> {
     let udp = restrictions.iter().filter(|(at, _)| at.protocol == Protocol::Udp);
     // Only a backend that listens on the published port number can reopen the flow.

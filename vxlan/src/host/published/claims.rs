@@ -85,6 +85,7 @@ impl Claims {
             owner::find(&claimed.iter().copied().collect_tree(), &self.own)
         };
 
+        // Skip the claimed ports, and renew each claim whose port is still being served.
         let mut left = BTreeMap::new();
         for port in claimed {
             if let Some(PortUse::Serving(owner)) = uses.remove(&port) {
@@ -93,6 +94,7 @@ impl Claims {
             left.insert(port, self.taken(port, now));
         }
 
+        // Bind the other ports. If a process turns out to serve one, it gets a new claim.
         let attempts = attempt(&free, &self.own, open);
         for (port, outcome) in &attempts {
             if let Err((Some(PortUse::Serving(owner)), _)) = outcome {

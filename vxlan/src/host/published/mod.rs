@@ -55,8 +55,9 @@ pub(crate) struct PublishedPorts {
     applied: Option<Ports>,
     /// Previous port mappings whose conntrack entries have not been flushed yet.
     gone: Ports,
-    /// Misdirected TCP entries, in the order of their deadlines. A reply may be in flight, so each is
-    /// deleted only if it is still unreplied at its deadline.
+    /// The TCP conntrack entries that still point at a port's previous target, in the order of
+    /// their deadlines. A reply may be in flight, so an entry is deleted only if it has seen no
+    /// reply by its deadline.
     unreplied: Vec<(Instant, Connection)>,
     /// Whether a conntrack flush is pending.
     flush_pending: bool,
@@ -122,7 +123,8 @@ impl PublishedPorts {
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect_tree();
         self.rebuild_rules(desired, ranges, &open);
 
-        // A write that was needed although the inputs are unchanged repairs an external change.
+        // Write the table. If it needed a write although the inputs are unchanged, another program
+        // had modified it, so report a repair.
         let Pass { applied: writes, errors } = self.reconcile_table(nft, &open);
         let are_inputs_unchanged = self.applied.as_ref() == Some(&open);
         let repaired = writes > 0 && are_inputs_unchanged;
@@ -212,6 +214,7 @@ impl PublishedPorts {
     /// entries are added to `unreplied`.
     fn flush_misdirected(&mut self, nft: &mut Nft, ports: &Ports) -> Result<(), KernelError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
+        // Only a removed mapping or a UDP port can have stale entries, so avoid the conntrack dump.
         if self.has_flushed && self.gone.is_empty() && !ports.keys().any(udp) {
             return Ok(());
         }
@@ -220,30 +223,46 @@ impl PublishedPorts {
         let host_addresses: BTreeSet<_> =
             host_addresses.iter().map(|(_, prefix)| prefix.ip).collect_tree();
         let is_local = |ip: IpAddr| ip.is_loopback() || host_addresses.contains(&ip);
-        let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
-        let gone: BTreeSet<_> = self.gone.values().collect_tree();
-        let is_target = |to: SocketAddr| {
-            gone.contains(&to) || self.containers.pools.iter().any(|pool| pool.contains(&to.ip()))
-        };
+        let former_targets: BTreeSet<_> = self.gone.values().collect_tree();
 
         let connections = conntrack::read(&mut nft.socket)?;
-        let is_stale = |connection: &&Connection| {
-            if conntrack::is_misdirected(connection, ports, is_target, is_local) {
-                return true;
-            }
-            // A container's outbound flow occupies a published port.
-            if is_alias(connection.client.ip()) && conntrack::captures_port(connection, ports) {
-                return true;
-            }
-            is_local(connection.to.ip())
-                && self.containers.is_revoked(connection, &self.restrictions)
-        };
-        let (tcp, udp_flows): (Vec<&Connection>, _) =
-            connections.iter().filter(is_stale).partition(|entry| entry.protocol == Protocol::Tcp);
+        let (tcp, udp_flows): (Vec<&Connection>, _) = connections
+            .iter()
+            .filter(|connection| self.is_stale(connection, ports, &former_targets, is_local))
+            .partition(|connection| connection.protocol == Protocol::Tcp);
 
         let deadline = Instant::now() + REPLY_TIMEOUT;
         self.unreplied.extend(tcp.into_iter().map(|entry| (deadline, entry.clone())));
         Ok(conntrack::delete(&mut nft.socket, &udp_flows).map(drop)?)
+    }
+
+    /// Returns whether a conntrack entry conflicts with the published `ports`. `is_local`
+    /// recognises the host's own addresses.
+    fn is_stale(
+        &self,
+        connection: &Connection,
+        ports: &Ports,
+        former_targets: &BTreeSet<&SocketAddr>,
+        is_local: impl Fn(IpAddr) -> bool + Copy,
+    ) -> bool {
+        let Containers { aliases, pools, .. } = &*self.containers;
+
+        // The entry leads somewhere other than the port's current target.
+        let is_weft_target = |to: SocketAddr| {
+            former_targets.contains(&to) || pools.iter().any(|pool| pool.contains(&to.ip()))
+        };
+        if conntrack::is_misdirected(connection, ports, is_weft_target, is_local) {
+            return true;
+        }
+
+        // A container's outbound flow occupies a published port.
+        let is_from_container = aliases.iter().any(|range| range.contains(&connection.client.ip()));
+        if is_from_container && conntrack::captures_port(connection, ports) {
+            return true;
+        }
+
+        // The port's `--allow-from` ranges no longer admit the client.
+        is_local(connection.to.ip()) && self.containers.is_revoked(connection, &self.restrictions)
     }
 
     /// Deletes the entries in `unreplied` that are due. After an error, a flush finds them again.

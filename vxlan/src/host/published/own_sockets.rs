@@ -1,9 +1,9 @@
 //! Recognises the agent's own sockets on host ports.
 //!
-//! A port stays bound after its user has dropped the socket. A child process has a copy of every
-//! descriptor until it calls `exec`, and a proxy closes its listener on another thread. A check for
-//! free ports also binds them briefly. The process that `/proc` shows is no guide in these cases, so
-//! sockets are recognised by inode.
+//! A port can stay bound for a moment after the agent has dropped its socket: a child process has a
+//! copy of every descriptor until it calls `exec`, and a proxy closes its listener on another
+//! thread. The agent's check for free ports also binds them briefly. In these cases `/proc` may
+//! show another process as the owner, or none, so the agent recognises its sockets by inode.
 
 use std::{
     collections::BTreeMap,

@@ -125,6 +125,7 @@ impl Proxies {
             containers: Arc::clone(&containers),
         };
 
+        // Stop the listeners that are no longer wanted, and send the rest their current route.
         self.listeners.retain(|port, _| wanted.proxies.contains_key(port));
         let mut missing = Vec::new();
         for &port in wanted.proxies.keys() {
@@ -137,6 +138,8 @@ impl Proxies {
             return Ok(Reservations::default());
         }
 
+        // Bind the missing ports on a thread in the host's namespace. That thread needs to own the
+        // claims, so it updates a copy and hands it back.
         let mut claims = self.claims.clone();
         let attempt = move || {
             let tried = claims.attempt(&missing, now, listen);

@@ -49,12 +49,14 @@ impl HostPorts {
         &self,
         ports: &BTreeSet<HostPort>,
     ) -> Result<BTreeMap<HostPort, Taken>, NamespaceError> {
+        // Skip the ports that weft already publishes on any address, because weft itself has them.
         let place = |port: &HostPort| (port.family, port.protocol, port.port);
         let published: BTreeSet<_> =
             self.status.latest().reconcilers.services.host.open.iter().map(place).collect_tree();
         let others: Vec<HostPort> =
             ports.iter().filter(|port| !published.contains(&place(port))).copied().collect();
 
+        // Bind the other ports briefly, in batches that stay within the limit on open files.
         let failures = self.namespace.run(|| {
             let attempts =
                 others.chunks(batch_size()).flat_map(|batch| attempt(batch, &self.own, bind));
@@ -105,8 +107,8 @@ impl Reservations {
                 self.taken.insert(port, in_use(port, owner.clone()));
             }
             (Some(PortUse::BoundOnly), _) => drop(self.taken.insert(port, in_use(port, None))),
-            // No other process listens on the port, so it can be forwarded even though it is not yet
-            // reserved.
+            // No other process listens on the port, so it can be forwarded even though it is not
+            // yet reserved.
             (Some(PortUse::Transient), _) => self.pending = true,
             // Ignore an IPv6 port on a kernel without IPv6, because no other process can take it
             // either.
@@ -164,6 +166,7 @@ impl Reserver {
             for (port, attempt) in attempts {
                 match attempt {
                     Ok(socket) if sockets.len() < budget => drop(sockets.insert(port, socket)),
+                    // The port is free, but the budget is used up, so close the socket again.
                     Ok(_) => {}
                     Err(why) => held.refuse(port, &why),
                 }

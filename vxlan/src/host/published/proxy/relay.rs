@@ -1,8 +1,8 @@
 //! Joins two TCP connections so that their peers see the behaviour of a direct connection.
 //!
 //! A FIN closes one direction. A reset or a timeout on one side resets the other side, after the
-//! data that came before it. Keep-alive probes detect a peer that has vanished, which the other peer
-//! cannot do, because the relay's kernel answers its probes.
+//! data that came before it. The relay sends its own keep-alive probes to detect a peer that has
+//! vanished. The remaining peer cannot detect that, because the relay's kernel answers its probes.
 
 use std::{
     future, io,
@@ -56,10 +56,12 @@ async fn forward(from: &Side, to: &Side) -> io::Result<()> {
             from.failure().await;
         }
 
+        // `from` has failed. Send the data that came before the failure, and then reset `to`.
         to.flush().await?;
         Err(io::ErrorKind::ConnectionReset.into())
     };
 
+    // Limit the wait for a receiver that does not read the data which preceded a failure.
     let deadline = async {
         from.failure().await;
         time::sleep(FLUSH_TIMEOUT).await;
@@ -72,7 +74,8 @@ async fn forward(from: &Side, to: &Side) -> io::Result<()> {
     }
 }
 
-/// Copies until `from` ends or fails. If `to` fails, waits for the other direction to end the relay.
+/// Copies until `from` ends or fails. If `to` fails, waits for the other direction to end the
+/// relay.
 async fn copy(from: &Side, to: &Side) -> io::Result<()> {
     loop {
         let data = from.read().await.inspect_err(|error| from.fail(error))?;

@@ -1,4 +1,5 @@
-//! Limits the egress connections of each container, because each uses a conntrack entry on the host.
+//! Limits the egress connections of each container, because each uses a conntrack entry on the
+//! host.
 //!
 //! `ct count` checks every connection in its list whenever it adds one. A source's connections are
 //! therefore spread at random over many short lists, each with its share of the limit.
@@ -34,12 +35,17 @@ pub(super) fn sets() -> Vec<Declaration> {
 pub(super) fn rules(limit: NonZeroU32) -> Vec<String> {
     let lists = limit.get().div_ceil(MAX_LIST_LENGTH);
     let length = limit.get() / lists;
+
+    // Skip all but the first packet of an egress connection, and store a random list number in the
+    // packet mark.
     let mut rules = vec![
         "ct status & confirmed != 0 return".to_owned(),
         format!("oifname != \"{UPLINK}\" return"),
         format!("meta mark set numgen random mod {lists}"),
     ];
 
+    // Add the connection to that list of its source. If the list is full, flag the packet and
+    // record the source as limited.
     for (family, ip) in ["ip", "ip6"].into_iter().enumerate() {
         let (_, set) = LISTS[family];
         let (_, limited) = LIMITED[family];

@@ -5,13 +5,15 @@ use ipnet::IpNet;
 use super::INET;
 use crate::{OverlayNetwork, sys::nft::Chain, tables::uplink::UPLINK};
 
-/// Builds the chain that makes the host's own clients of a published port appear as the gateway.
-/// The host has masqueraded them to an address in the link `pools`, which is link-local by default,
-/// and applications trust only private addresses as proxies. Returns `None` if no translation is
-/// needed.
+/// Builds the SNAT chain that makes connections from the host to a published port appear to come
+/// from the network's gateway.
 ///
-/// Policies treat the gateway like a source outside the subnet. With ingress, a backend may be on
-/// another host, so these clients get the host's address instead.
+/// The host masquerades these connections to its end of the uplink, an address in `pools` that is
+/// link-local by default. Many applications trust a proxy only if it has a private address, which
+/// the gateway provides. Policies still treat the gateway as a source outside the subnet.
+///
+/// Returns `None` if the pools are private already. Also returns `None` for a network with ingress,
+/// whose backends may be on another host and therefore see this host's address instead.
 pub(super) fn from_host(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Chain> {
     if network.ingress.is_some() {
         return None;

@@ -1,4 +1,9 @@
 //! The firewall rules of the host's namespace.
+//!
+//! They protect the tunnels between hosts, isolate the networks from each other, and masquerade
+//! egress. Each network reaches the host through an *uplink*, a veth pair whose host end is named
+//! with `HOST_PREFIX`. The host sees its containers under NAT *aliases*. If the host itself joins a
+//! network, that interface is named with `EXPOSED_PREFIX`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -88,7 +93,8 @@ fn postrouting_chain(host: &HostRules, state: &HostState) -> Chain {
     let aliases = UplinkPools(&host.uplink_pools).aliases();
     let from_uplink = format!("iifname \"{HOST_PREFIX}*\" ");
     for pool in &host.uplink_pools {
-        // Masquerade an alias only if it comes from an uplink, because the site may use it too.
+        // Masquerade an alias only if it comes from an uplink, because other machines on the LAN
+        // may use the same addresses.
         let from = if aliases.contains(pool) { from_uplink.as_str() } else { "" };
         postrouting.push(format!(
             "{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade",
@@ -107,6 +113,7 @@ fn preselection(host: &HostRules) -> Vec<String> {
     let mut tests = Vec::new();
     if !host.local.is_empty() {
         tests.push(format!("th dport {}", host.vxlan_port));
+        // Match the encrypted tunnel's destination ports by their high byte.
         let high_bytes: BTreeSet<_> = host.sealed_ports.iter().map(|port| port >> 8).collect_tree();
         tests.extend(high_bytes.iter().map(|byte| format!("@th,16,8 {byte:#x}")));
         // The types of "packet too big" in ICMP and ICMPv6.
@@ -140,11 +147,14 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
     let families = LocalVteps::by_family(host);
     chains.push(vxlan_input_chain(&families, accept));
 
+    // Accept a VXLAN packet at once if it arrives on the interface that leads to its sender.
     let mut prerouting = vec![
         format!("udp dport {port} ip saddr . ip daddr . iifname @tunnels4 {accept}"),
         format!("udp dport {port} ip6 saddr . ip6 daddr . iifname @tunnels6 {accept}"),
         "meta l4proto tcp accept".into(),
     ];
+
+    // Check ICMP "packet too big" messages, which may be forged.
     let own_ports: Vec<_> = sealed_ports.iter().chain(agent_port).map(u16::to_string).collect();
     if !own_ports.is_empty() {
         chains.extend(path_mtu_chains(&own_ports.join(", "), *port));
@@ -153,29 +163,51 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
             "icmpv6 type packet-too-big goto path-mtu6".into(),
         ]);
     }
-    prerouting
-        .extend(["meta l4proto != udp accept".into(), format!("udp dport {port} goto vxlan-in")]);
+
+    // Send the remaining VXLAN packets through the slower checks.
+    prerouting.push("meta l4proto != udp accept".into());
+    prerouting.push(format!("udp dport {port} goto vxlan-in"));
 
     let mut output = vxlan_output_rules(host, &families, accept);
     if !sealed_ports.is_empty() {
-        let ports: Vec<_> = sealed_ports.iter().map(ToString::to_string).collect();
+        let encrypted = EncryptedRules::of(host, &families, tracked);
+        prerouting.extend(encrypted.received);
+        output.extend(encrypted.sent);
+    }
+    chains.push(Chain::hooked(INET, "output", ["filter", "output", "raw"], output));
+    prerouting
+}
+
+/// The rules for the packets of the encrypted tunnel.
+struct EncryptedRules {
+    received: Vec<String>,
+    sent: Vec<String>,
+}
+
+impl EncryptedRules {
+    /// Builds the rules that keep containers from the tunnel's ports, and that exempt the tunnel's
+    /// packets from conntrack unless they must be `tracked`.
+    fn of(host: &HostRules, families: &[LocalVteps], tracked: bool) -> Self {
+        let ports: Vec<_> = host.sealed_ports.iter().map(ToString::to_string).collect();
         let ports = format!("{{ {} }}", ports.join(", "));
+        let mut received = Vec::new();
+        let mut sent = Vec::new();
+
         // Encrypted packets are authenticated, so any source is allowed: peers may be behind NAT or
         // change address. Only block containers on weft's own networks.
         for prefix in [HOST_PREFIX, EXPOSED_PREFIX] {
             let from_container = format!("udp dport {ports} iifname \"{prefix}*\"");
-            prerouting.push(format!("{from_container} fib daddr type local counter drop"));
+            received.push(format!("{from_container} fib daddr type local counter drop"));
         }
+
         if !tracked {
-            for LocalVteps { ip, addresses, .. } in &families {
-                prerouting.push(format!("udp dport {ports} {ip} daddr {addresses} notrack"));
-                output.push(format!("udp sport {ports} {ip} saddr {addresses} notrack"));
+            for LocalVteps { ip, addresses, .. } in families {
+                received.push(format!("udp dport {ports} {ip} daddr {addresses} notrack"));
+                sent.push(format!("udp sport {ports} {ip} saddr {addresses} notrack"));
             }
         }
+        Self { received, sent }
     }
-
-    chains.push(Chain::hooked(INET, "output", ["filter", "output", "raw"], output));
-    prerouting
 }
 
 /// Returns the rules for the VXLAN packets that this host sends to its peers.
@@ -187,8 +219,9 @@ fn vxlan_output_rules(host: &HostRules, families: &[LocalVteps], accept: &str) -
     ];
     let Some(interface) = host.pinned_interface else { return output };
 
-    // Keep VXLAN on the pinned interface. A VPN's routes may disappear before its address, and the
-    // default route would then carry clear text. A directly connected peer is its own next hop.
+    // Drop VXLAN packets that would leave through another interface than the pinned one. A VPN's
+    // routes may disappear before its address, and the default route would then carry clear text.
+    // Packets whose next hop is a peer itself are exempt, because that peer is directly connected.
     for LocalVteps { ip, version, addresses } in families {
         let vxlan = format!("udp dport {port} {ip} saddr {addresses} {ip} daddr @vteps{version}");
         let strays = format!("oifname != \"{interface}\" rt {ip} nexthop != @vteps{version}");
@@ -222,10 +255,12 @@ impl LocalVteps {
     }
 }
 
-/// Builds the chain for the VXLAN packets that did not arrive on the interface towards their sender.
+/// Builds the chain for the VXLAN packets that did not arrive on the interface towards their
+/// sender.
 fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
     let mut checks = Vec::new();
     for LocalVteps { ip, version, addresses } in families {
+        // Accept a peer's packet from an underlay interface, or from one with a route back to it.
         for link in ["iifname @underlay", "fib saddr . iif oif exists"] {
             checks
                 .push(format!("{ip} daddr {addresses} {ip} saddr @vteps{version} {link} {accept}"));
@@ -251,6 +286,8 @@ fn vxlan_input_chain(families: &[LocalVteps], accept: &str) -> Chain {
 /// The offsets refer to the packet quoted after the 8-byte ICMP header (RFC 792, RFC 4443 §3.2).
 /// weft sends no IP options or extension headers, so a quote that has them is forged.
 fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
+    // In each family, the first rule drops a quote with IP options or an extension header. The
+    // other two drop a quote of UDP (protocol 17) by its source port, or by its destination port.
     let v4 = vec![
         "@th,64,8 != 0x45 counter drop".into(),
         format!("@th,136,8 17 @th,224,16 {{ {ports} }} counter drop"),
@@ -271,40 +308,63 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let mut forward = Vec::new();
     let mut chains = Vec::new();
 
+    // Never forward a VXLAN packet to a peer, which would trust it as coming from this host.
     if !host.local.is_empty() {
         forward.push(format!("th dport {port} jump vxlan-through"));
         let to_peer = |(ip, n)| format!("udp dport {port} {ip} daddr @vteps{n} counter drop");
         chains.push(Chain::new(INET, "vxlan-through", [("ip", 4), ("ip6", 6)].map(to_peer).into()));
     }
 
-    // Matching an interface name is slow, so keep such rules few on the per-packet path.
+    // Hand the uplinks' traffic to its own chains, so that each packet meets few matches on
+    // interface names, which are slow.
     forward.push(format!("oifname \"{HOST_PREFIX}*\" goto networks"));
     forward.push(format!("iifname \"{HOST_PREFIX}*\" goto egress"));
-    // The host's own interface on a network is not a route for other traffic, unless the operator
+    // The host's own interface on a network must not carry forwarded traffic, unless the operator
     // has set up DNAT.
     for side in ["oifname", "iifname"] {
         forward.push(format!("{side} \"{EXPOSED_PREFIX}*\" goto exposed"));
     }
 
-    // Drop the uplinks' addresses from any other interface. They would be masqueraded, and firewalld
-    // would accept them.
+    // The packets that get this far have nothing to do with weft's networks.
+    forward.extend(spoofed_source_rules(host, state.has_firewalld, &mut chains));
+    forward.extend(confinement_rules(&state.forwarding));
+
+    chains.extend(isolation_chains());
+    chains.push(Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward));
+    chains
+}
+
+/// Returns the rules that drop packets which have an uplink's source address, but come from another
+/// interface. The host would masquerade them, and firewalld would accept them. Appends any chain
+/// that the rules need to `chains`.
+fn spoofed_source_rules(
+    host: &HostRules,
+    has_firewalld: bool,
+    chains: &mut Vec<Chain>,
+) -> Vec<String> {
     let pools = UplinkPools(&host.uplink_pools);
-    let (shared, exclusive): (Vec<_>, Vec<_>) =
+    let (ipv4_aliases, ipv6_aliases): (Vec<_>, Vec<_>) =
         pools.aliases().into_iter().partition(|range| range.addr().is_ipv4());
-    let exclusive = exclusive.into_iter().chain(pools.links());
-    forward.extend(exclusive.map(|pool| format!("{} counter drop", in_range(Side::Source, pool))));
-    // The site may use the IPv4 alias range too, so it cannot be dropped outright. Pass only what
-    // firewalld would accept without weft's policy.
-    if state.has_firewalld
-        && let Some(range) = shared.first()
-    {
-        forward.push(format!("{} jump site", in_range(Side::Source, *range)));
+
+    let mut drops = Vec::new();
+    for pool in ipv6_aliases.into_iter().chain(pools.links()) {
+        drops.push(format!("{} counter drop", in_range(Side::Source, pool)));
+    }
+
+    // Machines on the LAN may use the IPv4 alias range too, so it cannot be dropped outright. Pass
+    // only what firewalld would accept without weft's policy.
+    if has_firewalld && let Some(range) = ipv4_aliases.first() {
+        drops.push(format!("{} jump site", in_range(Side::Source, *range)));
         let known =
             ["ct state established,related return", "ct status dnat return", "counter drop"];
         chains.push(Chain::new(INET, "site", rules(known)));
     }
-    forward.extend(confinement_rules(&state.forwarding));
+    drops
+}
 
+/// Builds the chains for forwarded packets that go to a network (`networks`), come from a network
+/// (`egress`), or use the host's own interface on a network (`exposed`).
+fn isolation_chains() -> [Chain; 3] {
     // Networks can reach each other only through published ports.
     let networks = vec![
         "ct status dnat accept".into(),
@@ -318,13 +378,11 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
         format!("oifname \"{EXPOSED_PREFIX}*\" goto exposed"),
         "accept".into(),
     ];
-    chains.extend([
+    [
         Chain::new(INET, "networks", networks),
         Chain::new(INET, "egress", egress),
         Chain::new(INET, "exposed", rules(["ct status dnat accept", "drop"])),
-        Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward),
-    ]);
-    chains
+    ]
 }
 
 /// Returns the rules that drop traffic which the host did not forward before weft enabled
@@ -391,7 +449,8 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, state: &HostState) ->
 
 /// The number of fast-path rules that match known tunnels.
 const TUNNEL_LOOKUPS: usize = 2;
-/// The VNI (RFC 7348 §5) as a 32-bit integer. It follows the 8-byte UDP header and 4 bytes of flags.
+/// The expression that loads the VNI (RFC 7348 §5) as a 32-bit integer. The VNI's three bytes
+/// follow the 8-byte UDP header and 4 bytes of flags, and the mask removes the byte before them.
 const VNI: &str = "@th,88,32 & 0xffffff";
 
 /// The address families in which the host forwards only for weft's networks.

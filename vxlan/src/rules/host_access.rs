@@ -1,6 +1,8 @@
 //! Lets the host connect to its own containers, and makes it appear there as the gateway.
 //!
-//! Apart from [`replies`], only the first packet of a connection meets these rules.
+//! These rules run in the network's namespace, where the host's packets arrive on the uplink, the
+//! veth pair between the two namespaces. Only the rules of [`replies`] see every packet. The rest
+//! see only the first packet of a connection.
 
 use std::net::IpAddr;
 
@@ -33,19 +35,29 @@ pub(super) fn replies(network: &OverlayNetwork) -> impl Iterator<Item = String> 
 pub(super) fn chains(network: &OverlayNetwork, blocks: &[AliasBlock]) -> [Chain; 2] {
     let mut check = Vec::new();
     let mut translate = Vec::new();
-    for (subnet, AddressPair { host, network: end }) in subnet_ends(network) {
+    for (subnet, AddressPair { host: host_end, network: network_end }) in subnet_ends(network) {
         let ip = ip(&subnet);
-        let gateway = subnet.addr();
-        let from_host = |sets| format!("{ip} saddr {host} {ip} daddr @{}", of_family(sets, host).1);
-        check.push(format!("ct status & dnat == 0 {} accept", from_host(OPEN)));
+        let (_, open) = of_family(OPEN, host_end);
+        let (_, local) = of_family(LOCAL, host_end);
 
-        // Exempt the PROXY-protocol relay, so that local and remote backends see the same source.
-        // It connects to the uplink's address instead of an alias.
-        let has_aliases = blocks.iter().any(|block| block.via == end);
-        let unrelayed =
-            if has_aliases { format!("ct original {ip} daddr != {end} ") } else { String::new() };
-        let local = from_host(LOCAL);
-        translate.push(format!("{local} iifname \"{UPLINK}\" {unrelayed}snat {ip} to {gateway}"));
+        // Accept a connection from the host's end of the uplink to an endpoint that admits the
+        // host. A connection to a VIP has been translated by DNAT, and so does not match.
+        let host_to_open = format!("{ip} saddr {host_end} {ip} daddr @{open}");
+        check.push(format!("ct status & dnat == 0 {host_to_open} accept"));
+
+        // Do not translate the connections of the agent's PROXY-protocol relay, so that local and
+        // remote backends see the same source. The relay connects to the network's end of the
+        // uplink. That identifies it only if other clients connect to NAT aliases instead.
+        let has_aliases = blocks.iter().any(|block| block.via == network_end);
+        let except_relay = if has_aliases {
+            format!("ct original {ip} daddr != {network_end} ")
+        } else {
+            String::new()
+        };
+
+        let gateway = subnet.addr();
+        let from_host = format!("{ip} saddr {host_end} {ip} daddr @{local} iifname \"{UPLINK}\"");
+        translate.push(format!("{from_host} {except_relay}snat {ip} to {gateway}"));
     }
     check.push("reject with icmpx type admin-prohibited".into());
 

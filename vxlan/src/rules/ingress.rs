@@ -14,6 +14,9 @@
 //!          A's bridge redirects it to A's gateway, which reverses the DNAT and sends it on up0.
 //! ```
 //!
+//! A published port may ask for its clients to be *masked*: translated to the gateway's address.
+//! Host A then sends from a variant of its router MAC, which tells host B to do the SNAT.
+//!
 //! Adding or removing a host changes two elements in each of two maps. Endpoint changes need no
 //! update. The policy routing for marked packets is in [`crate::tables::ingress`].
 //!
@@ -102,36 +105,39 @@ impl Ingress {
         )]
     }
 
-    /// Gives the marked frames for other hosts their router MAC addresses.
+    /// Builds the rules that write router MAC addresses into the frames for other hosts, as their
+    /// packet mark directs. Each rule then clears the mark, because the encapsulated packet would
+    /// keep it, and the host's own rules may use the same values.
     fn address_rules(&self) -> Vec<String> {
         let Self { own, vtep_device, .. } = self;
-        let masking = own.masking();
+        let own_masking = own.masking();
         let is_router = has_router_mark();
+        let to_tunnel = format!("oifname \"{vtep_device}\"");
+        let unmark = "meta mark set 0 accept";
         vec![
-            // Clear the mark before encapsulation, because the host's own rules may use the same
-            // values.
+            // Send an external client's request from this host's router.
+            format!("meta mark {FROM_OUTSIDE} {to_tunnel} ether saddr set {own} {unmark}"),
+            // If the client must be masked, use the address that asks the other host for SNAT.
+            format!("meta mark {MASKED} {to_tunnel} ether saddr set {own_masking} {unmark}"),
+            // Send a reply to the router through which its request came.
             format!(
-                "meta mark {FROM_OUTSIDE} oifname \"{vtep_device}\" ether saddr set {own} meta mark set \
-                 0 accept"
+                "{is_router} {to_tunnel} ether daddr set meta mark map @routers \
+                 ether saddr set {own} {unmark}"
             ),
-            format!(
-                "meta mark {MASKED} oifname \"{vtep_device}\" ether saddr set {masking} meta mark set 0 \
-                 accept"
-            ),
-            format!(
-                "{is_router} oifname \"{vtep_device}\" ether daddr set meta mark map @routers ether \
-                 saddr set {own} meta mark set 0 accept"
-            ),
-            format!("ether daddr {ANY_ROUTER} oifname \"{vtep_device}\" counter drop"),
+            // Drop a reply that still has the placeholder destination, because its router is
+            // unknown.
+            format!("ether daddr {ANY_ROUTER} {to_tunnel} counter drop"),
         ]
     }
 
-    /// Marks the packets from outside, and copies a router's mark to its connection and the replies.
+    /// Marks the packets from outside, and copies a router's mark to its connection and the
+    /// replies.
     fn mark_rules() -> Vec<String> {
         let is_router = has_router_mark();
         let answers = is_answer();
         let masked = format!("ct mark & {:#x} == {MASKED}", ROUTER_BIT | MASKED);
         let mut marked = vec![
+            // Mark a packet from outside by whether its connection is masked.
             format!("iifname \"{UPLINK}\" {masked} meta mark set {MASKED} accept"),
             format!("iifname \"{UPLINK}\" meta mark set {FROM_OUTSIDE} accept"),
             // Update the mark on every packet, so that replies follow a client that moves to
@@ -141,6 +147,7 @@ impl Ingress {
                  mark set 0 accept"
             ),
             format!("{is_router} iifname \"{BRIDGE}\" meta mark set 0 accept"),
+            // Give a reply its connection's router mark, by which policy routing sends it back.
             format!("{answers} iifname \"{BRIDGE}\" meta mark set ct mark"),
         ];
         marked.extend(IPS.map(|ip| moved_answers(ip, &answers)));

@@ -27,7 +27,8 @@ use crate::{
 pub(crate) struct NetworkRules {
     pub(crate) ruleset: Ruleset,
     pub(crate) elements: Elements,
-    /// The sets whose surplus elements must not be deleted yet.
+    /// The sets from which no element may be deleted yet, because the list of other hosts may still
+    /// be incomplete.
     pub(crate) keep: Vec<SetId>,
 }
 
@@ -41,6 +42,9 @@ impl NetworkRules {
     ) -> Self {
         let blocks = UplinkPools(pools).blocks_of(network);
         let link_pools = &UplinkPools(pools).links();
+
+        // Filter and translate the traffic that the gateway routes, and stop spoofing on the
+        // bridge.
         let mut chains = gateway_chains(network, link_pools, connection_limit);
         if has_egress(network) {
             chains.push(egress_nat(&blocks));
@@ -68,6 +72,7 @@ impl NetworkRules {
         chains.extend(policy.chains);
         elements.extend(policy.elements);
 
+        // Add the rules for external clients that arrive through another host.
         let mut keep = Vec::new();
         if let Some(ingress) = ingress::Ingress::of(network, link_pools) {
             chains.extend(ingress.chains());
@@ -88,10 +93,36 @@ pub(crate) fn network_tables() -> BTreeSet<Table> {
     [INET, BRIDGE_TABLE, Table::inet(former), Table::bridge(former)].into()
 }
 
-/// Builds the gateway's input and forward chains.
+/// Builds the chains of the network's gateway, which routes between the bridge and the uplink to
+/// the host. `pools` are the address ranges of all uplinks.
 fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) -> Vec<Chain> {
-    // Containers must not reach uplink addresses, whether the host's end or another network's.
-    let uplink_drops = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
+    let forward = vec![
+        format!("iifname \"{BRIDGE}\" goto from-ports"),
+        format!("iifname \"{UPLINK}\" goto from-outside"),
+    ];
+
+    // Lower the MSS of TCP connections through the uplink to fit the route's MTU.
+    let select_syns = rules(["tcp flags syn goto clamp"]);
+    let clamp = ["oifname", "iifname"]
+        .map(|side| format!("{side} \"{UPLINK}\" tcp option maxseg size set rt mtu"));
+
+    // Suppress ICMPv6 redirects. Traffic routed back onto the bridge needs NAT or ingress routing,
+    // so it must keep using the gateway. IPv4 uses a sysctl instead.
+    let redirects = vec![format!("oifname \"{BRIDGE}\" icmpv6 type nd-redirect drop")];
+
+    vec![
+        Chain::new(INET, "clamp", clamp.into()),
+        Chain::new(INET, "from-ports", from_ports_rules(network, pools, limit)),
+        Chain::new(INET, "from-outside", from_outside_rules(network)),
+        Chain::hooked(INET, "input", ["filter", "input", "filter"], input_rules(pools)),
+        Chain::hooked(INET, "output", ["filter", "output", "filter"], redirects),
+        Chain::hooked(INET, "mangle", ["filter", "forward", "mangle"], select_syns),
+        Chain::hooked(INET, "forward", ["filter", "forward", "filter"], forward),
+    ]
+}
+
+/// Builds the rules for the packets that the gateway forwards from containers.
+fn from_ports_rules(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) -> Vec<String> {
     let mut from_ports = vec![
         format!("oifname \"{BRIDGE}\" accept"),
         // Allow replies to published port connections that came from an uplink address.
@@ -99,60 +130,49 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         // Drop invalid packets, because they are not masqueraded and would leak the container's
         // address.
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
-        // Drop a remote backend's reply that has outlived its conntrack entry. It would create an
-        // entry in its router's zone, which would capture the replies of the client's next connection.
+        // Drop a remote backend's reply that has outlived its conntrack entry. Conntrack would
+        // record it as a new connection, which would capture the replies of the client's next one.
         format!("ct mark & {ROUTER_BIT:#x} != 0 counter drop"),
     ];
     from_ports.extend(host_access::replies(network));
-    from_ports.extend(uplink_drops.clone());
+    from_ports.extend(uplink_drops(pools));
     if has_egress(network) {
         from_ports.extend(connection_limit::rules(limit));
     }
+    from_ports
+}
 
+/// Builds the rules for the packets that the gateway forwards from the uplink. They admit only
+/// known connections, the host's own connections, and connections to published ports.
+fn from_outside_rules(network: &OverlayNetwork) -> Vec<String> {
     let mut outside = vec![format!("oifname \"{BRIDGE}\" ct state established,related accept")];
     outside.extend(host_access::selection(network));
     outside.extend([format!("oifname \"{BRIDGE}\" ct status dnat accept"), "drop".into()]);
-    let forward = vec![
-        format!("iifname \"{BRIDGE}\" goto from-ports"),
-        format!("iifname \"{UPLINK}\" goto from-outside"),
-    ];
-
-    let mut input: Vec<_> =
-        uplink_drops.map(|rule| format!("iifname \"{BRIDGE}\" {rule}")).collect();
-    input.extend(
-        [
-            "ct state established,related accept",
-            "ct status dnat accept",
-            "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
-            "drop",
-        ]
-        .map(|rule| format!("iifname \"{UPLINK}\" {rule}")),
-    );
-
-    let clamp = ["oifname", "iifname"]
-        .map(|side| format!("{side} \"{UPLINK}\" tcp option maxseg size set rt mtu"));
-    // Suppress ICMPv6 redirects. Traffic routed back onto the bridge needs NAT or ingress routing,
-    // so it must keep using the gateway. IPv4 uses a sysctl instead.
-    let redirects = vec![format!("oifname \"{BRIDGE}\" icmpv6 type nd-redirect drop")];
-
-    vec![
-        Chain::new(INET, "clamp", clamp.into()),
-        Chain::new(INET, "from-ports", from_ports),
-        Chain::new(INET, "from-outside", outside),
-        Chain::hooked(INET, "input", ["filter", "input", "filter"], input),
-        Chain::hooked(INET, "output", ["filter", "output", "filter"], redirects),
-        Chain::hooked(
-            INET,
-            "mangle",
-            ["filter", "forward", "mangle"],
-            rules(["tcp flags syn goto clamp"]),
-        ),
-        Chain::hooked(INET, "forward", ["filter", "forward", "filter"], forward),
-    ]
+    outside
 }
 
-/// Builds the chain that translates the source of egress to its alias, which has the same low bits.
-/// A family without a block uses the uplink's address.
+/// Builds the rules for the packets to the gateway itself. From the uplink, they admit only known
+/// or translated connections, and neighbour discovery.
+fn input_rules(pools: &[IpNet]) -> Vec<String> {
+    let from_bridge = uplink_drops(pools).map(|rule| format!("iifname \"{BRIDGE}\" {rule}"));
+    let from_uplink = [
+        "ct state established,related accept",
+        "ct status dnat accept",
+        "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept",
+        "drop",
+    ];
+    from_bridge.chain(from_uplink.map(|rule| format!("iifname \"{UPLINK}\" {rule}"))).collect()
+}
+
+/// Builds the rules that drop packets to any uplink address. Containers must reach neither the
+/// host's end of their own uplink, nor another network's uplink.
+fn uplink_drops(pools: &[IpNet]) -> impl Iterator<Item = String> {
+    pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)))
+}
+
+/// Builds the SNAT chain for egress. A container's address becomes its alias: the address in the
+/// network's alias block that has the same low bits. If an address family has no block, its egress
+/// is masqueraded to the uplink's address.
 fn egress_nat(blocks: &[AliasBlock]) -> Chain {
     let aliased = blocks.iter().map(|AliasBlock { net, .. }| {
         let ip = ip(net);
@@ -292,6 +312,8 @@ fn port_elements<'a>(
         elements.insert(FORWARDERS, Default::default());
     }
 
+    // Every key starts with the port's interface index. `targets` lists the addresses that a port
+    // may advertise, each by a number from `ids` instead of the address itself.
     let mut ids = TargetIds::default();
     let mut add = |set, key| drop(elements.entry(set).or_default().insert(key, Vec::new()));
     for (index, Port { mac, ips }) in ports {

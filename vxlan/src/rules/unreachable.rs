@@ -1,7 +1,7 @@
 //! Rules that answer TCP SYNs to the containers of dead hosts with "host unreachable".
 //!
-//! A network has these rules only while it refuses an address. They are in the `weft` tables, so an
-//! earlier release removes them after a rollback.
+//! A network has these rules only while one of its containers is on a dead host. They are part of
+//! the `weft` tables, which every release replaces, so a rollback does not leave them behind.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -12,7 +12,8 @@ use crate::sys::nft::{
     Chain, Declaration, Request, Ruleset, Value, add_elements, flush_elements, octets,
 };
 
-/// Returns `ruleset` with the chains and their sets, which [`renewal`] fills.
+/// Extends `ruleset` with two chains: one on the bridge that diverts SYNs for the refused addresses
+/// to the `gateway`, and one there that rejects them. [`renewal`] fills their sets of addresses.
 pub(crate) fn add(ruleset: Ruleset, gateway: MacAddr) -> Ruleset {
     let mut sets = Vec::new();
     let mut redirects = Vec::new();

@@ -1,9 +1,13 @@
 //! Generates the static nftables rules of the load balancer. Services only change set elements,
 //! never these rules.
 //!
-//! Any change to this text makes an upgrade and a rollback reload the tables, which may refuse new
-//! connections for a moment. [`portable`](super::portable) encodes the rules of the slot maps
-//! again, and must be changed with them.
+//! A *frontend* is a service's address, protocol and optional port. Its backends are spread over a
+//! table of *slots*. For a new connection, the rules pick a slot by hash or at random, look up its
+//! backend in a slot map, and apply DNAT. All frontends share the slot maps.
+//!
+//! Any change to the generated rules makes an upgrade and a rollback reload the tables, which may
+//! refuse new connections for a moment. [`portable`](super::portable) has a second encoding of the
+//! rules that use the slot maps, so change both together.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -65,57 +69,83 @@ fn dispatch() -> Chain {
 }
 
 /// Builds the backend selection chains, which use slot maps shared by all frontends.
-fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
+fn backend_selection(seed: u32) -> Vec<Chain> {
     let kinds = [
         ("ip", "ports4", "port-affinity4", "port-slots4", " . th dport"),
         ("ip6", "ports6", "port-affinity6", "port-slots6", " . th dport"),
         ("ip", "addresses4", "address-affinity4", "address-slots4", ""),
         ("ip6", "addresses6", "address-affinity6", "address-slots6", ""),
     ];
-    kinds.into_iter().flat_map(move |(ip, name, affinity, slots, port)| {
+
+    let mut chains = Vec::new();
+    for (ip, name, affinity_map, slot_map, port) in kinds {
         let frontend = format!("{ip} daddr . meta l4proto{port}");
+        let selection = Selection { ip, name, affinity_map, slot_map, frontend, seed };
+        chains.extend((0..SHARDS).map(|shard| selection.shard_chain(shard)));
+        chains.push(selection.draw_chain());
+        chains.push(selection.entry_chain());
+    }
+    chains
+}
 
-        // Build one chain for each shard of the slot map. It tries one lookup for each table size
-        // and selection method, and only the frontend's own combination finds an entry.
-        let mut chains: Vec<_> = (0..SHARDS)
-            .map(|part| {
-                let rules = Class::all().map(|Class { spread, size, first }| {
-                    let slot = match spread {
-                        Spread::Hash => format!(
-                            "jhash {ip} saddr . th sport mod {size} seed {seed:#x} offset {first}"
-                        ),
-                        Spread::Random => format!("numgen random mod {size} offset {first}"),
-                    };
-                    format!("dnat {ip} to {frontend} . {slot} map @{slots}-{part}")
-                });
-                Chain::new(INET, format!("draw-{name}-{part}"), rules.collect())
-            })
-            .collect();
+/// The backend selection for the frontends of one address family, either with or without a port.
+struct Selection {
+    /// `ip` or `ip6`.
+    ip: &'static str,
+    /// The name of the entry chain, from which the other chains' names derive.
+    name: &'static str,
+    affinity_map: &'static str,
+    /// The name of the slot map, without the number of a shard.
+    slot_map: &'static str,
+    /// The expression that loads a packet's frontend as a map key.
+    frontend: String,
+    seed: u32,
+}
 
-        // A hash of the frontend selects its shard.
-        let parts: Vec<_> =
-            (0..SHARDS).map(|part| format!("{part} : goto draw-{name}-{part}")).collect();
-        let part = format!("jhash {frontend} mod {SHARDS} seed {seed:#x}");
-        let draw = format!("draw-{name}");
-        chains.push(Chain::new(
-            INET,
-            draw.clone(),
-            vec![format!("{part} vmap {{ {} }}", parts.join(", "))],
-        ));
-
-        // Build the entry chain. It sends a frontend with session affinity to its own chain, and
-        // all others to the shared slot maps.
+impl Selection {
+    /// Builds the entry chain. It sends a frontend with session affinity to its own chain, and all
+    /// other frontends to the shared slot maps.
+    fn entry_chain(&self) -> Chain {
+        let Self { name, affinity_map, frontend, .. } = self;
         let rules = vec![
-            format!("{frontend} vmap @{affinity}"),
-            format!("jump {draw}"),
+            format!("{frontend} vmap @{affinity_map}"),
+            format!("jump draw-{name}"),
             // A lookup can miss if a transaction moves the frontend to another size class between
             // two rules, or (before Linux 6.17) commits during the lookup. Try once more.
-            format!("jump {draw}"),
+            format!("jump draw-{name}"),
             "goto refuse".into(),
         ];
-        chains.push(Chain::new(INET, name, rules));
-        chains
-    })
+        Chain::new(INET, *name, rules)
+    }
+
+    /// Builds the chain that selects a shard of the slot map by a hash of the frontend.
+    fn draw_chain(&self) -> Chain {
+        let Self { name, frontend, seed, .. } = self;
+        let shards: Vec<_> =
+            (0..SHARDS).map(|shard| format!("{shard} : goto draw-{name}-{shard}")).collect();
+        let hash = format!("jhash {frontend} mod {SHARDS} seed {seed:#x}");
+        let rule = format!("{hash} vmap {{ {} }}", shards.join(", "));
+        Chain::new(INET, format!("draw-{name}"), vec![rule])
+    }
+
+    /// Builds the chain that picks a slot in one shard, and translates the packet to its backend.
+    ///
+    /// The rules do not know the frontend's class: its table size and selection method. They try
+    /// every class. Each class has its own range of slot numbers, so only the right one finds an
+    /// entry.
+    fn shard_chain(&self, shard: u8) -> Chain {
+        let Self { ip, name, slot_map, frontend, seed, .. } = self;
+        let rules = Class::all().map(|Class { spread, size, first }| {
+            let slot = match spread {
+                Spread::Hash => {
+                    format!("jhash {ip} saddr . th sport mod {size} seed {seed:#x} offset {first}")
+                }
+                Spread::Random => format!("numgen random mod {size} offset {first}"),
+            };
+            format!("dnat {ip} to {frontend} . {slot} map @{slot_map}-{shard}")
+        });
+        Chain::new(INET, format!("draw-{name}-{shard}"), rules.collect())
+    }
 }
 
 /// Builds the chain that resets connections to dead backends, which [`conntrack::reset`] has
@@ -126,8 +156,9 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
 /// second RST is forwarded. It is recognised by its acknowledgement number, because a retransmitted
 /// SYN has the same sequence number.
 ///
-/// That rule skips assured entries. The fast path of 0.3.0 created those for established
-/// connections without counting a reply, so their RST would look like a response to a SYN.
+/// The rule that drops the first RST skips conntrack entries that are `assured`. Release 0.3.0's
+/// fast path created such entries for established connections without counting a reply, so their
+/// RST would look like a response to a SYN.
 ///
 /// [`conntrack::reset`]: super::conntrack::reset
 fn reset_dead_connections() -> Chain {
@@ -146,28 +177,34 @@ fn reset_dead_connections() -> Chain {
 /// Builds the chains that SNAT clients to the gateway address: hairpin connections, and connections
 /// through published ports that ask for masquerading. They run before the egress masquerade.
 ///
-/// If the backend is remote, its host does the SNAT. The ingress router's MAC address signals the
-/// request.
+/// If the backend is remote, its host does the SNAT. This host asks for that by sending the frame
+/// from a special variant of its router MAC address, which the ingress rules select by a mark.
 fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
     let mut rules = Vec::new();
     let mut chains = Vec::new();
     for gateway in gateways {
         let (ip, n) = FAMILIES[usize::from(gateway.is_ipv6())];
+
+        // A backend has connected to its own service, and was selected itself.
         rules.push(format!(
             "ct status dnat {ip} saddr . {ip} daddr @hairpins{n} snat {ip} to {gateway}"
         ));
+
+        // Another host has forwarded an external client, and asks for SNAT.
         let by_router = format!("ct mark & {MASKED_BITS:#x} == {MASKED_BITS:#x}");
         rules.push(format!("iifname \"br0\" {by_router} snat {ip} to {gateway}"));
 
+        // An external client has connected to a published port that needs SNAT. Use one rule for
+        // each protocol, because nft cannot otherwise infer the type of the port before DNAT.
         let port = format!("ct original {ip} daddr . meta l4proto . ct original proto-dst");
         for protocol in ["tcp", "udp"] {
-            // Match the port before DNAT, which identifies the published port. Use one rule for
-            // each protocol, because nft cannot otherwise infer the port's type.
             rules.push(format!(
                 "iifname \"up0\" meta l4proto {protocol} {port} @masked{n} goto mask{n}"
             ));
         }
 
+        // Translate that client here if its backend is local. Otherwise mark the connection, so
+        // that the backend's host is asked to do it.
         let mask = vec![
             format!("{ip} daddr @near{n} snat {ip} to {gateway}"),
             format!("ct mark set {MASKED:#x} meta mark set {MASKED:#x}"),
@@ -202,7 +239,8 @@ fn answers() -> Chain {
 }
 
 /// Builds the bridge chains that redirect backend replies for local clients to the gateway. The
-/// bridge would deliver them directly, but only the gateway can reverse the DNAT.
+/// bridge would deliver them directly, but only the gateway can reverse the DNAT. The chain `lift`
+/// does the redirection, by rewriting a frame's destination to the gateway's MAC address.
 fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
     let mut rules = vec![
         format!("ether daddr {gateway_mac} goto to-gateway"),
@@ -210,6 +248,7 @@ fn redirect_replies(gateway_mac: MacAddr) -> Vec<Chain> {
         // is in that set, because it has sent a frame to the gateway.
         "ether daddr != @clients goto requests".into(),
     ];
+    // Redirect the frames whose source is a backend's address and port.
     for (ip, n) in FAMILIES {
         let address = format!("{ip} saddr . meta l4proto");
         rules.push(format!("{address} . th sport @port-replies{n} goto lift"));
@@ -295,6 +334,7 @@ fn declaration(set: Set) -> Declaration {
     };
 
     let counter = if set.is_counted() { "\t\tcounter\n" } else { "" };
+    // A set with an expiry is filled by the rules, so it also needs a size limit and these flags.
     let written = "\t\tsize 65536\n\t\tflags dynamic,timeout\n\t\ttimeout";
     let expiry = match set.expiry() {
         None => String::new(),

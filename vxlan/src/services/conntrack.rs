@@ -123,8 +123,8 @@ pub(crate) fn reset(
         let mut request = connection.request(IPCTNL_MSG_CT_NEW);
         request.body.bytes(CTA_MARK, &RESET.to_be_bytes());
         request.body.bytes(CTA_MARK_MASK, &RESET.to_be_bytes());
-        // Let the entry expire soon. The client may have given up, and its next connection from that
-        // port must not be rejected.
+        // Let the entry expire soon. The client may have given up, and its next connection from
+        // that port must not be rejected.
         if connection.half_closed {
             request.body.bytes(CTA_TIMEOUT, &HALF_CLOSED_RESET_SECS.to_be_bytes());
         }
@@ -169,8 +169,9 @@ pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> boo
 
 /// Returns whether a UDP entry is still translated for a frontend that no longer exists.
 ///
-/// This also finds what a previous agent left. It matches the flows of a custom DNAT rule too, so
-/// apply it only when a frontend may have been removed.
+/// The test needs no record of the removed frontends, so it also finds the entries of those that a
+/// previous agent removed. It matches the flows of an operator's own DNAT rule too, so apply it
+/// only when a frontend may have been removed.
 pub(crate) fn is_orphaned(
     connection: &Connection,
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
@@ -185,7 +186,8 @@ pub(crate) fn is_orphaned(
 ///
 /// A UDP flow is misdirected if it started before the port was published or retargeted, or if it
 /// still goes to an address for which `is_target` holds. A TCP entry is misdirected only if it is
-/// unreplied and translated to a previous target. It would capture its source port for two minutes.
+/// unreplied and translated to a previous target. For two minutes, such an entry would send new
+/// SYNs from the same source port to that target.
 pub(crate) fn is_misdirected(
     connection: &Connection,
     ports: &BTreeMap<HostPort, SocketAddr>,

@@ -60,6 +60,34 @@ struct Suspect {
     since: Option<Instant>,
 }
 
+impl Suspect {
+    /// Compares the packet counts of `connection` with the `previous` record, and returns the new
+    /// record. `is_gone` is whether the backend has been removed from the network.
+    ///
+    /// For a removed backend, the timeout starts at once. For any other, it starts with the first
+    /// unanswered request, and a reply cancels it.
+    fn observe(
+        previous: Option<Self>,
+        connection: &Connection,
+        is_gone: bool,
+        now: Instant,
+    ) -> Self {
+        let (requests, answers) = connection.packets;
+        let fresh = Self { requests, answers, since: is_gone.then_some(now) };
+        let Some(previous) = previous else { return fresh };
+
+        let has_new_reply = previous.answers != answers;
+        let has_new_request = previous.requests != requests;
+        if has_new_reply && !is_gone {
+            fresh
+        } else if has_new_request {
+            Self { since: previous.since.or(Some(now)), ..previous }
+        } else {
+            previous
+        }
+    }
+}
+
 /// The result of checking connections for dead backends.
 #[derive(Debug, Eq, PartialEq)]
 pub(crate) struct ResetPlan<'a> {
@@ -71,7 +99,8 @@ pub(crate) struct ResetPlan<'a> {
 
 impl Suspects {
     /// Selects connections to removed backends, and connections to backends on unreachable hosts
-    /// that have gone unanswered for the timeout given in `silent`.
+    /// that have gone unanswered for too long. `silent` has the timeout for each of those backends.
+    /// `members` has the network's addresses, or is `None` while they are not all known.
     ///
     /// An unreachable host alone does not prove that a backend is dead, so its idle connections and
     /// those that still get replies are kept.
@@ -93,18 +122,8 @@ impl Suspects {
                 None => continue,
             };
 
-            // The timeout starts with the first unanswered request, or at once for a removed backend.
-            let (requests, answers) = connection.packets;
-            let fresh = Suspect { requests, answers, since: is_gone.then_some(now) };
-            let mut suspect = self.0.get(&connection.identity).copied().unwrap_or(fresh);
-            let has_new_reply = suspect.answers != answers;
-            let has_new_request = suspect.requests != requests;
-            if has_new_reply && !is_gone {
-                suspect = fresh;
-            } else if has_new_request {
-                suspect.since = suspect.since.or(Some(now));
-            }
-
+            let previous = self.0.get(&connection.identity).copied();
+            let suspect = Suspect::observe(previous, connection, is_gone, now);
             if suspect.since.is_some_and(|since| now - since >= timeout) {
                 plan.reset.push(connection);
             } else {
@@ -127,8 +146,8 @@ fn may_be_reset(connection: &Connection) -> bool {
         && connection.mark & (ROUTER_BIT | RESET) == 0
 }
 
-/// Time for which a backend's address must be unused before its connections are reset. Reattaching an
-/// endpoint that lost its port takes less time.
+/// Time for which a backend's address must be unused before its connections are reset. Reattaching
+/// an endpoint that lost its port takes less time.
 const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

@@ -1,4 +1,9 @@
 //! Computes the nftables objects of one frontend, without I/O.
+//!
+//! A frontend is a service's address, protocol and optional port, and its pool lists the backends.
+//! The load balancer's rules are static, and look packets up in shared sets. A frontend therefore
+//! mostly consists of elements in those sets. Only session affinity needs chains and sets of the
+//! frontend's own. The slots, which map a hash or a random number to a backend, are in `slots`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +35,18 @@ pub(crate) enum Object {
     Set(String, Box<EncodedSet>),
 }
 
+impl Object {
+    /// Wraps an element of a plain set, which has no value.
+    fn member(element: Element) -> Self {
+        Self::Element(element, Value::None)
+    }
+}
+
 /// Computes the objects of `frontend`, ignoring backends of another address family.
+///
+/// The objects have two jobs: to recognise the frontend's packets, and to serve its backends. Most
+/// frontends do both (`Role::Whole`). In a range of ports with the same pool, each port is only
+/// recognised (`Role::Port`), and one shared entry serves the backends (`Role::Range`).
 ///
 /// `has_gateway` is whether the network has a gateway in the frontend's family, which SNAT
 /// requires.
@@ -41,47 +57,65 @@ pub(crate) fn objects(
     seed: u32,
     has_gateway: bool,
 ) -> BTreeSet<Object> {
-    let mut elements = Vec::new();
-    if role != Role::Range {
-        elements.extend(counters(frontend));
-    }
-    let of_port = |kind, port| Element::new(kind, frontend.ip, frontend.protocol, port);
+    let mut objects = Vec::new();
     let uses_snat = has_gateway && pool.source == Source::Snat;
+
+    // Recognise and count the frontend's packets. A range's shared entry gets no packets directly.
+    if role != Role::Range {
+        objects.extend(counters(frontend).map(Object::member));
+    }
+    // Make external clients of this port appear as the gateway, if the pool asks for that.
     if uses_snat && let Some(port) = frontend.port {
-        elements.push(of_port(Kind::SnatFrontends, port));
-    }
-    let into_objects = |elements: Vec<Element>| {
-        elements.into_iter().map(|element| Object::Element(element, Value::None))
-    };
-
-    // The ports of a range share one slot table, so send this port to the chain that selects
-    // backends for all-ports frontends.
-    if role == Role::Port
-        && let Some(port) = frontend.port
-    {
-        let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
-        let entry = Object::Element(of_port(Kind::PortAffinity, port), Value::Chain(chain.into()));
-        return into_objects(elements).chain([entry]).collect_tree();
+        let element = Element::new(Kind::SnatFrontends, frontend.ip, frontend.protocol, port);
+        objects.push(Object::member(element));
     }
 
-    // Includes backends with weight zero, which may still have open connections.
+    // Serve the backends, or leave that to the range's shared entry.
+    if let (Role::Port, Some(port)) = (role, frontend.port) {
+        objects.push(jump_to_range(frontend, port));
+    } else {
+        add_backend_elements(&mut objects, frontend, pool, has_gateway, uses_snat);
+        objects.extend(affinity_objects(frontend, pool, seed));
+    }
+    objects.into_iter().collect_tree()
+}
+
+/// Returns the map entry that sends one `port` of a range to the range's backend selection. A range
+/// is stored like an all-ports frontend, so the entry leads to the chain for those.
+fn jump_to_range(frontend: Frontend, port: u16) -> Object {
+    let key = Element::new(Kind::PortAffinity, frontend.ip, frontend.protocol, port);
+    let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
+    Object::Element(key, Value::Chain(chain.into()))
+}
+
+/// Adds the set elements by which the rules recognise each backend of `pool`. Backends with weight
+/// zero are included, because they may still have open connections.
+fn add_backend_elements(
+    objects: &mut Vec<Object>,
+    frontend: Frontend,
+    pool: &Pool,
+    has_gateway: bool,
+    uses_snat: bool,
+) {
     for (_, backend) in family_backends(frontend, pool) {
         let Target { ip, port } = target(frontend, backend);
-        let element = |kind| Element::new(kind, ip, frontend.protocol, port.unwrap_or_default());
-        elements.push(element(match port {
-            Some(_) => Kind::Replies,
-            None => Kind::AddressReplies,
-        }));
-        elements.push(element(Kind::Fragments));
+        let mut add_to = |set| {
+            let element = Element::new(set, ip, frontend.protocol, port.unwrap_or_default());
+            objects.push(Object::member(element));
+        };
+
+        // Pass the backend's replies and their fragments through the gateway, which reverses DNAT.
+        add_to(if port.is_some() { Kind::Replies } else { Kind::AddressReplies });
+        add_to(Kind::Fragments);
+        // Apply SNAT if the backend connects to the frontend, and is then selected itself.
         if has_gateway {
-            elements.push(element(Kind::Hairpins));
+            add_to(Kind::Hairpins);
         }
+        // This host translates external clients only for its own backends.
         if uses_snat && backend.local {
-            elements.push(element(Kind::LocalSnatBackends));
+            add_to(Kind::LocalSnatBackends);
         }
     }
-
-    into_objects(elements).chain(affinity_objects(frontend, pool, seed)).collect_tree()
 }
 
 /// Builds the chains and sets for session affinity, if the pool has it and has a usable backend.
@@ -115,53 +149,73 @@ struct Choice<'a> {
 }
 
 impl Choice<'_> {
-    /// Builds one client set per backend, and a chain that adds clients to the set.
+    /// Builds the objects that keep each client on one backend until it has been idle for
+    /// `timeout`.
     ///
-    /// A single client-to-backend map would need only one lookup, but nft 1.0 cannot list such
-    /// rules.
+    /// Each backend has a set of its clients, and a chain that adds a client to that set and
+    /// applies DNAT. The frontend's main chain looks for the client in each set, and otherwise
+    /// selects a backend. A single client-to-backend map would need only one lookup, but nft 1.0
+    /// cannot list such rules.
     fn build_affinity(&self, timeout: Duration) -> Vec<Object> {
-        let family = self.family();
-        let client = Register::ONE;
-        let mut chains: BTreeMap<Target, String> = BTreeMap::new();
         let mut objects = Vec::new();
-        let mut rules = Vec::new();
+        let mut backend_chains = BTreeMap::new();
+        let mut main_rules = Vec::new();
 
         for &target in &self.slots {
-            if chains.contains_key(&target) {
+            // A backend usually has several slots, but needs its objects only once.
+            if backend_chains.contains_key(&target) {
                 continue;
             }
-            let Target { ip, port } = target;
-            let identity = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
-            let clients = format!("clients-{}", digest([identity.as_bytes()].into_iter()));
+            let clients = self.client_set_name(target, timeout);
             let chain = self.chain("at", self.backend_rules(target, &clients), &mut objects);
-
-            // Send a client that is already in this backend's set to the same backend again.
-            let mut known = self.new_rule();
-            known.source_address(family, client).contained(&clients, client).goto(&chain);
-            rules.push(known);
-            objects.push(client_set(clients, family, timeout));
-            chains.insert(target, chain);
+            main_rules.push(self.known_client_rule(&clients, &chain));
+            objects.push(client_set(clients, self.family(), timeout));
+            backend_chains.insert(target, chain);
         }
+        main_rules.push(self.new_client_rule(&backend_chains, &mut objects));
 
-        // For a new client, select a backend from the slot table, at random or by hash.
-        let mut new = self.new_rule();
-        match &*self.slots {
-            [only] => drop(new.goto(&chains[only])),
-            slots => {
-                let slots: Vec<_> = slots.iter().map(|slot| chains[slot].clone()).collect();
-                let name = format!("slots-{}", digest(slots.iter().map(|name| name.as_bytes())));
-                self.draw(&mut new).dispatched(&name, Register::ONE);
-                objects.push(slot_map(name, slots));
-            }
-        }
-        rules.push(new);
-
-        let main = self.chain("to", rules, &mut objects);
+        // Send the frontend's new connections to the main chain.
+        let main = self.chain("to", main_rules, &mut objects);
         let Frontend { ip, protocol, port } = self.frontend;
         let kind = if port.is_some() { Kind::PortAffinity } else { Kind::AddressAffinity };
         let entry = Element::new(kind, ip, protocol, port.unwrap_or_default());
         objects.push(Object::Element(entry, Value::Chain(main)));
         objects
+    }
+
+    /// Returns the name of the set of `target`'s clients. The name stays the same when other
+    /// backends change, so the set keeps its clients.
+    fn client_set_name(&self, Target { ip, port }: Target, timeout: Duration) -> String {
+        let identity = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
+        format!("clients-{}", digest([identity.as_bytes()].into_iter()))
+    }
+
+    /// Builds the rule that sends a client in the set `clients` to its backend's `chain` again.
+    fn known_client_rule(&self, clients: &str, chain: &str) -> Expressions {
+        let client = Register::ONE;
+        let mut rule = self.new_rule();
+        rule.source_address(self.family(), client).contained(clients, client).goto(chain);
+        rule
+    }
+
+    /// Builds the rule that selects a slot for a new client, at random or by hash, and goes to that
+    /// backend's chain. If there are several slots, adds the map of their chains to `objects`.
+    fn new_client_rule(
+        &self,
+        backend_chains: &BTreeMap<Target, String>,
+        objects: &mut Vec<Object>,
+    ) -> Expressions {
+        let mut rule = self.new_rule();
+        if let [only] = &*self.slots {
+            rule.goto(&backend_chains[only]);
+            return rule;
+        }
+
+        let chains: Vec<_> = self.slots.iter().map(|slot| backend_chains[slot].clone()).collect();
+        let name = format!("slots-{}", digest(chains.iter().map(|chain| chain.as_bytes())));
+        self.draw(&mut rule).dispatched(&name, Register::ONE);
+        objects.push(slot_map(name, chains));
+        rule
     }
 
     /// Builds the rules that add the client to the set `clients`, and translate it to `target`.

@@ -56,7 +56,8 @@ impl Tracked {
         })
     }
 
-    /// Returns whether `pool` in `role` needs the same objects.
+    /// Returns whether the frontend would keep its objects if it had `pool` and `role` instead. One
+    /// port of a range has no backend objects, so only the pool's SNAT setting matters to it.
     fn is_like(&self, pool: &Arc<Pool>, role: Role) -> bool {
         self.role == role
             && match role {
@@ -86,30 +87,41 @@ impl Installed {
         let rebuild_all = self.gateways != desired.gateways;
         self.gateways.clone_from(&desired.gateways);
         let (gone, changed) = self.differing(desired, rebuild_all);
-        let changed = changed.into_iter().map(|(frontend, pool, role)| {
-            let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
-            (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway, large_table: None }))
-        });
 
-        // For each affected frontend, release the references to its old objects and add references
-        // to its new ones. Objects that it keeps cancel out.
         let mut deltas = BTreeMap::new();
         let mut slot_diffs = Vec::new();
-        for (frontend, after) in gone.iter().map(|frontend| (*frontend, None)).chain(changed) {
-            let before = self.frontends.remove(&frontend);
-            let old_slots = self.count_objects(frontend, before.as_ref(), -1, &mut deltas);
-            let new_slots = self.count_objects(frontend, after.as_ref(), 1, &mut deltas);
-
-            let slot_diff = SlotDiff::new(frontend, &old_slots, &new_slots);
-            if !slot_diff.is_empty() {
-                slot_diffs.push(slot_diff);
-            }
-            if let Some(after) = after {
-                let large_table = (new_slots.len() >= MIN_KEPT_SLOTS).then_some(new_slots);
-                self.frontends.insert(frontend, Tracked { large_table, ..after });
-            }
+        for frontend in gone {
+            slot_diffs.extend(self.replace(frontend, None, &mut deltas));
+        }
+        for (frontend, pool, role) in changed {
+            let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
+            let tracked = Tracked { pool: Arc::clone(pool), role, gateway, large_table: None };
+            slot_diffs.extend(self.replace(frontend, Some(tracked), &mut deltas));
         }
         Change { objects: self.apply_counts(deltas), slot_diffs }
+    }
+
+    /// Replaces the tracked state of `frontend` with `after`, or removes it if that is `None`.
+    /// Returns the change to its slot table, if there is any.
+    ///
+    /// In `deltas`, each of its old objects loses a reference and each new one gains a reference.
+    /// The objects that it keeps therefore cancel out.
+    fn replace(
+        &mut self,
+        frontend: Frontend,
+        after: Option<Tracked>,
+        deltas: &mut BTreeMap<Object, i32>,
+    ) -> Option<SlotDiff> {
+        let before = self.frontends.remove(&frontend);
+        let old_slots = self.count_objects(frontend, before.as_ref(), -1, deltas);
+        let new_slots = self.count_objects(frontend, after.as_ref(), 1, deltas);
+        let slot_diff = SlotDiff::new(frontend, &old_slots, &new_slots);
+
+        if let Some(after) = after {
+            let large_table = (new_slots.len() >= MIN_KEPT_SLOTS).then_some(new_slots);
+            self.frontends.insert(frontend, Tracked { large_table, ..after });
+        }
+        (!slot_diff.is_empty()).then_some(slot_diff)
     }
 
     /// Adds `delta` to `deltas` for each object of a frontend, and returns its slot table.
@@ -127,8 +139,8 @@ impl Installed {
         tracked.slots(frontend, self.seed)
     }
 
-    /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every frontend
-    /// counts as changed.
+    /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every
+    /// frontend counts as changed.
     ///
     /// Merges both sorted maps in one pass, because there may be tens of thousands of frontends.
     fn differing<'a>(
@@ -189,11 +201,13 @@ impl Installed {
         for set in actual.rules.elements.keys() {
             wanted.elements.entry(set.clone()).or_default();
         }
-        // Also keep the client MACs, which the kernel adds and expires itself.
+        // Exempt two kinds of set from that: those whose elements open connections may still need,
+        // and the client MACs, which the kernel adds and expires itself.
         let kept = Set::all().filter(|set| set.lingers() || *set == Set::CLIENTS);
         let kept: BTreeSet<_> = kept.map(Set::name).collect_tree();
         let objects = actual.rules.compare(base, wanted, |set| kept.contains(set))?;
 
+        // Record the kept elements that no frontend references, so that a sweep can release them.
         let present = Set::all()
             .filter(|set| set.lingers())
             .flat_map(|set| actual.keys(set).map(move |key| Element { set, key: key.clone() }));

@@ -140,14 +140,16 @@ impl Kernel<'_> {
     pub(crate) fn apply(&mut self, change: Change) -> Result<(), KernelError> {
         let Change { mut objects, slot_diffs, .. } = change;
 
-        // A frontend receives traffic as soon as its connection counter exists. Hold the new counters
-        // back, so that each can follow its frontend's slots.
+        // A frontend receives traffic as soon as its connection counter exists, so that counter
+        // must be written after the frontend's slots. Take the new counters out of the other edits.
         let mut new_counters = BTreeSet::new();
         for set in Set::all().filter(|set| set.is_dispatch()) {
             let edits = objects.edits.entry(set.name()).or_default();
             let additions = edits.extract_if(.., |edit| !edit.gone);
             new_counters.extend(additions.map(|Edit { key, .. }| Element { set, key }));
         }
+
+        // Pair each slot change with its frontend's new counter, if it has one.
         let mut frontends = Vec::with_capacity(slot_diffs.len());
         for diff in &slot_diffs {
             let [connections, ..] = counters(diff.frontend);

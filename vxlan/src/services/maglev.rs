@@ -22,17 +22,21 @@ pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId>
     table(weights.iter().map(|(id, weight)| (*id, *weight, *id)), seed)
 }
 
-/// Like [`maglev`], but fills each slot with the value that accompanies its backend's id and weight.
-/// `backends` must be sorted by id.
+/// Like [`maglev`], but fills each slot with the value that accompanies its backend's id and
+/// weight. `backends` must be sorted by id.
 pub(super) fn table<T: Copy>(
     backends: impl Iterator<Item = (EndpointId, u16, T)>,
     seed: u32,
 ) -> Vec<T> {
     let backends = Vec::from_iter(backends.filter(|(_, weight, _)| *weight > 0));
     let size = table_size(backends.iter().map(|(_, weight, _)| *weight));
+
+    // Each backend prefers the slots in its own pseudo-random order.
     let permutation = |(id, ..): &(_, _, T)| Permutation::new(*id, seed, size);
     let mut permutations = Vec::from_iter(backends.iter().map(permutation));
 
+    // The backends take turns, and each takes its most preferred free slot. `owners` holds indexes
+    // into `backends`.
     let mut owners = vec![0; size];
     let mut is_taken = vec![false; size];
     let weights = Vec::from_iter(backends.iter().map(|(_, weight, _)| *weight));
@@ -48,8 +52,8 @@ pub(super) fn table<T: Copy>(
         .collect()
 }
 
-/// Returns the order in which the backends take `size` slots. The next slot goes to the backend with
-/// the lowest share relative to its weight (Sainte-Laguë apportionment).
+/// Returns the order in which the backends take `size` slots. The next slot goes to the backend
+/// with the lowest share relative to its weight (Sainte-Laguë apportionment).
 fn turns(weights: &[u16], size: usize) -> Vec<usize> {
     if weights.iter().all(|weight| *weight == weights[0]) {
         return (0..weights.len()).cycle().take(size).collect();

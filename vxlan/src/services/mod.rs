@@ -101,8 +101,8 @@ impl Services {
         self.known.as_ref().is_some_and(|known| Arc::ptr_eq(known, balance) || known == balance)
     }
 
-    /// Returns the TCP addresses and ports whose replies the rules redirect to the gateway, including
-    /// those of removed backends that still have connections. Port 0 stands for all.
+    /// Returns the TCP addresses and ports whose replies the rules redirect to the gateway,
+    /// including those of removed backends that still have connections. Port 0 stands for all.
     pub(crate) fn tcp_backends(&self) -> BTreeSet<(IpAddr, u16)> {
         self.installed.elements().filter_map(Element::tcp_backend).collect_tree()
     }
@@ -155,7 +155,10 @@ impl Services {
         Ok(outcome)
     }
 
-    /// Reads the tables and repairs them. If that keeps failing, recreates them.
+    /// Reads the tables and makes them match the tracked state.
+    ///
+    /// Each attempt starts with a new read. The first attempt works on the existing tables, so that
+    /// open connections are not disturbed. If a later one fails too, the tables are recreated.
     fn repair(
         &mut self,
         nft: &mut Nft,
@@ -179,10 +182,12 @@ impl Services {
                 continue;
             };
 
+            // If the kernel has no counter at all, every frontend starts counting from zero.
             let has_elements = |set: Set| actual.keys(set).next().is_some();
             outcome.counters_reset = !Set::all().filter(|set| set.is_counted()).any(has_elements);
-            // Check for differences before adding the client MACs. An idle endpoint's MAC is
-            // normally absent, so adding it does not count as a repair.
+
+            // Also add the local endpoints to the set of known clients. An idle endpoint is
+            // normally absent from that set, so only the other differences count as a repair.
             let differs = !change.is_empty();
             change.add_clients(macs, &actual);
             if change.is_empty() {
@@ -219,6 +224,8 @@ impl Services {
         let connections = conntrack::read(&mut nft.socket)?;
         let now = Instant::now();
 
+        // Delete the entries that lead to a wrong backend, and those of UDP flows that another host
+        // no longer forwards.
         let mut deletable = self.due_stale_entries(&connections, &balance, now);
         if let Some(network) = network.filter(|network| !network.provisional) {
             deletable.extend(self.former.pick(&connections, network, &balance, now));
@@ -229,6 +236,7 @@ impl Services {
         }
         self.orphans_deleted = true;
 
+        // Reset the established TCP connections whose backend is dead.
         let members = network.and_then(AddressesInUse::of);
         let lost = self.suspects.pick(&connections, members.as_ref(), &balance.silent, now);
         if !lost.reset.is_empty() {
@@ -244,6 +252,8 @@ impl Services {
             None
         };
 
+        // Delete the elements of removed backends once their last connection has ended. After a
+        // failure, forget the applied state, so that the next pass reads the tables again.
         if !self.installed.lingering.is_empty() {
             let gone = self.installed.release_lingering(&conntrack::used(&connections));
             let mut kernel = Kernel { nft, seed: self.seed };

@@ -4,8 +4,9 @@
 //! whose key has more fields than its value. The slot maps and their rules are therefore sent over
 //! netlink, and the rest is loaded as text.
 //!
-//! The rules keep the labels that the base ruleset gives them. An upgrade from a release that loads
-//! everything as text, or a rollback to one, therefore needs no reload.
+//! The agent recognises an installed rule by the label in its comment. The rules sent over netlink
+//! get the same labels as their text form, so an upgrade from a release that loads everything as
+//! text, or a rollback to one, needs no reload.
 
 use std::fmt::Write as _;
 
@@ -27,8 +28,8 @@ pub(super) fn script(base: &Ruleset) -> String {
         let _ = writeln!(script, "add chain {INET} {}", map.chain);
         text.omit(&map.set.to_string(), &map.chain);
     }
-    // Drop the port from this key, because older `nft` cannot concatenate the integer. The
-    // acknowledgement number is random, so it identifies a connection attempt by itself.
+    // Older `nft` cannot concatenate the acknowledgement number, so remove the port from the key of
+    // the `refused` set. That number is random, so it identifies a connection attempt by itself.
     script + &text.script().replace("tcp dport . tcp ackseq", "tcp ackseq")
 }
 
@@ -78,34 +79,43 @@ impl SlotMap {
     }
 
     /// Encodes the base ruleset's `dnat to FRONTEND . SLOT map @MAP` rule for `class`.
+    ///
+    /// The rule builds the lookup key in consecutive registers. A hash also needs its input, which
+    /// goes after the key:
+    ///
+    /// ```text
+    /// destination address | protocol | [destination port] | slot || source address | source port
+    /// ```
     fn rule(&self, Class { spread, size, first }: Class, seed: u32) -> Expressions {
         let family = self.set.family;
         let key = Register::ONE;
-        let address = address_length(family);
+        let address_bytes = address_length(family);
         let mut rule = Expressions::default();
 
         // Load the frontend's part of the key.
-        rule.family(family).destination_address(family, key).protocol(key.after(address));
-        let mut length = address + FIELD_BYTES;
+        rule.family(family).destination_address(family, key).protocol(key.after(address_bytes));
+        let mut frontend_bytes = address_bytes + FIELD_BYTES;
         if self.has_port {
-            rule.destination_port(key.after(length));
-            length += FIELD_BYTES;
+            rule.destination_port(key.after(frontend_bytes));
+            frontend_bytes += FIELD_BYTES;
         }
 
-        // Append the slot number. The input of its hash goes into the registers after the key.
-        let slot = key.after(length);
+        // Append a slot number from the class's range: a hash of the client, or a random number.
+        let slot = key.after(frontend_bytes);
         let slots = first..first + size;
         match spread {
             Spread::Hash => {
-                let client = length + FIELD_BYTES;
-                rule.source_address(family, key.after(client))
-                    .source_port(key.after(client + address))
-                    .hash((key.after(client), address + FIELD_BYTES), slot, slots, seed)
+                let key_bytes = frontend_bytes + FIELD_BYTES;
+                let client = key.after(key_bytes);
+                rule.source_address(family, client)
+                    .source_port(key.after(key_bytes + address_bytes))
+                    .hash((client, address_bytes + FIELD_BYTES), slot, slots, seed)
             }
             Spread::Random => rule.random(slot, slots),
         };
 
-        let port = self.has_port.then(|| key.after(address));
+        // The lookup overwrites the key with the backend's address and port, which DNAT then reads.
+        let port = self.has_port.then(|| key.after(address_bytes));
         rule.mapped(&self.set.to_string(), key, key).destination(family, key, port);
         rule
     }

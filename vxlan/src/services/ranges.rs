@@ -1,8 +1,9 @@
 //! Lets the frontends of a port range share one slot table and one set of affinity chains.
 //!
 //! A range is a group of frontends with one address, protocol and pool, whose backends keep the
-//! destination port. The group gets the backend selection of an all-ports frontend, without the
-//! element that dispatches connections to it. Only the ports of the range lead there.
+//! destination port. Their backend selection is stored once, as if for a frontend that takes all
+//! ports of that address. That entry accepts no connections itself. Each port of the range sends
+//! its connections to it, so other ports of the address are unaffected.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,44 +12,57 @@ use weft_desired::{Frontend, Pool};
 /// The objects that the kernel has for a frontend.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(crate) enum Role {
-    /// Dispatch, counters and backend selection.
+    /// An ordinary frontend, which accepts and counts its connections and selects their backends.
     Whole,
-    /// The dispatch and counters of one port of a range.
+    /// One port of a range, which only accepts and counts its connections.
     Port,
-    /// The backend selection of a range, under the key of an all-ports frontend.
+    /// The entry that selects the backends for all ports of a range.
     Range,
 }
 
-/// Returns `frontends` and one entry for each of their ranges, in ascending order.
+/// Returns each of `frontends` with its role, and one extra entry for each range. The result is
+/// sorted, so a range's entry, which has no port, comes directly before the ports of its address.
 pub(crate) fn with_roles(
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
 ) -> impl Iterator<Item = (Frontend, &Arc<Pool>, Role)> {
-    // Count the ports of each address and protocol that have the same pool as the first.
-    let mut ranges: BTreeMap<Frontend, (&Arc<Pool>, usize)> = BTreeMap::new();
-    for (frontend, pool) in frontends.iter().filter(|(_, pool)| keeps_port(pool)) {
-        let (shared, count) =
-            ranges.entry(Frontend { port: None, ..*frontend }).or_insert((pool, 0));
-        *count += usize::from(*shared == pool);
-    }
-    // A range needs at least two ports, and its key must not belong to a real all-ports frontend.
-    ranges.retain(|key, (_, count)| *count > 1 && !frontends.contains_key(key));
-
-    // Insert each range's entry before the first frontend of its address and protocol.
-    let mut last_range = None;
+    let ranges = find_ranges(frontends);
+    let mut previous_key = None;
     frontends.iter().flat_map(move |(&frontend, pool)| {
         let key = Frontend { port: None, ..frontend };
-        let shared = ranges.get(&key).map(|(shared, _)| *shared);
-        let mut range = None;
-        if let Some(shared) = shared
-            && last_range != Some(key)
-        {
-            last_range = Some(key);
-            range = Some((key, shared, Role::Range));
-        }
+        let range_pool = ranges.get(&key).map(|range| range.pool);
+        let role = if range_pool == Some(pool) { Role::Port } else { Role::Whole };
 
-        let role = if shared == Some(pool) { Role::Port } else { Role::Whole };
-        range.into_iter().chain([(frontend, pool, role)])
+        // Emit the range's entry once, before the first frontend of its address and protocol.
+        let is_first = previous_key.replace(key) != Some(key);
+        let range_entry = match range_pool {
+            Some(range_pool) if is_first => Some((key, range_pool, Role::Range)),
+            _ => None,
+        };
+        range_entry.into_iter().chain([(frontend, pool, role)])
     })
+}
+
+/// The pool that the ports of a range share, and the number of those ports.
+struct PortRange<'a> {
+    pool: &'a Arc<Pool>,
+    ports: usize,
+}
+
+/// Finds the ranges, each under the key of an all-ports frontend. An address and protocol has at
+/// most one range, which uses the first suitable pool among its frontends.
+fn find_ranges(frontends: &BTreeMap<Frontend, Arc<Pool>>) -> BTreeMap<Frontend, PortRange<'_>> {
+    let mut ranges = BTreeMap::new();
+    for (frontend, pool) in frontends.iter().filter(|(_, pool)| keeps_port(pool)) {
+        let key = Frontend { port: None, ..*frontend };
+        let range = ranges.entry(key).or_insert(PortRange { pool, ports: 0 });
+        if range.pool == pool {
+            range.ports += 1;
+        }
+    }
+
+    // A range needs at least two ports, and its key must not belong to a real all-ports frontend.
+    ranges.retain(|key, range| range.ports > 1 && !frontends.contains_key(key));
+    ranges
 }
 
 /// Tests whether a pool has backends, and none of them has a port of its own.

@@ -45,7 +45,8 @@ pub(crate) enum Kind {
     Replies,
     /// Backend address and protocol of replies that need reverse NAT, for all-ports services.
     AddressReplies,
-    /// Backend address and protocol, for IP fragments. Only a packet's first fragment has ports.
+    /// The address and protocol of each backend. The rules recognise a backend's IP fragments by
+    /// these alone, because only a packet's first fragment has ports.
     Fragments,
     /// The MAC addresses of local endpoints that sent a frame to the gateway in the last six days.
     Clients,
@@ -121,9 +122,10 @@ impl Set {
     /// Returns the element timeout, if this is a dynamic set that rules add to.
     pub(crate) fn expiry(self) -> Option<Expiry> {
         match self.kind {
-            // Longer than conntrack's five-day timeout for idle established connections.
+            // A client must stay in the set for as long as conntrack keeps its idle connections,
+            // which is five days.
             Kind::Clients => Some(Expiry::Days(6)),
-            // Long enough for the client's first SYN retransmission.
+            // An attempt must be remembered until the client repeats its SYN, after one second.
             Kind::Refused => Some(Expiry::Seconds(2)),
             _ => None,
         }
@@ -222,7 +224,8 @@ impl Element {
         Self { set, key }
     }
 
-    /// Returns the address and port of an element that redirects TCP replies. Port 0 stands for all.
+    /// Returns the address and port of an element that redirects TCP replies. Port 0 stands for
+    /// all.
     pub(crate) fn tcp_backend(&self) -> Option<(IpAddr, u16)> {
         let (ip, rest) = split_address(self.set.family, &self.key)?;
         let port = match (self.set.kind, rest) {

@@ -88,6 +88,7 @@ impl SlotDiff {
                 (Some((current, _)), Some((wanted, _))) => current.cmp(wanted),
             };
 
+            // Take the lower slot number, from both tables if both have it.
             let current = if order.is_le() { left.next() } else { None };
             let wanted = if order.is_ge() { right.next() } else { None };
             if current != wanted {

@@ -1,7 +1,7 @@
 //! Selects the UDP flows that another host has stopped forwarding to a local backend. Does no I/O.
 //!
-//! The conntrack entry of such a flow sends the backend's datagrams to the former ingress host, which
-//! drops them. Each datagram also renews the entry.
+//! The conntrack entry of such a flow sends the backend's datagrams to the former ingress host,
+//! which drops them. Each datagram also renews the entry.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,6 +26,7 @@ use crate::{OverlayNetwork, tables::ingress::ROUTER_BIT};
 /// it.
 #[derive(Debug, Default)]
 pub(super) struct FormerBackends {
+    /// The time at which each of these backends came under suspicion.
     since: BTreeMap<SocketAddr, Instant>,
     /// The request count of each flow to a former backend, and the time at which that count was
     /// first seen.
@@ -66,8 +67,10 @@ impl FormerBackends {
             return flows().collect();
         }
 
+        // Stop suspecting the backends that have a published port, or were suspected long ago.
         let served = served_backends(network, balance);
         self.since.retain(|backend, since| !served.contains(backend) && now - *since < MEMORY);
+
         let known = mem::take(&mut self.requests);
         let mut stranded = Vec::new();
         for flow in flows().filter(|flow| self.since.contains_key(&flow.to)) {

@@ -1,7 +1,9 @@
 //! Policy rules for connections that leave the network through its uplink.
 //!
-//! A lookup needs the source's group and the destination's class at once. The group is kept in the
-//! packet's priority and the class in its mark. The uplink's veth clears both.
+//! Endpoints to which the same policies apply form a *group*, and destination ranges to which the
+//! same policies apply form a *class*. A verdict map is keyed by both numbers, so the rules first
+//! store the source's group in the packet's priority field, and the destination's class in its
+//! mark. Neither value leaks to the host, because the uplink's veth clears both fields.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,14 +20,43 @@ use crate::{
     tables::uplink::UPLINK,
 };
 
-/// Adds the maps and the chain, and returns the rule for the forward hook.
+/// Adds the `check` chain, which decides a new egress connection, and its maps. Returns the rule
+/// for the forward hook that leads there.
 pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     let egress = &policy.egress;
     ruleset.declare(Declaration::map, GROUPS, "ether_addr : classid");
     for (mac, group) in &egress.groups {
         ruleset.insert(GROUPS, vec![Field::Mac(*mac)], Some(Field::Priority(*group)));
     }
+    add_verdicts(ruleset, egress);
 
+    // Check the addresses that DNS answers have admitted first, because an allow policy overrides
+    // all others.
+    let mut rules = if egress.has_domains() { admitted::add(ruleset) } else { Vec::new() };
+
+    // Store the source's group. A MAC address that is not in the map keeps the group `UNKNOWN`.
+    rules.extend([
+        format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
+        format!("meta priority set ether saddr map @{}", GROUPS.1),
+    ]);
+
+    // Store the destination's class. Write the ranges into the rules instead of a named map,
+    // because kernels differ in how they update interval sets.
+    for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
+        let ranges = format_ranges(&egress.classes, is_v6);
+        rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
+    }
+
+    // Look up the verdict for that group and class, and apply it.
+    rules.extend(look_up(|class| format!("meta priority . {class}"), VERDICTS));
+    ruleset.chains.push(Chain::new(INET, "check", rules));
+
+    // Check only a connection's first packet, which conntrack has not confirmed yet.
+    format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check")
+}
+
+/// Declares and fills the maps from a group, a class and a port to the mark of their verdict.
+fn add_verdicts(ruleset: &mut PolicyRules, egress: &EgressPolicy) {
     ruleset.declare_verdicts(VERDICTS, "classid . mark");
     let mut block_marks = BTreeSet::new();
     for (EgressConnection { group, class, port }, decision) in &egress.decisions {
@@ -33,33 +64,17 @@ pub(super) fn add(ruleset: &mut PolicyRules, policy: &NetworkPolicy) -> String {
         if *class >= EgressPolicy::DOMAIN_CLASS {
             continue;
         }
+
         let key = (Field::Priority(*group), Field::Mark(*class), *port);
         let mark = verdict::mark(decision);
         ruleset.insert_verdict(VERDICTS, key, mark);
+        // An entry for a block of ports cannot hold the mark itself. It leads to a chain that sets
+        // it.
         if has_block_tag(*class) {
             block_marks.insert(mark);
         }
     }
     ruleset.add_marking_chains(INET, block_marks);
-
-    // Check the addresses that DNS answers have admitted first, because an allow policy overrides
-    // all others.
-    let mut rules = if egress.has_domains() { admitted::add(ruleset) } else { Vec::new() };
-    rules.extend([
-        format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
-        format!("meta priority set ether saddr map @{}", GROUPS.1),
-    ]);
-    // Write the ranges into the rules instead of a named map, because kernels differ in how they
-    // update interval sets.
-    for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
-        let ranges = format_ranges(&egress.classes, is_v6);
-        rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
-    }
-    rules.extend(look_up(|class| format!("meta priority . {class}"), VERDICTS));
-    ruleset.chains.push(Chain::new(INET, "check", rules));
-
-    // Check only a connection's first packet, which conntrack has not confirmed yet.
-    format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check")
 }
 
 /// Formats the elements of an anonymous map from each range of an address family to its class.
@@ -92,6 +107,7 @@ fn ranges(classes: &BTreeMap<IpNet, u32>, is_v6: bool) -> Vec<(u128, u128, u32)>
             IpNet::V4(net) => (net.network().to_bits().into(), net.broadcast().to_bits().into()),
             IpNet::V6(net) => (net.network().to_bits(), net.broadcast().to_bits()),
         };
+        // The prefix starts a new range, and the class of the enclosing range resumes after it.
         let outer = starts.range(..=first).next_back().map_or(0, |(_, class)| *class);
         if last < max {
             starts.entry(last + 1).or_insert(outer);

@@ -1,7 +1,8 @@
 //! Records the connections that a VIP has translated back to their own source.
 //!
-//! The bridge sees them come from the gateway, so no policy applies. The same call reaches another
-//! container as soon as the service has a second replica, and then needs a policy.
+//! Such a *hairpin* connection reaches the container from the gateway's address, so the inbound
+//! rules neither check nor record it. The recorded flows must still show it: once the service has a
+//! second replica, the same connection goes to another container, and a policy must allow it.
 
 use super::{FAMILIES, PolicyRules, verdict::RECORD};
 use crate::{
@@ -10,7 +11,9 @@ use crate::{
     sys::nft::{Chain, Declaration, Field, SetId},
 };
 
-/// Adds the sets and the chain, and returns the rule for the forward hook.
+/// Adds a chain that records a connection as allowed (mark 0) if its source and destination are the
+/// same local address. Returns the rule for the forward hook, which sends the first packet of each
+/// DNAT connection to that chain.
 pub(super) fn add(ruleset: &mut PolicyRules, ports: &[&Port]) -> String {
     let mut rules = Vec::new();
     for ((ip, address), set) in FAMILIES.into_iter().zip(PAIRS) {
@@ -25,5 +28,6 @@ pub(super) fn add(ruleset: &mut PolicyRules, ports: &[&Port]) -> String {
     "ct status & (dnat | confirmed) == dnat goto hairpin".to_owned()
 }
 
-/// Each local address, paired with itself.
+/// The sets that pair each local address with itself. nftables cannot compare two fields of a
+/// packet, so a lookup in these sets tests whether the source equals the destination.
 const PAIRS: [SetId; 2] = [(INET, "hairpins4"), (INET, "hairpins6")];

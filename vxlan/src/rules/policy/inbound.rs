@@ -1,5 +1,9 @@
 //! Policy rules for connections to local endpoints. They run as a packet leaves the bridge, after
 //! any DNAT.
+//!
+//! The rules map the source address to its *group*: the number shared by all endpoints to which the
+//! same policies apply. They then look up the verdict for that group, destination and port. Arrays
+//! that are indexed by `family` have IPv4 first and IPv6 second.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -19,51 +23,85 @@ use crate::{
 /// Adds the bridge chains that track UDP flows and, if the network has policies, check new
 /// connections to local endpoints.
 pub(super) fn add(ruleset: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
-    let subnets: Vec<_> = network.subnets().map(|subnet| subnet.trunc()).collect();
-    let is_checked = has_policies(network);
-    let to_port = device(network.transport).map(|name| format!("oifname != \"{name}\" "));
-    let to_port = to_port.unwrap_or_default();
-
     let mut entry = Vec::new();
-    if is_checked {
-        // Only the first packet of a TCP connection is checked.
-        entry.push("tcp flags & (syn | ack) != syn accept".to_owned());
-        // Block link-local connections to protected endpoints. Policies cannot name link-local
-        // addresses, so such connections would bypass them.
-        entry.extend(["saddr", "daddr"].map(|side| {
-            let link_local = format!("ip6 {side} fe80::/10 ip6 saddr != fe80::1");
-            format!("{link_local} ether daddr @{} jump link-local", GUARDED_MACS.1)
-        }));
-        let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
-        ruleset.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
-        ruleset.chains.extend([0, 1].map(check));
-        verdict::add(ruleset, BRIDGE_TABLE, &network.policy);
-        add_sets(ruleset, &network.policy, ports);
+    if has_policies(network) {
+        add_check_chains(ruleset, &network.policy, ports);
+        entry = select_new_connections(network);
     }
 
-    let mut tracked = Vec::new();
-    for subnet in subnets {
-        let ip = ip(&subnet);
-        let family = usize::from(subnet.addr().is_ipv6());
-        // Build the nftables match for packets that are delivered to a local endpoint.
-        let mut delivered = to_port.clone();
-        if is_checked {
-            delivered += &format!("{ip} daddr @{} ", LOCAL[family].1);
-            // Policies do not apply to sources outside the network's subnets.
-            entry.push(format!("{ip} saddr {subnet} {delivered}jump {}", CHECK[family]));
-        }
-        let track = udp::track(family, &delivered, is_checked.then_some(GUARDED[family]));
-        let internal = format!("{ip} saddr {subnet} {ip} daddr {subnet}");
-        tracked.push(format!("{internal} goto {}", track.name));
-        ruleset.chains.push(track);
-    }
-    ruleset.sets.extend(udp::sets(is_checked));
-    ruleset.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", tracked));
+    // Track UDP after the checks, so that only a permitted datagram starts a flow.
+    add_udp_tracking(ruleset, network);
     entry.push("meta l4proto udp goto track-udp".to_owned());
 
     // Run after all other users of the packet mark, because these rules overwrite it.
     let hook = ["filter", "postrouting", "400"];
     ruleset.chains.push(Chain::hooked(BRIDGE_TABLE, "connect", hook, entry));
+}
+
+/// Builds the rules that send each packet which may open a connection to the chain that checks it.
+fn select_new_connections(network: &OverlayNetwork) -> Vec<String> {
+    // Only the first packet of a TCP connection is checked.
+    let mut rules = vec!["tcp flags & (syn | ack) != syn accept".to_owned()];
+
+    // Block link-local connections to protected endpoints, unless they come from the gateway.
+    // Policies cannot name link-local addresses, so such connections would bypass them.
+    let (_, guarded_macs) = GUARDED_MACS;
+    for side in ["saddr", "daddr"] {
+        let link_local = format!("ip6 {side} fe80::/10 ip6 saddr != fe80::1");
+        rules.push(format!("{link_local} ether daddr @{guarded_macs} jump link-local"));
+    }
+
+    // Policies apply only to sources inside the network's subnets.
+    for subnet in network.subnets().map(|subnet| subnet.trunc()) {
+        let ip = ip(&subnet);
+        let family = usize::from(subnet.addr().is_ipv6());
+        let delivered = to_local_endpoint(network, family);
+        rules.push(format!("{ip} saddr {subnet} {delivered}jump {}", CHECK[family]));
+    }
+    rules
+}
+
+/// Adds the chains to which [`select_new_connections`] leads, and their sets.
+fn add_check_chains(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
+    // Between link-local addresses, pass only the ICMPv6 messages that are not pings.
+    let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
+    ruleset.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
+
+    ruleset.chains.extend((0..FAMILIES.len()).map(check));
+    verdict::add(ruleset, BRIDGE_TABLE, policy);
+    add_sets(ruleset, policy, ports);
+}
+
+/// Adds the `track-udp` chain, which records the UDP flows within each of the network's subnets.
+fn add_udp_tracking(ruleset: &mut PolicyRules, network: &OverlayNetwork) {
+    let is_checked = has_policies(network);
+    let mut dispatch = Vec::new();
+    for subnet in network.subnets().map(|subnet| subnet.trunc()) {
+        let ip = ip(&subnet);
+        let family = usize::from(subnet.addr().is_ipv6());
+        let delivered = to_local_endpoint(network, family);
+        let track = udp::track(family, &delivered, is_checked.then_some(GUARDED[family]));
+        dispatch.push(format!("{ip} saddr {subnet} {ip} daddr {subnet} goto {}", track.name));
+        ruleset.chains.push(track);
+    }
+    ruleset.sets.extend(udp::sets(is_checked));
+    ruleset.chains.push(Chain::new(BRIDGE_TABLE, "track-udp", dispatch));
+}
+
+/// Returns the match for packets that the bridge delivers to a local endpoint, and not to another
+/// host. The text is empty or ends with a space.
+fn to_local_endpoint(network: &OverlayNetwork, family: usize) -> String {
+    let mut condition = String::new();
+    if let Some(tunnel_device) = device(network.transport) {
+        condition += &format!("oifname != \"{tunnel_device}\" ");
+    }
+    // The set of local addresses exists only on a network with policies.
+    if has_policies(network) {
+        let (ip, _) = FAMILIES[family];
+        let (_, local) = LOCAL[family];
+        condition += &format!("{ip} daddr @{local} ");
+    }
+    condition
 }
 
 /// Builds the chain that drops a denied packet and returns for all others.
@@ -74,6 +112,8 @@ fn check(family: usize) -> Chain {
         [LATER_FRAGMENT[family].to_owned(), format!("{} type != echo-request", ICMP[family])];
     let passed = harmless.into_iter().chain(udp::established(family));
     let mut rules: Vec<_> = passed.map(|condition| format!("{condition} return")).collect();
+
+    // Store the source's group in the packet mark. The gateway's group is exempt from policies.
     rules.extend([
         format!("meta mark set {}", NetworkPolicy::UNKNOWN),
         format!("meta mark set {ip} saddr map @{}", GROUPS[family].1),
@@ -93,11 +133,13 @@ fn add_sets(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) 
         ruleset.declare_verdicts(VERDICTS[family], &format!("mark . {address}"));
     }
 
+    // An entry for a block of ports cannot hold a verdict's mark. It leads to a chain that sets it.
     let marks = block_decisions(policy)
         .into_iter()
         .map(|(verdict, by)| verdict::mark(&Decision { verdict, policy: by.cloned() }));
     ruleset.add_marking_chains(BRIDGE_TABLE, marks.collect_tree());
 
+    // Add the verdicts. An address that has one counts as local, even before it has a port.
     let family = |ip: IpAddr| usize::from(ip.is_ipv6());
     let mut local: BTreeSet<IpAddr> =
         ports.iter().flat_map(|port| &port.ips).copied().collect_tree();
@@ -107,6 +149,7 @@ fn add_sets(ruleset: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) 
         ruleset.insert_verdict(VERDICTS[family(to)], key, verdict::mark(&decision));
     }
 
+    // List the local endpoints, and those among them that deny some connections.
     let guarded = policy.guarded();
     for (sets, ips) in [(LOCAL, &local), (GUARDED, &guarded)] {
         for ip in ips {

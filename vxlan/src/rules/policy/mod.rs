@@ -2,8 +2,12 @@
 //!
 //! Policies are map elements, so a connection traverses the same rules regardless of their number.
 //! [`inbound`] and [`egress`] look up a connection's verdict and store it in the packet mark.
-//! [`admitted`] does so for domain policies.
-//! [`verdict`] then counts, records and applies it.
+//! [`admitted`] does the same for domain policies. [`verdict`] then counts, records and applies the
+//! verdict.
+//!
+//! A port range is stored as aligned *blocks* of ports, each of which is one map element. The key
+//! has the block's first port. It also has a *tag* for the block's size, in spare bits of the
+//! number that identifies the source group or the destination class.
 
 mod egress;
 pub(crate) mod admitted;
@@ -107,8 +111,8 @@ pub(crate) fn has_policies(network: &OverlayNetwork) -> bool {
     network.policy.has_policies()
 }
 
-/// Returns the verdicts and policies of the inbound entries for blocks of ports. Each has a chain, so
-/// the ruleset depends on them.
+/// Returns each combination of verdict and policy that an inbound entry for a block of ports uses.
+/// Every combination needs its own chain, so a change to this set requires a reload of the rules.
 pub(crate) fn block_decisions(policy: &NetworkPolicy) -> BTreeSet<(Verdict, Option<&Label>)> {
     let is_block = |connection: &Connection| has_block_tag(connection.group);
     let allowed = policy.allowed.iter().filter(|connection| is_block(connection));
@@ -133,30 +137,36 @@ fn has_block_tag(group_or_class: u32) -> bool {
 }
 
 /// Builds the rules that look up a connection's verdict and apply it. They try its port, then the
-/// blocks that contain the port, then all ports. `key` builds the start of the lookup key from an
-/// expression for the packet's mark.
+/// blocks that contain the port, then all ports.
+///
+/// The packet mark holds a group or class when these rules run. `key` takes the expression for that
+/// number, and returns the part of the lookup key that precedes the protocol and port.
 fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
     let decide = verdict::DECIDE;
     let [(_, by_port), (_, by_block), (_, any_port)] = maps;
-    let plain = key("meta mark");
-    let with_port = PortBlock::ALL.map(|block| match block.tag {
-        0 => {
-            format!("meta mark set {plain} . meta l4proto . th dport map @{by_port} goto {decide}")
-        }
-        // Look up port blocks in a verdict map, which works with all supported versions of `nft`.
-        // Inside `meta mark set`, nft 1.1 widens a masked port to an integer, and nft 0.9.8 allows
-        // no integer in a map key.
-        tag => {
-            let tagged = key(&format!("(meta mark ^ {tag:#x})"));
-            format!("{tagged} . meta l4proto . (th dport & {:#x}) vmap @{by_block}", block.mask())
-        }
-    });
+    let untagged = key("meta mark");
 
-    let others = [
-        format!("meta mark set {plain} map @{any_port} goto {decide}"),
-        format!("meta mark set 0 goto {decide}"),
-    ];
-    with_port.into_iter().chain(others).collect()
+    let mut rules = Vec::new();
+    for block in PortBlock::ALL {
+        if block.tag == 0 {
+            // A single port has no tag, and its element holds the verdict's mark.
+            rules.push(format!(
+                "meta mark set {untagged} . meta l4proto . th dport map @{by_port} goto {decide}"
+            ));
+        } else {
+            // Add the tag of this block size, and round the port down to the block's first one. The
+            // element leads to a chain that sets the mark, because no `meta mark set` with a masked
+            // port in its key works in both nft 0.9.8 and nft 1.1.
+            let tagged = key(&format!("(meta mark ^ {:#x})", block.tag));
+            let first_port = format!("(th dport & {:#x})", block.mask());
+            rules.push(format!("{tagged} . meta l4proto . {first_port} vmap @{by_block}"));
+        }
+    }
+
+    rules.push(format!("meta mark set {untagged} map @{any_port} goto {decide}"));
+    // Allow a connection that no element matches.
+    rules.push(format!("meta mark set 0 goto {decide}"));
+    rules
 }
 
 /// The nftables protocol name and address type of IPv4 and IPv6.

@@ -1,8 +1,8 @@
 //! Tracks UDP flows on the bridge, where conntrack is not available on every kernel.
 //!
-//! Every network tracks its flows, so that they keep working when its first policy is added. Any
-//! container can exhaust that set, so endpoints that a policy protects also record their datagrams
-//! in a second set, which admits the replies.
+//! Every network records its flows in a set, so that they keep working when its first policy is
+//! added. Any container can fill that set. Endpoints that a policy protects therefore also record
+//! the datagrams that they send in a second set, so that their replies are still admitted.
 
 use std::{collections::BTreeMap, fmt::Write as _, net::IpAddr};
 
@@ -34,7 +34,11 @@ fn answers(family: usize) -> Declaration {
 }
 
 /// Returns an `nft -f` script that adds the `released` keys of [`RELEASED_ANSWERS6`] to the current
-/// set. `ips` are the network's addresses.
+/// set.
+///
+/// An old key has four fields of four bytes: the ends of two IPv6 addresses, and two ports. The
+/// full addresses are recovered from `ips`, the network's addresses. A key is skipped if one of
+/// its addresses is not among them.
 pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>) -> String {
     let by_suffix: BTreeMap<_, _> = ips
         .filter_map(|ip| match ip {
@@ -54,6 +58,7 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
         ))
     };
 
+    // Create the current IPv6 set first, because the old release's rules lack it.
     let mut script = answers(1).command();
     let (table, name) = ANSWERS[1];
     for key in released.iter().filter_map(convert) {
@@ -64,8 +69,9 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
 
 /// Builds the chain that records a datagram that has passed the policies.
 ///
-/// Every datagram permits replies. It permits more datagrams in its own direction only if it
-/// matches `delivered`, because this host does not check packets for other hosts.
+/// The chain always records the reply direction, so that replies are admitted. It records the
+/// datagram's own direction only if the datagram matches `delivered`, which selects those for local
+/// endpoints. This host has not checked the datagrams for other hosts against their policies.
 pub(super) fn track(family: usize, delivered: &str, guarded: Option<SetId>) -> Chain {
     let (ip, _) = FAMILIES[family];
     let (_, flows) = FLOWS[family];

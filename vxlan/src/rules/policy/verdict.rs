@@ -29,8 +29,9 @@ pub(super) fn add(ruleset: &mut PolicyRules, table: Table, policy: &NetworkPolic
     ruleset.chains.push(Chain::new(table, DECIDE, rules));
 }
 
-/// Builds a rule for each learning policy that lifts its denials. The kernel compares the time, so
-/// the policy expires without the agent.
+/// Builds a rule for each policy with a learning period, which turns the policy's denials into
+/// audits until that period ends. The kernel compares the time, so the period ends even while the
+/// agent is stopped.
 fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
     let lifted = Decision { verdict: Verdict::Audited, policy: Some(NetworkPolicy::learning()) };
     policy.verdicts.keys().filter_map(move |name| {
@@ -46,34 +47,43 @@ fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
 /// Adds the [`RECORD`] chain, which counts each flow in the set for its family and verdict. If that
 /// set is full, the packet is counted in [`UNRECORDED`].
 fn add_recording(ruleset: &mut PolicyRules, table: Table) {
-    let mut declare = |name, key: &str| {
-        let size = Flows::CAPACITY;
-        let timeout = Flows::RETENTION.as_secs();
-        let limits = format!("size {size}\n\t\ttimeout {timeout}s\n\t\tgc-interval 1m");
-        let definition = format!("type {key}\n\t\tflags dynamic,timeout\n\t\t{limits}");
-        ruleset.sets.push(Declaration::set((table, name), &definition));
-    };
-
     let mut rules = Vec::new();
-    for ((ip, address), names) in FAMILIES.into_iter().zip(RECORDED) {
-        // The first set takes allowed flows, whose verdict bits are zero.
-        for (name, verdict_operator) in names.into_iter().zip(["==", "!="]) {
-            declare(name, &format!("{address} . {address} . inet_proto . inet_service . mark"));
-            // Record the destination port for TCP and UDP, and zero for all other protocols.
-            for (negation, port) in [("", "th dport"), ("!= ", "th dport & 0")] {
-                rules.push(format!(
-                    "meta mark & {VERDICT_BITS:#x} {verdict_operator} 0 \
-                     meta l4proto {negation}{{ tcp, udp }} \
-                     update @{name} {{ {ip} saddr . {ip} daddr . meta l4proto . {port} . meta mark \
-                     counter }} return"
-                ));
-            }
-        }
+    for ((ip, address), [allowed, denied]) in FAMILIES.into_iter().zip(RECORDED) {
+        let key = format!("{address} . {address} . inet_proto . inet_service . mark");
+        ruleset.sets.push(recording_set(table, allowed, &key));
+        ruleset.sets.push(recording_set(table, denied, &key));
+
+        // The verdict bits are zero for an allowed flow, and not zero for a denied or audited one.
+        rules.extend(recording_rules(&format!("meta mark & {VERDICT_BITS:#x} == 0"), ip, allowed));
+        rules.extend(recording_rules(&format!("meta mark & {VERDICT_BITS:#x} != 0"), ip, denied));
     }
 
-    declare(UNRECORDED, "mark");
+    // A successful update returns from the chain, so only the packets that found a set full get
+    // here.
+    ruleset.sets.push(recording_set(table, UNRECORDED, "mark"));
     rules.push(format!("update @{UNRECORDED} {{ meta mark & {VERDICT_BITS:#x} counter }}"));
     ruleset.chains.push(Chain::new(table, RECORD, rules));
+}
+
+/// Declares a set that the rules fill, and whose elements expire after the retention time.
+fn recording_set(table: Table, name: &'static str, key: &str) -> Declaration {
+    let size = Flows::CAPACITY;
+    let timeout = Flows::RETENTION.as_secs();
+    let limits = format!("size {size}\n\t\ttimeout {timeout}s\n\t\tgc-interval 1m");
+    Declaration::set((table, name), &format!("type {key}\n\t\tflags dynamic,timeout\n\t\t{limits}"))
+}
+
+/// Builds the rules that count the packets that match `condition` in `set`, and then return. The
+/// key has the destination port for TCP and UDP, and zero in its place for all other protocols.
+fn recording_rules(condition: &str, ip: &str, set: &str) -> [String; 2] {
+    let update = |port: &str| {
+        let key = format!("{ip} saddr . {ip} daddr . meta l4proto . {port} . meta mark");
+        format!("update @{set} {{ {key} counter }} return")
+    };
+    [
+        format!("{condition} meta l4proto {{ tcp, udp }} {}", update("th dport")),
+        format!("{condition} meta l4proto != {{ tcp, udp }} {}", update("th dport & 0")),
+    ]
 }
 
 /// Returns the packet mark for `decision`.

@@ -16,8 +16,8 @@ use crate::{
 /// Deletes the entries of the addresses that `has_left` selects from a network's namespace. For
 /// egress connections, also deletes the entries that continue them in the namespace `host`.
 ///
-/// Connections that this host has translated to a departed backend stay, so that their clients can
-/// be [reset](super::reset).
+/// The entries of service connections whose backend has left are kept, so that those connections
+/// can later be [reset](super::reset).
 pub(crate) fn delete_departed(
     network: &mut Netfilter,
     host: &Namespace,
@@ -42,14 +42,15 @@ fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request,
     let client = address(original, SOURCE)?;
     let server = address(original, DESTINATION)?;
     let mark = attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default();
+    // An ingress connection comes from an external client, through another host.
     let is_ingress = mark & ROUTER_BIT != 0;
     // An entry is masqueraded if only its source was translated.
     let is_masqueraded =
         !is_ingress && address(reply, SOURCE)? == server && address(reply, DESTINATION)? != client;
 
-    // The local endpoint is the server of an ingress connection, and otherwise the client. The
-    // host's direct connections are the exception: they look masqueraded, and the endpoint is their
-    // server.
+    // The local endpoint is the server of an ingress connection, and the client of most others. It
+    // is also the server when the host connects to it directly. Such an entry looks masqueraded,
+    // because its source is translated to the gateway, so check both ends of those entries.
     let endpoint = if is_ingress { server } else { client };
     let is_departed = has_left(endpoint) || (is_masqueraded && has_left(server));
     if !is_departed {
@@ -57,6 +58,7 @@ fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request,
     }
 
     let delete = |identity| request(IPCTNL_MSG_CT_DELETE, family_of(client), identity);
+    // The host tracks egress as it left the network, after SNAT. That is the reply tuple, reversed.
     let outside = if is_masqueraded { inverse(reply) } else { None };
     Some((delete(identity(body, original)), outside.map(delete)))
 }

@@ -1,5 +1,10 @@
 //! Tracks a network's admitted addresses, and plans the changes to their map elements. Performs no
 //! I/O.
+//!
+//! An address is admitted when DNS returns it under a domain policy, which lets the container that
+//! asked connect to it. That container is the *sender*, identified by a hash of its endpoint id.
+//! The kernel's maps have one element for each sender, admitted address and open port. The
+//! element's value is a *mark*: the number that identifies the policy in the nftables rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -66,7 +71,7 @@ struct Entry {
     marks: Vec<u32>,
     /// A hash of the DNS name that last resolved to the address.
     name: u64,
-    /// The time of the last known answer or connection.
+    /// The time of the last known use of the address: a DNS answer with it, or a connection to it.
     used: Instant,
 }
 
@@ -197,8 +202,11 @@ impl Ledger {
         }
     }
 
-    /// Drops the admissions that `permissions` no longer covers. If the kernel's elements were read,
-    /// `installed` has them, and the change also repairs them.
+    /// Drops the admissions that `permissions` no longer covers, and returns the change for the
+    /// kernel's maps.
+    ///
+    /// `installed` is the maps' content, if the caller has read it. The change then also repairs
+    /// any difference between the maps and the ledger.
     pub(super) fn restrict(
         &mut self,
         permissions: Permissions,
@@ -207,6 +215,8 @@ impl Ledger {
         let Permissions { mut grants, reserved } = permissions;
         let has_read_kernel = installed.is_some();
         let mut change = Change::default();
+        // A sender whose grants are unchanged can be skipped, unless its elements may need repair
+        // or one of its addresses may have become reserved.
         let checks_all_senders = has_read_kernel || reserved != self.reserved;
 
         for sender in grants.keys() {

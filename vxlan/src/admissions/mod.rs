@@ -1,8 +1,9 @@
 //! Writes the addresses that DNS answers admit into a network's nftables maps.
 //!
-//! An answer waits for its addresses, so they bypass the network's task, whose passes can wait for
-//! other kernel locks. That task only adopts, repairs and revokes admissions. An address that is
-//! already admitted needs no system call, and does not wait for other writes.
+//! A DNS answer is held back until its addresses are in the maps. They are therefore written
+//! directly, and not by the network's reconciler task, which can be blocked on other kernel locks.
+//! That task only adopts, repairs and revokes admissions. An address that is already admitted needs
+//! no system call, and does not wait for other writes.
 
 mod maps;
 mod ledger;
@@ -64,7 +65,8 @@ struct Writer {
     nft: Nft,
     host: Netlink,
     is_adopted: bool,
-    /// The count of other programs' transactions when the maps last matched the ledger.
+    /// The count of other programs' nftables transactions when the maps last matched the ledger.
+    /// While that count stays the same, the maps need not be read again.
     matched: Option<u32>,
 }
 
@@ -144,7 +146,8 @@ impl Admissions {
         // Check the ledger again, because the previous lock holder may have admitted the addresses
         // or revoked the policy.
         let mut missing = self.missing(sender, admissions)?;
-        // Never admit this host's addresses. Read them here, because the desired state lists only some.
+        // Never admit this host's own addresses. Read them from the kernel, because the desired
+        // state does not list them all.
         let host_addresses = writer.host.all_addresses().map_err(KernelError::from)?;
         missing.retain(|admission| {
             host_addresses.iter().all(|(_, prefix)| prefix.ip != admission.address)
@@ -160,13 +163,15 @@ impl Admissions {
             ledger.plan(sender, &missing, Instant::now())
         };
 
-        // Leave `matched` unset after a failure, so that the next pass removes the evicted addresses.
+        // If the write fails, the kernel keeps addresses that the ledger has evicted. Leave
+        // `matched` unset in that case, so that the next pass reads the maps and removes them.
         let matched = writer.matched.take();
         maps::apply(&mut writer.nft, &change)?;
         writer.matched = matched;
         lock(&self.ledger).confirm(sender, additions);
 
-        // Delete the times that the ledger has copied, so that one sender cannot fill the kernel's set.
+        // The ledger now has the times of last use. Delete them from the kernel's set, which all
+        // senders share, so that this sender cannot fill it.
         Ok(maps::clear_uses(&mut writer.nft, sender, uses.into_keys())?)
     }
 }

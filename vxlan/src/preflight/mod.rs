@@ -86,7 +86,8 @@ impl Preflight {
             self.required.push(missing(NAMESPACES, Chain(&error)));
         }
         let resolver = Ipv4Addr::new(127, 0, 0, 11);
-        // A sandbox can have only one redirect, so the second kind goes to the scratch host.
+        // Test both kinds of DNS redirect. A namespace can have only one, so install the first in
+        // the temporary host namespace.
         let redirect = redirect_dns(&host, resolver, 5353, 5353);
         if let Err(error) = redirect.and_then(|_| rewrite_dns(&sandbox, resolver, 5353, 5353)) {
             self.required.push(missing(DNS, Chain(&error)));
@@ -146,10 +147,13 @@ impl Preflight {
 
         let no_tunnel = Err(missing(ENCRYPTION, "the sample network is not encrypted"));
         let namespace = Namespace::temporary()?;
-        let programs = SharedPrograms::new(true);
+        let hash_seed = 0;
+        let enables_fast_path = true;
+        let programs = SharedPrograms::new(enables_fast_path);
         let mut kernel =
-            NetworkKernel::new(goal.network.id, namespace, host, no_tunnel, 0, programs)?;
+            NetworkKernel::new(goal.network.id, namespace, host, no_tunnel, hash_seed, programs)?;
 
+        // Attaching a sandbox runs a full pass, which creates the network's links and rules.
         let path = format!("/proc/self/fd/{}", sandbox.file().as_raw_fd());
         let (attached, passes) =
             kernel.attach(&goal, &sample::endpoint(Sandbox::Path(path.into())));
@@ -161,8 +165,10 @@ impl Preflight {
             (None, Ok(_)) => None,
         });
 
+        // Apply the services with a conntrack sweep, so that the sweep is tested too.
         let scope = RereadScope { connections: true, ..RereadScope::default() };
-        let error = kernel.reconcile_services(&target, scope).0.and_then(|pass| pass.error);
+        let (services, _next_sweep) = kernel.reconcile_services(&target, scope);
+        let error = services.and_then(|pass| pass.error);
         self.required.extend(error.map(|error| missing(SERVICES, error)));
         self.optional.extend(kernel.fast_path.off().map(|reason| missing(FAST_PATH, reason)));
         Ok(())

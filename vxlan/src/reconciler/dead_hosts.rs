@@ -7,7 +7,8 @@ use weft_model::NodeId;
 
 use crate::{OverlayNetwork, Transport};
 
-/// The hosts whose containers take no new TCP connections, for each kind of network.
+/// The hosts that count as dead on unencrypted and on encrypted networks. New TCP connections to
+/// their containers are refused at once, so that clients do not wait for a timeout.
 #[doc(hidden)]
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct DeadHosts {
@@ -18,7 +19,7 @@ pub struct DeadHosts {
 /// The addresses that one network refuses.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct RefusedAddresses {
-    /// Never empty.
+    /// The addresses of the containers on dead hosts. The set is never empty.
     pub(crate) addresses: Arc<BTreeSet<IpAddr>>,
     /// A counter that the agent increments to have the addresses written again, which restarts
     /// their timeout in the kernel.

@@ -25,7 +25,8 @@ pub(crate) struct Events {
     rules: Subscription,
     /// The port ids of the sockets whose rule changes are ignored.
     ignored: [u32; 2],
-    /// Link notifications of the host namespace, for macvlan networks, whose parent links are there.
+    /// Link notifications of the host namespace, for macvlan networks, whose parent links are
+    /// there.
     parents: Option<Subscription>,
     /// Floating addresses, for which a new neighbour entry means a new owner.
     floating: BTreeSet<IpAddr>,
@@ -46,12 +47,13 @@ pub(crate) struct Suspects {
     pub(crate) neighbours: BTreeSet<(u32, IpAddr)>,
 }
 
-/// The kind of kernel state that changed. If several nftables changes are queued, the greatest is
-/// reported.
+/// The kind of kernel state that changed. If several nftables changes are queued, the one whose
+/// variant is declared last is reported.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Change {
-    /// Only the objects in [`Suspects`], or state that every pass reads.
+    /// The change affects only the objects in [`Suspects`], or state that every pass reads anyway.
     Suspects,
+    /// Links, their FDB and neighbour entries, or routing rules, which must all be read again.
     Links,
     /// Any nftables table except the service tables.
     Rules,
@@ -144,7 +146,8 @@ fn route_change(
         libc::RTM_DELNEIGH => Some(suspects.note_entry(message)),
         libc::RTM_DELNSID => Some(Change::Suspects),
         libc::RTM_DELRULE => Some(Change::Links),
-        // A root qdisc may be a bandwidth limit. Reread the links, so that the fast path respects it.
+        // A root qdisc may be a bandwidth limit. Reread the links, so that the fast path respects
+        // it.
         libc::RTM_NEWQDISC | libc::RTM_DELQDISC => {
             let is_root = message.payload().get(TCM_PARENT) == Some(&[0xff; 4]);
             is_root.then_some(Change::Links)

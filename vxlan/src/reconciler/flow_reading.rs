@@ -19,7 +19,8 @@ pub struct FlowReading {
     pub recorded: Flows,
     /// The established egress and UDP flows, if the caller requested them.
     pub open: Vec<OpenFlow>,
-    /// Whether the flows were then deleted, so that later counts start from zero.
+    /// Whether the kernel's flow records were deleted after this reading, so that the counts in the
+    /// next reading start from zero.
     pub is_last: bool,
 }
 

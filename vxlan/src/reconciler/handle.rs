@@ -130,108 +130,40 @@ impl DataPlane {
         stop: &CancellationToken,
     ) -> Result<Self, StartError> {
         let programs = SharedPrograms::new(fast_path);
-        let host = config.host.map_or_else(Namespace::current, Ok)?;
-        let directory = Directory::new(config.runtime_dir);
+        let host = config.host.clone().map_or_else(Namespace::current, Ok)?;
         let status = StatusWriter::default();
-        let (guard, guarded) = watch::channel(Guard::default());
-
-        // The host's task applies its firewall rules and the published ports.
         let claims = Claims::new(config.claims_last);
-        let ports = HostPorts::new(host.clone(), status.clone(), &claims);
-        let kernel = HostKernel::open(
-            host.clone(),
-            directory.clone(),
-            guard,
-            status.clone(),
-            claims.clone(),
-            programs.clone(),
-        )?;
-        let events = Events::open(&host, &kernel.nft.socket)?;
-        let latest = watch::Sender::new(DesiredPlane::from(desired.borrow().clone()));
-        let egress_sources = watch::Sender::default();
-        let host_task = HostTask {
-            kernel,
-            desired: latest.subscribe(),
-            status: status.clone(),
-            resync: config.resync,
-            tracker: tracker.clone(),
-            claims,
-        };
-        tracker.spawn(host_task.run(events, stop.child_token()));
 
-        // The probe task measures the paths to the peers.
-        let liveness = watch::Sender::default();
-        let (host_checks, requested_checks) = mpsc::channel(MAX_HOST_CHECKS);
-        let checked_hosts = broadcast::Sender::new(MAX_HOST_CHECKS);
-        let probes = ProbeTask {
-            host_checks: requested_checks,
-            checked_hosts: checked_hosts.clone(),
-            liveness: liveness.subscribe(),
-            directory: directory.clone(),
-            host: host.clone(),
-            desired: latest.subscribe(),
-            status: status.clone(),
-            programs: programs.clone(),
-        };
-        tracker.spawn(probes.run(stop.child_token()));
-
-        // The supervisor runs one task for each network.
-        let (lost, _) = broadcast::channel(LOST_CAPACITY);
-        let last_flows = watch::Sender::new(Vec::new());
+        // Create the handle first. It owns the channels through which it talks to the tasks.
         let (lookups, lookup_queue) = mpsc::channel(QUEUE);
-        let (idle, idle_queue) = mpsc::channel(QUEUE);
-        let admissions = Registry::default();
-        let dead_hosts = watch::Sender::default();
-
-        let supervisor = Supervisor {
-            context: Context {
-                resources: HostResources {
-                    directory: directory.clone(),
-                    host: host.clone(),
-                    tunnel: config.tunnel,
-                    seed: config.seed,
-                    connection_limit: config.connection_limit,
-                    programs,
-                },
-                resync: config.resync,
-                status: status.clone(),
-                lost: lost.clone(),
-                admissions: admissions.clone(),
-                last_flows: last_flows.clone(),
-                guard: guarded,
-                first_passes: Arc::new(Semaphore::new(MAX_FIRST_PASSES)),
-                idle,
-            },
-            desired: desired.clone(),
-            egress_sources: egress_sources.subscribe(),
-            latest,
-            dead_hosts: dead_hosts.subscribe(),
-            tracker: tracker.clone(),
-            stop: stop.child_token(),
-            networks: BTreeMap::new(),
-            scan: Instant::now(),
-        };
-        tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-
-        Ok(Self {
+        let (host_checks, requested_checks) = mpsc::channel(MAX_HOST_CHECKS);
+        let plane = Self {
             desired,
-            directory,
+            directory: Directory::new(config.runtime_dir.clone()),
             lookups,
-            lost,
-            last_flows,
+            lost: broadcast::Sender::new(LOST_CAPACITY),
+            last_flows: watch::Sender::default(),
+            ports: HostPorts::new(host.clone(), status.clone(), &claims),
             status,
-            ports,
-            admissions,
-            egress_sources,
-            liveness,
+            admissions: Registry::default(),
+            egress_sources: watch::Sender::default(),
+            liveness: watch::Sender::default(),
             host_checks,
-            checked_hosts,
-            dead_hosts,
-        })
+            checked_hosts: broadcast::Sender::new(MAX_HOST_CHECKS),
+            dead_hosts: watch::Sender::default(),
+        };
+
+        // On this channel, the host's task tells the network tasks which VNIs its rules protect.
+        let (guard, guarded) = watch::channel(Guard::default());
+        let spawner = Spawner { plane: &plane, config, host, programs, tracker, stop };
+        let latest = spawner.spawn_host_task(guard, claims)?;
+        spawner.spawn_probe_task(latest.subscribe(), requested_checks);
+        spawner.spawn_supervisor(latest, guarded, lookup_queue);
+        Ok(plane)
     }
 
-    /// Sets the source addresses for the networks' egress. They are desired state, but the released
-    /// [`Desired`] type has no field for them.
+    /// Sets the source addresses for the networks' egress. They are passed separately, because
+    /// [`Desired`] is part of a released API and cannot gain a field.
     #[doc(hidden)]
     pub fn set_egress_sources(&self, sources: EgressSources) {
         super::send_if_changed(&self.egress_sources, sources);
@@ -306,8 +238,8 @@ impl DataPlane {
     }
 
     /// Returns the flows that this host has recorded on a network. Dumps up to eight kernel sets of
-    /// [`Flows::CAPACITY`](crate::Flows::CAPACITY) elements. With `lists_open`, also dumps the network's
-    /// conntrack table and UDP flows.
+    /// [`Flows::CAPACITY`](crate::Flows::CAPACITY) elements. With `lists_open`, also dumps the
+    /// network's conntrack table and UDP flows.
     ///
     /// # Errors
     ///
@@ -559,6 +491,7 @@ impl DataPlane {
         network: NetworkId,
         command: impl FnOnce(oneshot::Sender<T>) -> Command,
     ) -> Option<T> {
+        // Ask the supervisor for the command channel of the network's task.
         let (reply, task) = oneshot::channel();
         self.lookups.send(Lookup { network, reply }).await.ok()?;
         let (reply, response) = oneshot::channel();
@@ -567,6 +500,112 @@ impl DataPlane {
             None => refuse(command(reply), network),
         }
         response.await.ok()
+    }
+}
+
+/// Starts the data plane's tasks, and connects them to the channels of `plane`.
+struct Spawner<'a> {
+    plane: &'a DataPlane,
+    config: Config,
+    host: Namespace,
+    programs: SharedPrograms,
+    tracker: &'a TaskTracker,
+    stop: &'a CancellationToken,
+}
+
+impl Spawner<'_> {
+    /// Starts the task that applies the host's firewall rules and published ports. Returns the
+    /// channel from which it takes the desired state, and which the supervisor keeps up to date.
+    fn spawn_host_task(
+        &self,
+        guard: watch::Sender<Guard>,
+        claims: Claims,
+    ) -> Result<watch::Sender<DesiredPlane>, StartError> {
+        let kernel = HostKernel::open(
+            self.host.clone(),
+            self.plane.directory.clone(),
+            guard,
+            self.plane.status.clone(),
+            claims.clone(),
+            self.programs.clone(),
+        )?;
+        let events = Events::open(&self.host, &kernel.nft.socket)?;
+
+        let latest = watch::Sender::new(DesiredPlane::from(self.plane.desired.borrow().clone()));
+        let task = HostTask {
+            kernel,
+            desired: latest.subscribe(),
+            status: self.plane.status.clone(),
+            resync: self.config.resync,
+            tracker: self.tracker.clone(),
+            claims,
+        };
+        self.tracker.spawn(task.run(events, self.stop.child_token()));
+        Ok(latest)
+    }
+
+    /// Starts the task that measures the VXLAN paths to the peers.
+    fn spawn_probe_task(
+        &self,
+        desired: watch::Receiver<DesiredPlane>,
+        host_checks: mpsc::Receiver<NodeId>,
+    ) {
+        let task = ProbeTask {
+            host_checks,
+            checked_hosts: self.plane.checked_hosts.clone(),
+            liveness: self.plane.liveness.subscribe(),
+            directory: self.plane.directory.clone(),
+            host: self.host.clone(),
+            desired,
+            status: self.plane.status.clone(),
+            programs: self.programs.clone(),
+        };
+        self.tracker.spawn(task.run(self.stop.child_token()));
+    }
+
+    /// Starts the supervisor, which runs one task for each network. On `lookups`, it receives the
+    /// handle's requests for a network's task.
+    fn spawn_supervisor(
+        self,
+        latest: watch::Sender<DesiredPlane>,
+        guard: watch::Receiver<Guard>,
+        lookups: mpsc::Receiver<Lookup>,
+    ) {
+        let Self { plane, config, host, programs, tracker, stop } = self;
+        // On this channel, a network's task reports that its network is gone.
+        let (idle, idle_queue) = mpsc::channel(QUEUE);
+
+        let resources = HostResources {
+            directory: plane.directory.clone(),
+            host,
+            tunnel: config.tunnel,
+            seed: config.seed,
+            connection_limit: config.connection_limit,
+            programs,
+        };
+        let context = Context {
+            resources,
+            resync: config.resync,
+            status: plane.status.clone(),
+            lost: plane.lost.clone(),
+            admissions: plane.admissions.clone(),
+            last_flows: plane.last_flows.clone(),
+            guard,
+            first_passes: Arc::new(Semaphore::new(MAX_FIRST_PASSES)),
+            idle,
+        };
+        let supervisor = Supervisor {
+            context,
+            desired: plane.desired.clone(),
+            egress_sources: plane.egress_sources.subscribe(),
+            latest,
+            dead_hosts: plane.dead_hosts.subscribe(),
+            tracker: tracker.clone(),
+            stop: stop.child_token(),
+            networks: BTreeMap::new(),
+            scan: Instant::now(),
+        };
+        tracker.spawn(supervisor.run(lookups, idle_queue));
     }
 }
 

@@ -142,31 +142,17 @@ impl HostTask {
             if let Some(core) = applied.core.clone() {
                 let publish = Arc::clone(&core.services.host);
                 let full_resync = mem::take(&mut full_resync);
-                let HostState { underlay, towards, .. } = kernel.state.clone();
-                let pass = task::spawn_blocking(move || {
-                    let tables = kernel.reconcile(&core, full_resync);
-                    let published = kernel.reconcile_published(&core);
-                    (kernel, tables, published)
-                });
-                let Ok((returned, (passes, sysctls), mut published)) = pass.await else {
-                    tracing::error!("host reconcile pass panicked");
-                    return;
-                };
+                let pass = run_pass(kernel, core, full_resync, wake, &mut schedule, &status);
+                let Some((returned, mut published)) = pass.await else { return };
                 kernel = returned;
 
-                // If the underlay interfaces have changed, do not count this pass's writes as
-                // drift.
-                if underlay != kernel.state.underlay || towards != kernel.state.towards {
-                    schedule.expect_changes();
-                }
-                let settled = passes.values().all(|pass| pass.errors.is_empty());
-                status.host(&passes, sysctls, schedule.finish(wake, settled, true));
-
+                // Start and stop the proxies, which serve the ports that use the PROXY protocol.
                 match proxies.follow(&publish, kernel.published.containers()).await {
                     Ok(held) => published.held.join(held),
                     Err(error) => published.error = Some(Chain(&error).to_string()),
                 }
-                // If a restricted proxy has started or stopped, update its rules at once.
+                // If a proxy with `--allow-from` has started or stopped, run another pass at once
+                // to update its nftables rules.
                 if kernel.published.follow_proxies(&publish, &proxies) {
                     wake = Wake::DesiredChanged;
                     continue;
@@ -177,6 +163,7 @@ impl HostTask {
                 write_published(&status, &publish, published);
             }
 
+            // Wait for a reason to run the next pass.
             let waiting =
                 wait_for_work(kernel, &mut sources, &mut desired, &applied, &mut schedule, resync);
             let Some((returned, trigger)) = waiting.await else { return };
@@ -188,6 +175,37 @@ impl HostTask {
             }
         }
     }
+}
+
+/// Applies `desired` on a blocking thread, and records the result in `schedule` and `status`.
+/// Returns `kernel` with the outcome for the published ports, or `None` if the pass panicked.
+async fn run_pass(
+    mut kernel: HostKernel,
+    desired: Arc<Desired>,
+    full_resync: bool,
+    wake: Wake,
+    schedule: &mut Schedule,
+    status: &StatusWriter,
+) -> Option<(HostKernel, published::Outcome)> {
+    let HostState { underlay, towards, .. } = kernel.state.clone();
+    let pass = task::spawn_blocking(move || {
+        let tables = kernel.reconcile(&desired, full_resync);
+        let published = kernel.reconcile_published(&desired);
+        (kernel, tables, published)
+    });
+    let Ok((kernel, (passes, sysctls), published)) = pass.await else {
+        tracing::error!("host reconcile pass panicked");
+        return None;
+    };
+
+    // New underlay interfaces need new rules, so do not count this pass's writes as repairs of
+    // another program's changes.
+    if underlay != kernel.state.underlay || towards != kernel.state.towards {
+        schedule.expect_changes();
+    }
+    let settled = passes.values().all(|pass| pass.errors.is_empty());
+    status.host(&passes, sysctls, schedule.finish(wake, settled, true));
+    Some((kernel, published))
 }
 
 /// Waits for the trigger of the next pass, and returns it together with `kernel`. `applied` is the
@@ -374,22 +392,15 @@ impl HostKernel {
         self.families = [v4, v6];
 
         let read = self.read_host(&desired.host, full_resync);
-        // Attach the programs again, because a recreated interface has lost its filters.
+        // Attach the tunnel shortcut's BPF programs again, because a recreated interface has lost
+        // its tc filters.
         if full_resync || self.links_changed {
             self.shortcut.forget();
         }
 
+        // Install the routes first, because the networks start as soon as the firewall rules exist.
         let routes = self.containers.reconcile(&mut self.netlink, desired);
-        self.aliases.container_rules =
-            self.containers.rules(UplinkPools(&desired.host.uplink_pools));
-        // Route the aliases first, because the networks start as soon as the firewall rules exist.
-        let is_mark_defeated = self.firewalls.defeats_alias_mark();
-        let routing = self.aliases.reconcile(
-            &mut self.nft,
-            &mut self.netlink,
-            &desired.host,
-            is_mark_defeated,
-        );
+        let routing = self.reconcile_aliases(&desired.host);
 
         let mut rules = self.reconcile_rules(desired, full_resync);
         let firewalls = read.is_ok().then_some(&self.firewalls);
@@ -401,7 +412,7 @@ impl HostKernel {
             firewalls,
         );
 
-        // Forwarding is safe only once the rules are in place.
+        // Note whether the firewall rules are in place before adding the routing results to them.
         let is_protected = read.is_ok() && rules.errors.is_empty();
         rules.join(routing);
         rules.join(routes);
@@ -409,6 +420,7 @@ impl HostKernel {
         let firewall = self.reconcile_firewalls(desired, read);
         let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
 
+        // Enable IP forwarding last, because it is safe only once the firewall rules are in place.
         let mut sysctls = Vec::new();
         let needs_forwarding = v4 || v6;
         let are_sysctls_due = full_resync || self.forwarded != uplinks;
@@ -420,6 +432,14 @@ impl HostKernel {
         (passes, sysctls)
     }
 
+    /// Installs the packet marks and routing rules for the NAT aliases, together with the routing
+    /// rules for the host's own connections to containers.
+    fn reconcile_aliases(&mut self, host: &HostRules) -> Pass {
+        self.aliases.container_rules = self.containers.rules(UplinkPools(&host.uplink_pools));
+        let is_mark_defeated = self.firewalls.defeats_alias_mark();
+        self.aliases.reconcile(&mut self.nft, &mut self.netlink, host, is_mark_defeated)
+    }
+
     /// Updates weft's exceptions in the other firewalls if those could be `read`, and reports their
     /// effect on weft's traffic.
     fn reconcile_firewalls(&mut self, desired: &Desired, read: Result<(), KernelError>) -> Pass {
@@ -427,7 +447,8 @@ impl HostKernel {
         let hidden = Hidden::of(desired);
         let pools = &desired.host.uplink_pools;
         let aliases = UplinkPools(pools).aliases();
-        // Name only the ranges that egress uses, because firewalld adds rules for each pair.
+        // If all egress comes from the alias ranges, give firewalld only those. Each further range
+        // is costly, because firewalld generates rules for every pair of ranges.
         let sources = if hidden.addresses || aliases.is_empty() { pools } else { &aliases };
         let firewall = match read {
             Ok(()) => self.firewalls.reconcile(&mut self.nft, has_uplinks, sources),
@@ -508,7 +529,7 @@ impl HostKernel {
     /// Returns the interfaces that have a default route, and the host ends of the uplinks.
     fn egress_links(&mut self) -> BTreeSet<String> {
         let (Ok(routed), Ok(links)) = (self.netlink.default_links(), self.netlink.links()) else {
-            // The next kernel read reports the error.
+            // Ignore the error, because the next read of the kernel reports it.
             return BTreeSet::new();
         };
         let links = links
@@ -562,8 +583,8 @@ impl HostKernel {
         pass
     }
 
-    /// Looks up the egress interface of new peers, or of all peers if `full_resync` is set. A missing or
-    /// stale entry only makes the peer's packets traverse a few more rules.
+    /// Looks up the egress interface of new peers, or of all peers if `full_resync` is set. A
+    /// missing or stale entry only makes the peer's packets traverse a few more rules.
     fn resolve_underlay_links(&mut self, host: &HostRules, full_resync: bool) {
         let HostState { towards, underlay, .. } = &mut self.state;
         if full_resync {
@@ -632,5 +653,6 @@ fn ranges(desired: &Desired) -> Ranges {
     open.map(of_network).collect_tree()
 }
 
-/// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are read.
+/// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are
+/// read.
 const POLL: time::Duration = time::Duration::from_secs(2);

@@ -21,12 +21,15 @@ use crate::{
         network::{HostResources, NetworkKernel},
         pass::{Command, PassInput, PassJob, PassOutput, fail, refuse},
         schedule::Schedule,
-        status::{ServicesPass, Wake},
+        status::{ObservedState, ServicesPass, Wake},
         target::{RereadScope, Target},
         vni_guard::Guard,
     },
     status::StatusWriter,
-    sys::{namespace::NamespaceError, reconcile::KernelError},
+    sys::{
+        namespace::NamespaceError,
+        reconcile::{KernelError, Passes},
+    },
 };
 
 /// The configuration and channels shared by all network tasks.
@@ -76,7 +79,8 @@ struct Timers {
     orphans: Instant,
     /// The deadline for the next conntrack sweep.
     sweep: Instant,
-    /// The target of the last pass, if that has succeeded. `sweep` accounts for all changes up to it.
+    /// The target of the last pass, or `None` if that pass failed. The next pass compares its own
+    /// target with it to decide whether a conntrack sweep is needed.
     applied: Option<Target>,
 }
 
@@ -213,10 +217,12 @@ impl NetworkTask {
     ) -> Option<Opened> {
         let PassInput { wake, scope, .. } = input;
         let is_desired = target.network.is_some();
-        // Clear the last applied target, so that it stays unset if this pass fails.
+        // Compare the target with the last one, to learn whether the change can leave stale
+        // conntrack entries. Taking the last one leaves `applied` unset if this pass fails.
         let last_applied = timers.applied.take();
         let needs_sweep = last_applied.is_none_or(|old| target.needs_sweep_after(&old));
 
+        // Do the kernel work on a blocking thread.
         let Opened { kernel, mut events } =
             self.open_for_pass(opened, is_desired, &mut input.command, timers).await?;
         let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
@@ -237,24 +243,17 @@ impl NetworkTask {
             self.report_lost(endpoint, sandbox);
         }
 
-        let lag = timers.passes.lag();
+        // Only a network with services needs its conntrack table swept for stale entries.
         if target.services.is_some() {
             self.schedule_sweep(timers, services.as_ref(), scope, next_sweep, needs_sweep);
         } else {
             timers.sweep = Instant::now() + SWEEP_DISABLED;
         }
 
-        // Publish the results, and schedule a retry if anything has failed.
-        let are_services_applied = services.as_ref().is_none_or(|pass| pass.error.is_none());
-        if let Some(pass) = services {
-            self.report_services(&target, pass, lag);
-        }
-        let settled = passes.values().all(|pass| pass.errors.is_empty());
-        let pass_context = timers.passes.finish(wake, settled, are_services_applied);
         let ports = found.ports.clone();
-        self.context.status.network(self.id, target.network.clone(), found, &passes, pass_context);
+        let has_succeeded = self.publish(timers, &target, wake, found, &passes, services);
 
-        // An undesired network is deleted together with its last port.
+        // Delete an undesired network once its last port is gone, or at once on a purge command.
         if (!is_desired && ports.is_empty()) || purge {
             drop(events);
             self.destroy(kernel).await;
@@ -264,8 +263,30 @@ impl NetworkTask {
             self.leave(timers).await;
             return None;
         }
-        timers.applied = (settled && are_services_applied).then_some(target);
+        timers.applied = has_succeeded.then_some(target);
         Some(Opened { kernel, events })
+    }
+
+    /// Publishes the results of a pass, and schedules a retry if anything has failed. Returns
+    /// whether the whole pass has succeeded.
+    fn publish(
+        &self,
+        timers: &mut Timers,
+        target: &Target,
+        wake: Wake,
+        found: ObservedState,
+        passes: &Passes,
+        services: Option<ServicesPass>,
+    ) -> bool {
+        let are_services_applied = services.as_ref().is_none_or(|pass| pass.error.is_none());
+        if let Some(pass) = services {
+            self.report_services(target, pass, timers.passes.lag());
+        }
+
+        let settled = passes.values().all(|pass| pass.errors.is_empty());
+        let pass_context = timers.passes.finish(wake, settled, are_services_applied);
+        self.context.status.network(self.id, target.network.clone(), found, passes, pass_context);
+        settled && are_services_applied
     }
 
     /// Opens the namespace for a pass. If the network is gone or its namespace cannot be opened,
@@ -509,10 +530,11 @@ pub(crate) const MAX_FIRST_PASSES: usize = 4;
 /// dropped.
 const MAX_LAST_READINGS: usize = 256;
 const NETWORKS_PER_RESYNC: u32 = 8;
-/// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which
-/// is how long the rules remember foreign source addresses.
+/// The largest multiplier of the resync interval. It stretches the default interval to two minutes.
+/// With more, a resync could miss a spoofed source address, which the rules remember for that long.
 const MAX_RESYNC_FACTOR: u32 = 4;
-/// Delay from a service change to the conntrack sweep, so that a following change is applied first.
+/// The delay from a service change to the conntrack sweep. If a second change follows at once, it
+/// is applied before the sweep runs.
 const SWEEP_AFTER_SERVICE_CHANGE: Duration = Duration::from_millis(10);
 /// Delay from a network change to the conntrack sweep. Longer, because network changes can be
 /// frequent.

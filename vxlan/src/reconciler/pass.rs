@@ -81,50 +81,23 @@ impl PassJob {
     pub(crate) fn run(self) -> PassOutput {
         let Self { mut kernel, target, input, suspects, connection_limit } = self;
         let PassInput { command, firewall_error, scope, .. } = input;
-        let is_current = kernel.check(&suspects, target.network.as_deref());
+
+        // There is no goal if the network is no longer desired. Its tables are then left alone.
+        let is_cache_current = kernel.check(&suspects, target.network.as_deref());
         let goal = target.network.as_ref().map(|network| Goal {
             network,
             pools: &target.pools,
             connection_limit,
             refusal: target.refusal.as_ref(),
-            reread: !is_current || scope.links || scope.all,
+            reread: !is_cache_current || scope.links || scope.all,
             full_resync: scope.all,
         });
 
-        let mut passes = Passes::new();
         let purge = matches!(command, Some(Command::Purge(_))) && goal.is_none();
-        match command {
-            Some(Command::Attach(spec, reply)) => {
-                let result = match (&goal, firewall_error) {
-                    (Some(_), Some(reason)) => {
-                        Err(AttachError::NotReady { network: kernel.id, reason })
-                    }
-                    (Some(goal), None) => {
-                        let (result, attach_passes) = kernel.attach(goal, &spec);
-                        passes = attach_passes;
-                        result
-                    }
-                    (None, _) => Err(AttachError::UnknownNetwork { network: kernel.id }),
-                };
-                // If the caller has given up, it can find the port later by endpoint id.
-                let _ = reply.send(result);
-            }
-            Some(Command::Detach(endpoint, reply)) => {
-                let network = kernel.id;
-                let failed = |source| DetachError::Kernel { network, endpoint, source };
-                let _ = reply.send(kernel.detach(endpoint).map_err(failed));
-            }
-            Some(Command::Purge(reply)) => {
-                let network = kernel.id;
-                let _ = reply.send(if purge {
-                    Ok(())
-                } else {
-                    Err(DetachError::StillDesired { network })
-                });
-            }
-            Some(Command::Query(query)) => query(Ok((&mut kernel, target.network.as_deref()))),
-            None => {}
-        }
+        let mut passes = match command {
+            Some(command) => execute(command, &mut kernel, goal.as_ref(), firewall_error),
+            None => Passes::new(),
+        };
 
         // Reconcile, unless an attach has just done so.
         if passes.is_empty()
@@ -132,6 +105,9 @@ impl PassJob {
         {
             passes = kernel.reconcile_unless_applied(goal, &target);
         }
+
+        // Delete the ports that belong to no endpoint. If the agent keeps unknown ports, delete
+        // only those that the container engine has handed back.
         if target.keep_unknown {
             kernel.remove_returned(target.network.as_deref());
         } else if scope.orphans {
@@ -145,6 +121,45 @@ impl PassJob {
         let found = ObservedState { carriage, ports, seen, flow_cache_off: kernel.fast_path.off() };
         PassOutput { kernel, found, lost, passes, purge, services, next_sweep }
     }
+}
+
+/// Executes `command` and responds to it. `goal` is `None` if the network is no longer desired.
+/// Returns the passes that an attach has run, and none for any other command.
+///
+/// A failed response is ignored. A caller that has given up on an attach can find the port later by
+/// its endpoint id.
+fn execute(
+    command: Command,
+    kernel: &mut NetworkKernel,
+    goal: Option<&Goal<'_>>,
+    firewall_error: Option<String>,
+) -> Passes {
+    let network = kernel.id;
+    match command {
+        Command::Attach(spec, reply) => {
+            let (result, passes) = match (goal, firewall_error) {
+                (Some(goal), None) => kernel.attach(goal, &spec),
+                (Some(_), Some(reason)) => {
+                    (Err(AttachError::NotReady { network, reason }), Passes::new())
+                }
+                (None, _) => (Err(AttachError::UnknownNetwork { network }), Passes::new()),
+            };
+            let _ = reply.send(result);
+            return passes;
+        }
+        Command::Detach(endpoint, reply) => {
+            let failed = |source| DetachError::Kernel { network, endpoint, source };
+            let _ = reply.send(kernel.detach(endpoint).map_err(failed));
+        }
+        // The network's task deletes the namespace after the pass.
+        Command::Purge(reply) => {
+            let result =
+                if goal.is_none() { Ok(()) } else { Err(DetachError::StillDesired { network }) };
+            let _ = reply.send(result);
+        }
+        Command::Query(query) => query(Ok((kernel, goal.map(|goal| goal.network.as_ref())))),
+    }
+    Passes::new()
 }
 
 /// Responds to a command for a network that does not exist on this host.

@@ -1,4 +1,5 @@
-//! Decides when a reconciler task runs its next pass, and whether that pass repairs drift.
+//! Decides when a reconciler task runs its next pass, and whether that pass's writes count as
+//! *drift*: repairs of kernel state that something else has changed.
 
 use std::{mem, time::Duration};
 
@@ -80,7 +81,8 @@ impl Schedule {
         scope.services |= change == Change::Services;
     }
 
-    /// Delays the pending pass during a burst of passes, which trigger netlink events themselves.
+    /// Delays the pass for pending kernel events, until at most `MAX_DEBOUNCE` after the first
+    /// event. Passes cause events themselves, so a burst of passes then needs only one follow-up.
     pub(crate) fn postpone(&mut self) {
         if let Some(PendingEvents { since, due, .. }) = &mut self.pending_events {
             *due = (Instant::now() + DEBOUNCE).min(*since + MAX_DEBOUNCE);
@@ -110,8 +112,9 @@ impl Schedule {
         self.changed.map(|changed| changed.elapsed())
     }
 
-    /// Records the end of a pass, and returns its circumstances. The pass is retried unless its
-    /// tables are `settled` and its other work `is_complete`.
+    /// Records the end of a pass, and returns what the status needs to count its drift and lag.
+    /// Schedules a retry unless the tables are without errors (`settled`) and the task's other work
+    /// has succeeded (`is_complete`).
     pub(crate) fn finish(&mut self, wake: Wake, settled: bool, is_complete: bool) -> PassContext {
         // Attribute expected changes to the desired state, so that they are not counted as drift.
         let is_expected = mem::take(&mut self.expects_changes) && wake.expects_no_changes();

@@ -31,7 +31,8 @@ pub(crate) enum Wake {
 }
 
 impl Wake {
-    /// Returns whether the pass has no changes of its own to make, so that any change repairs drift.
+    /// Returns whether the pass has no changes of its own to make, so that any change repairs
+    /// drift.
     pub(crate) fn expects_no_changes(self) -> bool {
         matches!(self, Self::Query | Self::KernelChanged | Self::Resync)
     }
@@ -140,6 +141,8 @@ impl StatusWriter {
                 entry.applied = Some(Arc::clone(target));
                 entry.lag = since.or(entry.lag);
             }
+            // If the desired state is unchanged, the writes only undid another program's changes.
+            // Count them as one repair.
             let is_only_repair = pass.repaired && since.is_none();
             if is_only_repair {
                 entry.repairs += pass.applied.min(1);
@@ -158,8 +161,8 @@ impl StatusWriter {
         });
     }
 
-    /// Records a pass over the published ports. `current` holds the current port states; this method
-    /// maintains the counters and the applied configuration.
+    /// Records a pass over the published ports. `current` holds the current port states; this
+    /// method maintains the counters and the applied configuration.
     pub(crate) fn published(
         &self,
         desired: &Arc<HostPublish>,

@@ -1,4 +1,5 @@
-//! Decides whether tunnel packets may bypass the host's IP stack, and attaches the programs for that.
+//! Decides whether tunnel packets may bypass the host's IP stack, and attaches the programs for
+//! that.
 
 use std::{collections::BTreeSet, future::pending};
 
@@ -19,7 +20,8 @@ use crate::{
 
 pub(crate) struct TunnelShortcut {
     programs: SharedPrograms,
-    /// Whether the host has IPsec policies, or why that is unknown. `None` if they must be read.
+    /// Whether the host has IPsec policies, or the error from reading them. `None` makes the next
+    /// pass read them again.
     has_ipsec: Option<Result<bool, String>>,
     /// The interfaces of the last attach, and its error.
     attached: Option<(BTreeSet<String>, Option<String>)>,
@@ -44,7 +46,7 @@ impl ShortcutChanges {
     /// Waits for a change to a policy, or to a qdisc of one of `links`. Cancel-safe.
     pub(crate) async fn changed(&self, links: BTreeSet<u32>) {
         let is_relevant = |message: Message<'_>| {
-            // `struct tcmsg` has the index in its second word.
+            // Bytes 4 to 7 of `struct tcmsg` are the interface index.
             let link = u32::from_ne_bytes(*message.payload().get(4..)?.first_chunk()?);
             let is_qdisc =
                 matches!(message.message_type(), libc::RTM_NEWQDISC | libc::RTM_DELQDISC);
@@ -96,6 +98,8 @@ impl TunnelShortcut {
         let obstacle =
             if is_wanted { self.obstacle(host, desired, state, firewalls) } else { None };
 
+        // Attaching to no interfaces detaches the programs. Skip the call if the last one had the
+        // same interfaces.
         let links = if is_wanted && obstacle.is_none() {
             state.towards.values().cloned().collect_tree()
         } else {
@@ -107,6 +111,7 @@ impl TunnelShortcut {
             self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
         }
 
+        // Record why the shortcut is off, and log each change of that reason.
         let attach_error = self.attached.as_ref().and_then(|(_, error)| error.clone());
         let off = obstacle.or(attach_error);
         if std::mem::replace(&mut self.off, off.clone()) != off {

@@ -59,8 +59,8 @@ impl SandboxLink {
     /// Finds or creates the endpoint's veth pair.
     ///
     /// One end is labelled, enslaved to the bridge in `namespace` and brought up. The peer is
-    /// created directly in the sandbox. The anti-spoofing rules still drop all traffic from the new
-    /// port.
+    /// created directly in the sandbox. The new port cannot send yet, because the anti-spoofing
+    /// rules do not know its addresses.
     pub(crate) fn ensure(
         spec: &AttachSpec,
         network: &OverlayNetwork,
@@ -76,6 +76,7 @@ impl SandboxLink {
         let mut links = sandbox_netlink.links().map_err(failed("list the sandbox's interfaces"))?;
         let segment = SegmentKind::Bridge;
 
+        // Reuse the port of an earlier attach if it leads to the same sandbox.
         match network_netlink.link(&host_ifname) {
             Ok(bridge_end) => {
                 if let Some(ifname) = existing_peer_name(spec, &links, &bridge_end) {
@@ -93,6 +94,9 @@ impl SandboxLink {
             refuse_overlap(spec, &mut sandbox_netlink)?;
         }
         let bridge = network_netlink.index(BRIDGE).map_err(failed("find the bridge"))?;
+
+        // Create the pair. The loop repeats only if an automatically chosen name turns out to be
+        // taken.
         loop {
             let ifname = choose_name(spec, &links)?;
             match create(spec, network, network_netlink, bridge, &host_ifname, &sandbox_ns, &ifname)
@@ -173,7 +177,8 @@ impl SandboxLink {
             }
         }
 
-        // Not fatal: stale entries in the neighbours' ARP caches expire eventually.
+        // Do not fail the attach if the announcement fails, because stale entries in the
+        // neighbours' ARP caches expire eventually.
         if let Err(error) = self.announce(spec, &mut netlink) {
             let error = Chain(&error);
             tracing::debug!(port = %self.host_ifname, %error, "failed to send gratuitous ARP or neighbour advertisement");
@@ -186,7 +191,7 @@ impl SandboxLink {
     /// The bridge learns of the carrier from a kernel worker, which may be delayed. Querying the
     /// link flushes that work (Linux 6.8).
     fn await_carrier(&self, network_netlink: &mut Netlink) {
-        // A deleted port ends the wait. Later steps report the error.
+        // Stop waiting if the port cannot be read. It has been deleted, which later steps report.
         let forwards =
             || network_netlink.link(&self.host_ifname).map_or(true, |link| link.forwards());
         if !poll_until(forwards) {

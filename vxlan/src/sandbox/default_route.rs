@@ -29,7 +29,8 @@ pub fn set_default_routes(
             // Ignore a conflict with a default route that `routes` lacks, because it has no gateway
             // or was added since.
             None => ignore_existing(netlink.add_default_route(index, gateway, false))?,
-            Some((ip, by)) if (*ip, *by) != (gateway, index) && displaced.contains(ip) => {
+            // Replace a route through a displaced gateway, unless it is already the wanted route.
+            Some((ip, link)) if (*ip, *link) != (gateway, index) && displaced.contains(ip) => {
                 netlink.add_default_route(index, gateway, true)?;
             }
             Some(_) => {}

@@ -2,7 +2,8 @@
 //!
 //! NAT enables conntrack for all of a container's traffic, which costs up to a tenth of its speed.
 //! [`rewrite_dns`] therefore rewrites the ports statelessly. Docker's containers use NAT for DNS
-//! anyway, and get [`redirect_dns`]. In both, the container's own NAT rules apply first.
+//! anyway, and get [`redirect_dns`]. With either function, the container's own NAT rules apply
+//! first.
 //!
 //! The rules are sent over netlink, so that starting a container spawns no process. An agent leaves
 //! them for the next one to replace.
@@ -167,8 +168,8 @@ pub fn hold_dns_for_upgrade(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(
 
 /// Has the effect of [`redirect_dns`] and [`hold_dns`], but does not enable conntrack.
 ///
-/// Falls back to NAT if the kernel lacks `netdev` tables or refuses to rewrite headers, as it may in
-/// a user namespace.
+/// Falls back to NAT if the kernel lacks `netdev` tables or refuses to rewrite headers, as it may
+/// in a user namespace.
 ///
 /// # Errors
 ///
@@ -215,8 +216,11 @@ fn replace_hold(sandbox: &Namespace, contents: &[Request]) -> Result<(), Netlink
     replace(&mut socket, &[HELD, HELD_ON_LOOPBACK], contents)
 }
 
-/// Installs the `preferred` rules, or those that use `nat` if the kernel refuses them. Also returns
-/// whether it used NAT. Clients then repeat the queries that an earlier agent's rules have dropped.
+/// Installs the `preferred` rules, or the `nat` rules if the kernel refuses the preferred ones.
+/// Returns the guard that keeps the rules in place, and whether they use NAT.
+///
+/// After a restart, the previous agent's rules may have dropped queries to hold them. Their clients
+/// are made to repeat them as soon as the new rules exist.
 fn install(
     sandbox: &Namespace,
     mut tables: Tables,
@@ -225,8 +229,9 @@ fn install(
     let target = tables.target;
     sandbox.run(move || {
         let is_restart = !existing(&mut tables.requests, &ALL_TABLES)?.is_empty();
-        // Find the clients whose queries were dropped. Once the keepalive has expired, clients are
-        // waiting for Docker's server instead, and must not be interrupted.
+        // Find the clients whose queries were dropped, before the new rules let other queries
+        // through. If the previous agent's keepalive has expired, Docker's DNS server has taken
+        // over. Its clients are waiting for real answers, and must not be interrupted.
         let is_held = is_restart && tables.remaining_keepalive()? != Some(Duration::ZERO);
         let waiting = is_held.then(|| WaitingClients::find(target.resolver));
 
@@ -237,6 +242,7 @@ fn install(
         };
         if uses_nat {
             tables.install(nat)?;
+            // Conntrack would keep translating retries to the previous agent's ports.
             if is_restart {
                 let is_closed = |port| port != target.udp && port != target.tcp;
                 flush_queries(sandbox, target.resolver, is_closed);

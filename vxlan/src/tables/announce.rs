@@ -28,8 +28,8 @@ use crate::{
 pub(crate) struct Owners(Option<BTreeMap<IpAddr, MacAddr>>);
 
 impl Owners {
-    /// Updates the address owners in `scope`, and returns the addresses whose MAC has changed since they were
-    /// last in use.
+    /// Updates the address owners in `scope`, and returns the addresses whose MAC has changed since
+    /// they were last in use.
     ///
     /// The first call has no history. It returns all addresses, unless there are too many to
     /// announce at once.
@@ -53,8 +53,9 @@ impl Owners {
         let moved = current.iter().filter(|(ip, mac)| known.get(ip).is_some_and(|old| old != *mac));
         let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect_tree();
 
-        // Remember unused addresses, which may still be in neighbour caches, until there are too
-        // many.
+        // Keep the addresses that are no longer in use, because neighbour caches may still have
+        // them when they are reused. Forget them only once there are too many, and only in a full
+        // pass, where `current` lists every address.
         if matches!(scope, Scope::All)
             && known.len() > 2 * current.len() + MAX_STARTUP_ANNOUNCEMENTS
         {

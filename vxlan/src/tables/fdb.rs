@@ -109,7 +109,8 @@ impl Fdb {
 /// The [`KernelTable`] for the FDB of a network's bridge and VXLAN device.
 pub(crate) struct KernelFdb<'a> {
     pub(crate) netlink: &'a mut Netlink,
-    /// The entries to plan. Unless that is all of them, `known` must hold the cached FDB.
+    /// The addresses whose entries are planned. A partial scope requires that `known` is set,
+    /// because the kernel can be read only with the full list of ports.
     pub(crate) scope: &'a Scope,
     /// The ports in `scope`.
     pub(crate) ports: &'a Ports,
@@ -211,7 +212,7 @@ fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
         (false, Some(mac), Some(vtep)) if port == VXLAN && state & STATIC_STATES != 0 => {
             fdb.unicast.insert(mac, vtep);
         }
-        (false, None, Some(vtep)) if port == VXLAN && entry.octets == [0; 6] => {
+        (false, None, Some(vtep)) if port == VXLAN && entry.octets == FLOOD_MAC => {
             fdb.flood.insert(vtep);
         }
         _ => {}
@@ -221,22 +222,6 @@ fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
 /// Encodes `op` as a netlink request. `indexes` has the interface index of each bridge port.
 fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
     let index = |name: &str| indexes.get(name).copied().unwrap_or_default();
-    let entry = |mac: [u8; 6], port: &str, flags| {
-        let mut message = NeighbourMessage::default();
-        message.header.family = AddressFamily::Bridge;
-        message.header.ifindex = index(port);
-        message.header.state = NeighbourState::Other(NUD_NOARP | NUD_REACHABLE);
-        message.header.flags = flags;
-        message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
-        message
-    };
-    let remote = |mac, vtep: &VtepAddr| {
-        let mut message = entry(mac, VXLAN, NeighbourFlags::Own);
-        message.attributes.push(NeighbourAttribute::Destination(vtep.ip().into()));
-        message
-    };
-    let bridged = |mac: &MacAddr, port| entry(mac.octets(), port, NeighbourFlags::Controller);
-
     let add = |entry, mode| Request {
         message: RouteNetlinkMessage::NewNeighbour(entry),
         flags: NLM_F_CREATE | mode,
@@ -244,15 +229,37 @@ fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
     let delete = |entry| Request { message: RouteNetlinkMessage::DelNeighbour(entry), flags: 0 };
 
     match op {
-        FdbOp::Set(mac, vtep) => add(remote(mac.octets(), vtep), NLM_F_REPLACE),
-        FdbOp::Bridge(mac, port) => add(bridged(mac, port), NLM_F_REPLACE),
+        FdbOp::Set(mac, vtep) => add(vxlan_entry(index(VXLAN), mac.octets(), vtep), NLM_F_REPLACE),
+        FdbOp::Bridge(mac, port) => add(bridge_entry(index(port), mac), NLM_F_REPLACE),
         // The flood list has many VTEPs for one MAC, and only `NLM_F_APPEND` keeps the existing
         // ones.
-        FdbOp::FloodTo(vtep) => add(remote([0; 6], vtep), NLM_F_APPEND),
-        FdbOp::Remove(mac, vtep) => delete(remote(mac.octets(), vtep)),
-        FdbOp::Unbridge(mac, port) => delete(bridged(mac, port)),
-        FdbOp::StopFloodTo(vtep) => delete(remote([0; 6], vtep)),
+        FdbOp::FloodTo(vtep) => add(vxlan_entry(index(VXLAN), FLOOD_MAC, vtep), NLM_F_APPEND),
+        FdbOp::Remove(mac, vtep) => delete(vxlan_entry(index(VXLAN), mac.octets(), vtep)),
+        FdbOp::Unbridge(mac, port) => delete(bridge_entry(index(port), mac)),
+        FdbOp::StopFloodTo(vtep) => delete(vxlan_entry(index(VXLAN), FLOOD_MAC, vtep)),
     }
+}
+
+/// Builds the VXLAN device's own entry, which sends the frames for `mac` to `vtep`.
+fn vxlan_entry(device: u32, mac: [u8; 6], vtep: &VtepAddr) -> NeighbourMessage {
+    let mut message = static_entry(device, mac, NeighbourFlags::Own);
+    message.attributes.push(NeighbourAttribute::Destination(vtep.ip().into()));
+    message
+}
+
+/// Builds the bridge's entry, which sends the frames for `mac` to the link with the index `port`.
+fn bridge_entry(port: u32, mac: &MacAddr) -> NeighbourMessage {
+    static_entry(port, mac.octets(), NeighbourFlags::Controller)
+}
+
+fn static_entry(link: u32, mac: [u8; 6], flags: NeighbourFlags) -> NeighbourMessage {
+    let mut message = NeighbourMessage::default();
+    message.header.family = AddressFamily::Bridge;
+    message.header.ifindex = link;
+    message.header.state = NeighbourState::Other(NUD_NOARP | NUD_REACHABLE);
+    message.header.flags = flags;
+    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.to_vec()));
+    message
 }
 
 fn ignore_if_applied(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
@@ -276,6 +283,9 @@ impl fmt::Display for FdbOp {
         }
     }
 }
+
+/// The MAC address under which a VXLAN device lists the VTEPs that receive flooded frames.
+const FLOOD_MAC: [u8; 6] = [0; 6];
 
 /// Neighbour states (`include/uapi/linux/neighbour.h`). `bridge fdb … static` sets `NOARP`, which
 /// the bridge requires, and `REACHABLE`, which the VXLAN driver requires.

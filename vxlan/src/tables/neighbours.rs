@@ -8,7 +8,7 @@ use crate::{
     Table,
     sys::{
         neighbour,
-        netlink::{Netlink, Request, ignore_missing},
+        netlink::{Netlink, NetlinkError, Request, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
     tables::{scope::Scope, vtep::VXLAN},
@@ -75,13 +75,11 @@ impl KernelTable for KernelNeighbours<'_> {
         };
 
         let requests: Vec<_> = ops.iter().map(|op| request(op, device)).collect();
-        let settle = |(op, result)| match op {
-            &NeighbourOp::Set(..) => result,
-            NeighbourOp::Remove(_) => ignore_missing(result),
-        };
         let results = self.netlink.batch(&requests);
-        let results: Vec<_> = ops.iter().zip(results).map(settle).collect();
+        let results: Vec<_> =
+            ops.iter().zip(results).map(|(op, result)| ignore_if_applied(op, result)).collect();
 
+        // Apply the same changes to the cache. After a failure, discard it instead.
         match &mut *self.known {
             Some(known) if results.iter().all(Result::is_ok) => {
                 for op in ops {
@@ -95,6 +93,14 @@ impl KernelTable for KernelNeighbours<'_> {
         }
         results.into_iter().map(|result| result.map_err(KernelError::from)).collect()
     }
+}
+
+/// Treats the removal of an entry that is already gone as a success.
+fn ignore_if_applied(
+    op: &NeighbourOp,
+    result: Result<(), NetlinkError>,
+) -> Result<(), NetlinkError> {
+    if op.is_removal() { ignore_missing(result) } else { result }
 }
 
 fn request(op: &NeighbourOp, device: u32) -> Request {

@@ -85,6 +85,7 @@ impl TunnelPort {
             self.last = Some(forwarding);
         } else if self.served.is_some() && self.last.as_deref() != Some(&forwarding) {
             let forwarding = Arc::new(forwarding);
+            // If the tunnel no longer serves the network, make the next pass open the queues again.
             if !tunnel.forward(Arc::clone(&forwarding)) {
                 self.served = None;
             }

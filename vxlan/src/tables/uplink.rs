@@ -1,3 +1,9 @@
+//! A network's uplink: the veth pair between its namespace and the host's, with its addresses,
+//! routes and sysctls.
+//!
+//! The network's default routes lead to the host's end. The host sees the network's containers
+//! under NAT *aliases*, and routes the network's *block* of those addresses to the other end.
+
 use std::{
     collections::BTreeSet,
     fmt,
@@ -146,6 +152,8 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     if actual.veth.is_none() {
         ops.push(UplinkOp::Create { mtu: wanted.host.mtu });
     }
+
+    // Set the MTU of each end and bring it up.
     let ends = [
         (Side::Host, wanted.host, actual.veth.map(|veth| veth.host)),
         (Side::Network, wanted.network, actual.veth.map(|veth| veth.network)),
@@ -156,6 +164,7 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
         }
     }
 
+    // Add the new addresses now, and remove the old ones last.
     let sides = [
         (Side::Host, &desired.host_addresses, &actual.host_addresses),
         (Side::Network, &desired.network_addresses, &actual.network_addresses),
@@ -164,8 +173,8 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
         ops.extend(wanted.difference(existing).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
 
-    // Only add sysctls and loopback access. They need no removal, because they disappear with the
-    // link.
+    // Set the sysctls, and the route that lets the host connect from `::1`. Neither is ever removed
+    // here, because both disappear with the link.
     for (path, value) in &desired.settings {
         if actual.settings.get(path) != Some(value) {
             ops.push(UplinkOp::Set(Assign { path: path.into(), value: value.into() }));
@@ -358,8 +367,9 @@ impl KernelUplink<'_> {
     }
 }
 
-/// Builds the route to `block` through the link with `index`. It lacks [`MAIN_PROTOCOL`], so that
-/// 0.3.0 adds its own route after a rollback.
+/// Builds the host's route to a block of aliases, through the link with `index`. The route does not
+/// use [`MAIN_PROTOCOL`]. After a rollback, release 0.3.0 would otherwise mistake it for its own,
+/// and add no route to the main table.
 fn block_route(index: u32, AliasBlock { net, via }: AliasBlock) -> RouteMessage {
     let mut route = towards(default_route(index, via), net, None);
     route.attributes.push(RouteAttribute::Table(ALIAS_TABLE));

@@ -64,8 +64,8 @@ pub(crate) struct VtepSettings {
     /// Whether the bridge floods unknown unicast frames to the device.
     pub(crate) port_flood: bool,
     pub(crate) address_generation: bool,
-    /// The TAP's transmit queue length in packets, capped at [`QUEUE_LENGTH`] because longer queues
-    /// are acceptable. `None` for a VXLAN device.
+    /// The TAP's transmit queue length in packets, or `None` for a VXLAN device. A longer queue is
+    /// read as [`QUEUE_LENGTH`], so that it matches the desired state and is left alone.
     pub(crate) queue_length: Option<u32>,
 }
 
@@ -100,8 +100,8 @@ impl VtepDevice {
             ),
             Transport::Sealed => (
                 Identity::Tap(TapIdentity { frames: true, multi_queue: true }),
-                // The tunnel cannot deliver unknown unicast either, so do not wake it for such
-                // frames.
+                // Leave flooding of unknown unicast off. The tunnel cannot deliver those frames,
+                // and would be woken for nothing.
                 VtepSettings { queue_length: Some(QUEUE_LENGTH), ..settings },
             ),
             Transport::Local | Transport::Macvlan { .. } => return None,

@@ -3,10 +3,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
+    sync::Arc,
     time::Duration,
 };
 
-use weft_desired::{Counters, Frontend};
+use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{Chain, CollectTree as _, MacAddr};
 
 use super::NetworkKernel;
@@ -64,43 +65,54 @@ impl NetworkKernel {
         };
 
         self.has_services = true;
+        // The tables need a repair if a reread finds that another program has changed any rule.
         let repaired = (scope.services || scope.all) && !self.services.is_untouched(&mut self.nft);
         let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
-        let mut next_sweep = None;
 
         let needs_write = repaired || !self.services.has(desired);
-        if needs_write {
-            let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
-            let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect_tree();
-            match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
-                Ok(outcome) => {
-                    pass.applied = outcome.applied;
-                    if outcome.counters_reset {
-                        self.fast_path.reset_counters();
-                    }
-                }
-                Err(error) => {
-                    pass.error = Some(Chain(&error).to_string());
-                    return (Some(pass), None);
-                }
-            }
+        if needs_write && let Err(error) = self.write_services(desired, &mut pass) {
+            pass.error = Some(Chain(&error).to_string());
+            return (Some(pass), None);
         }
 
-        if scope.connections {
-            match self.services.sweep(&mut self.nft, target.network.as_deref()) {
-                Ok(outcome) => {
-                    if outcome.reset > 0 {
-                        tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to dead backends");
-                    }
-                    pass.forgotten = outcome.deleted;
-                    next_sweep = outcome.next_sweep;
-                }
-                Err(error) => pass.error = Some(Chain(&error).to_string()),
-            }
-        }
-
+        let next_sweep = if scope.connections { self.sweep(target, &mut pass) } else { None };
         let has_worked = needs_write || scope.connections;
         (has_worked.then_some(pass), next_sweep)
+    }
+
+    /// Writes the service tables, and records the number of transactions in `pass`.
+    fn write_services(
+        &mut self,
+        desired: &Arc<NetworkBalance>,
+        pass: &mut ServicesPass,
+    ) -> Result<(), KernelError> {
+        let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
+        let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect_tree();
+        let outcome = self.services.reconcile(&mut self.nft, desired, &macs, pass.repaired)?;
+
+        pass.applied = outcome.applied;
+        if outcome.counters_reset {
+            self.fast_path.reset_counters();
+        }
+        Ok(())
+    }
+
+    /// Deletes stale conntrack entries and resets the connections to dead backends. Records the
+    /// result in `pass`, and returns the delay until the next sweep, if one is needed soon.
+    fn sweep(&mut self, target: &Target, pass: &mut ServicesPass) -> Option<Duration> {
+        match self.services.sweep(&mut self.nft, target.network.as_deref()) {
+            Ok(outcome) => {
+                if outcome.reset > 0 {
+                    tracing::info!(network = %self.id, connections = outcome.reset, "reset connections to dead backends");
+                }
+                pass.forgotten = outcome.deleted;
+                outcome.next_sweep
+            }
+            Err(error) => {
+                pass.error = Some(Chain(&error).to_string());
+                None
+            }
+        }
     }
 
     /// Returns the traffic counters of the network's frontends, including those of the fast path.

@@ -23,7 +23,8 @@ use crate::{
     },
 };
 
-/// The inputs of the last pass, which has succeeded.
+/// The inputs of the last pass, kept only if it succeeded. The next pass compares its own inputs
+/// with them to find the changed endpoints.
 #[derive(Debug)]
 pub(super) struct Baseline {
     pub(super) network: Arc<OverlayNetwork>,
@@ -33,7 +34,7 @@ pub(super) struct Baseline {
     pub(super) foreign_transactions: u32,
 }
 
-/// The changed endpoints, and all that share an address with them.
+/// The changed endpoints, and every other endpoint that shares a MAC or IP address with them.
 #[derive(Debug)]
 pub(super) struct Changes {
     scope: Scope,
@@ -49,7 +50,7 @@ struct Excerpt {
 }
 
 impl Changes {
-    /// Returns the part as the last pass has left it in the kernel.
+    /// Returns the previous state of the changed endpoints, which the kernel still has.
     pub(super) fn before(&self) -> Part<'_> {
         Part { scope: &self.scope, network: &self.before.network, ports: &self.before.ports }
     }
@@ -94,7 +95,8 @@ fn independent_excerpt(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -
     if has_policies(&excerpt.network) != has_policies(network) {
         return None;
     }
-    // The rules of ports with colliding targets can only be planned from all ports.
+    // The rules identify a port's IPv6 addresses by a short key. If two keys collide, the rules for
+    // one port depend on another port, which may be outside the excerpt.
     if !excerpt.ports.is_empty() && targets_collide(ports.values().map(|port| &port.identity)) {
         return None;
     }
@@ -137,7 +139,8 @@ impl Addresses {
         changed
     }
 
-    /// Adds the other addresses of each endpoint that has one of these. Returns whether any is new.
+    /// Finds the endpoints that have a MAC or IP address in this set, and adds all of their
+    /// addresses. Returns whether the set has grown.
     fn extend_to_sharers(&mut self, versions: Versions<'_>) -> bool {
         let count = self.macs.len() + self.ips.len();
         if count == 0 {
@@ -162,8 +165,8 @@ impl Addresses {
     }
 }
 
-/// Returns whether two versions of a network differ only in entries for single endpoints. The
-/// decisions on port blocks count as settings, because each needs its own chain.
+/// Returns whether two versions of a network differ only in entries for single endpoints. Policy
+/// decisions on port ranges (blocks) count as settings, because each needs its own nftables chain.
 fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
     let none = Scope::Only { macs: BTreeSet::new(), ips: BTreeSet::new() };
     let settings = |network| restrict(network, &Ports::new(), &none).network;
@@ -178,7 +181,9 @@ fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
 /// verdicts, which are large and belong to no endpoint.
 fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> Excerpt {
     let policy = &network.policy;
+    // A policy entry belongs to the endpoint at its destination address.
     let is_to = |connection: &Connection| scope.has_ip(&connection.to);
+    // `HOST_ACCESS` is stored as a connection, but is a setting of the whole network.
     let is_kept =
         |connection: &Connection| is_to(connection) || *connection == NetworkPolicy::HOST_ACCESS;
     let verdicts = |entries| filtered(entries, |connection, _| is_to(connection));

@@ -1,7 +1,8 @@
 //! Stops dead connections from counting towards the [connection limit].
 //!
 //! Conntrack keeps a TCP connection that was never closed for five days, and cannot distinguish it
-//! from an idle one. The connections stay tracked, and only their counts are deleted.
+//! from an idle one. The agent therefore empties the nftables sets that count connections, both
+//! periodically and when an address leaves. The connections stay in conntrack and keep working.
 //!
 //! [connection limit]: crate::rules::connection_limit
 

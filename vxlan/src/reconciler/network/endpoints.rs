@@ -65,12 +65,13 @@ impl NetworkKernel {
             let state = match nsid {
                 // The kernel releases an exited sandbox's nsid before it deletes the links.
                 Some(nsid) if !nsids.contains(&nsid) => SandboxState::Ended,
-                // A macvlan is found missing before the nsid is released, as soon as its sandbox's
-                // links can no longer be listed.
+                // A macvlan port counts as lost as soon as its sandbox's links cannot be listed.
+                // For an exiting sandbox, that happens before the kernel releases the nsid.
                 Some(nsid) if self.macvlan && self.inside.links_in(nsid).is_err() => {
                     SandboxState::Ended
                 }
-                // A peer in the host's namespace was still waiting for the engine, and had no container.
+                // The veth's other end was still in the host's namespace, waiting for the container
+                // engine to move it. No container is running with that port.
                 Some(nsid) if host == Some(nsid) => SandboxState::Ended,
                 Some(_) => SandboxState::Running,
                 None => SandboxState::Ended,
@@ -110,7 +111,7 @@ impl NetworkKernel {
     /// Deletes ports that are unwanted in two consecutive calls. A killed agent may have left them
     /// behind.
     pub(crate) fn remove_orphans(&mut self, network: Option<&OverlayNetwork>) {
-        // The next pass reports the read error.
+        // Ignore a read error, because the next pass reports it.
         let Ok(present) = self.read_present() else { return };
         let orphans = present.into_keys().filter(|id| !is_wanted(network, id)).collect_tree();
         let before = std::mem::replace(&mut self.orphans, orphans);
@@ -144,8 +145,10 @@ impl NetworkKernel {
         }
     }
 
-    /// Attaches a sandbox. The port's FDB entries and firewall rules are applied before the sandbox
-    /// can send.
+    /// Attaches a sandbox, and returns the result with the outcome of the passes that it ran.
+    ///
+    /// The veth pair is created first. A pass then gives the port its FDB entries and firewall
+    /// rules. The sandbox's end is configured last, so that it cannot send before they exist.
     pub(crate) fn attach(
         &mut self,
         goal: &Goal<'_>,
@@ -167,26 +170,12 @@ impl NetworkKernel {
             return (Err(error), setup_passes);
         }
 
-        let sandbox_link = SandboxLink::ensure(
-            spec,
-            goal.network,
-            &mut self.inside,
-            &self.namespace,
-            &self.host_namespace,
-        );
-        let sandbox_link = match sandbox_link {
+        let sandbox_link = match self.ensure_veth(goal.network, spec) {
             Ok(sandbox_link) => sandbox_link,
             // Run the pass even though the attach failed, because the desired state may have
             // changed.
-            Err(error) => {
-                self.cache.ports = None;
-                return (Err(error), merge(setup_passes, self.reconcile(goal)));
-            }
+            Err(error) => return (Err(error), merge(setup_passes, self.reconcile(goal))),
         };
-        if ports::learn(&mut self.cache.ports, &sandbox_link.host_ifname, &mut self.inside).is_err()
-        {
-            self.cache.ports = None;
-        }
 
         let passes = self.protect_new_port(goal);
         let protected = self.readiness(&passes, PROTECTION);
@@ -197,6 +186,7 @@ impl NetworkKernel {
                 let SandboxLink { ifname, host_ifname, .. } = sandbox_link;
                 (Ok(Attached { ifname, host_ifname }), passes)
             }
+            // Roll back a port that this call has created, and let a pass remove its entries.
             Err(error) if sandbox_link.new => {
                 if let Err(error) = self.detach(spec.endpoint) {
                     let port = &sandbox_link.host_ifname;
@@ -206,6 +196,24 @@ impl NetworkKernel {
             }
             Err(error) => (Err(error), passes),
         }
+    }
+
+    /// Creates or finds the endpoint's veth pair, and adds its port to the cached list. If either
+    /// step fails, discards that list, so that the next pass reads it again.
+    fn ensure_veth(
+        &mut self,
+        network: &OverlayNetwork,
+        spec: &AttachSpec,
+    ) -> Result<SandboxLink, AttachError> {
+        let Self { inside, namespace, host_namespace, cache, .. } = self;
+        let link = SandboxLink::ensure(spec, network, inside, namespace, host_namespace);
+        let is_cached = link
+            .as_ref()
+            .is_ok_and(|link| ports::learn(&mut cache.ports, &link.host_ifname, inside).is_ok());
+        if !is_cached {
+            cache.ports = None;
+        }
+        link
     }
 
     /// Runs the pass that gives a new port its FDB entries and firewall rules.

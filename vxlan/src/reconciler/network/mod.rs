@@ -104,7 +104,7 @@ pub(crate) struct NetworkKernel {
     pub(crate) nft: Nft,
     tunnel: TunnelPort,
     rules: nft::RulesCache,
-    /// `None` while the network has no domain policies.
+    /// The addresses that DNS answers have opened. `None` while the network has no domain policies.
     pub(crate) admissions: Option<Arc<Admissions>>,
     services: Services,
     /// Whether service tables may exist. Starts as `true`, so that leftovers are checked once.
@@ -151,10 +151,17 @@ struct KernelCache {
     sysctls: bool,
     ingress: Option<PolicyRouting>,
     uplink: Option<UplinkState>,
-    /// Whether the fast path knows the current links other than the ports.
+    /// Whether the fast path has up-to-date information on the links that are not ports, such as
+    /// the VTEP device and the uplink.
     has_fast_path_links: bool,
     /// The inputs that the cached tables match. `None` makes the next pass plan all endpoints.
     baseline: Option<Baseline>,
+}
+
+impl KernelCache {
+    fn clear_except_sysctls(&mut self) {
+        *self = Self { sysctls: self.sysctls, ..Self::default() };
+    }
 }
 
 impl NetworkKernel {
@@ -215,18 +222,22 @@ impl NetworkKernel {
         })
     }
 
-    /// Runs one pass over all tables in dependency order. It plans only the [`changes`] to
-    /// endpoints, unless `goal` requests a reread or the network's settings have changed.
+    /// Runs one pass over all tables in dependency order, and returns the result for each table.
+    ///
+    /// A successful pass saves its inputs as a *baseline*. The next pass compares against that, and
+    /// plans only the [`changes`] to endpoints. It plans everything if `goal` requests a reread or
+    /// the network's settings have changed.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
-        let Goal { reread, full_resync, .. } = *goal;
         self.applied = None;
         self.last_desired = Some(Arc::clone(goal.network));
         let network = &ipv4_only::supported(goal.network);
 
-        let full_resync = full_resync || !self.settled;
-        if reread || full_resync {
-            let sysctls = self.cache.sysctls && !full_resync;
-            self.cache = KernelCache { sysctls, ..KernelCache::default() };
+        // A failed pass leaves the kernel in an unknown state, so a full resync follows it.
+        let full_resync = goal.full_resync || !self.settled;
+        if full_resync {
+            self.cache = KernelCache::default();
+        } else if goal.reread {
+            self.cache.clear_except_sysctls();
         }
         self.prepare_refusal(goal);
 
@@ -239,7 +250,8 @@ impl NetworkKernel {
             return passes;
         }
 
-        // Check MTUs only on a full resync or when the network's MTU has changed.
+        // Check MTUs only on a full resync or when the network's MTU has changed. Lower them first
+        // and raise them last, so that no container sends packets that a later link cannot carry.
         let checks_mtus = full_resync || self.mtu != Some(network.mtu);
         if checks_mtus {
             self.lower_mtus(network, &mut passes);
@@ -250,32 +262,10 @@ impl NetworkKernel {
 
         // Plan only the changed endpoints if the kernel is as the last pass has left it.
         let foreign_transactions = self.nft.foreign_transactions().ok();
-        let baseline = self.cache.baseline.take().filter(|baseline| {
-            Some(baseline.foreign_transactions) == foreign_transactions
-                && baseline.pools == goal.pools
-        });
+        let baseline = self.take_valid_baseline(foreign_transactions, goal.pools);
         let changes = baseline.as_ref().and_then(|baseline| baseline.changes(network, &ports));
-        // `part` holds the changed endpoints, and `before` their previous state. If the changes are
-        // unknown, `part` is the whole network.
         let whole = Part { scope: &Scope::All, network, ports: &ports };
-        let part = changes.as_ref().map_or(whole, Changes::after);
-        let before = changes.as_ref().map(Changes::before);
-        self.reconcile_forwarding(whole, part, before, &mut passes);
-        self.announce(part);
-
-        if !self.cache.sysctls {
-            self.reconcile_sysctls(goal, &mut passes);
-        }
-
-        // Apply the rules before creating the uplink, so that egress is never unfiltered.
-        let owners = self.reconcile_rules(part, before, goal, &mut passes);
-        self.renew_refusal(goal, &mut passes);
-        self.reconcile_ingress(network, &mut passes);
-        self.reconcile_uplink(network, goal.pools, &mut passes);
-        self.reconcile_fast_path(goal, whole, part);
-        // Delete stale flows only now, after the fast path's step has discarded the previous
-        // agent's cached flows.
-        self.delete_stale_flows(part, owners, &mut passes);
+        self.reconcile_traffic(goal, whole, changes.as_ref(), &mut passes);
 
         if checks_mtus {
             self.raise_mtus(network, &mut passes);
@@ -284,7 +274,7 @@ impl NetworkKernel {
         self.settled = passes.values().all(|pass| pass.errors.is_empty());
         if self.settled {
             self.mtu = Some(network.mtu);
-            // Save this pass's inputs as the baseline that the next pass compares against.
+            // Save the new baseline. Update the old one's ports if possible, to avoid a full copy.
             let ports = match baseline.zip(changes) {
                 Some((baseline, changes)) => baseline.into_ports(changes),
                 None => Ports::clone(&ports),
@@ -297,6 +287,48 @@ impl NetworkKernel {
             });
         }
         passes
+    }
+
+    /// Takes the last pass's inputs, unless another program has changed an nftables rule since then
+    /// or the uplink pools differ. `foreign_transactions` is the current count of such changes.
+    fn take_valid_baseline(
+        &mut self,
+        foreign_transactions: Option<u32>,
+        pools: &[IpNet],
+    ) -> Option<Baseline> {
+        self.cache.baseline.take().filter(|baseline| {
+            Some(baseline.foreign_transactions) == foreign_transactions && baseline.pools == pools
+        })
+    }
+
+    /// Reconciles the tables that forward and filter traffic, once the links and ports exist. With
+    /// `changes`, only the entries of the changed endpoints are planned, and not the `whole`
+    /// network.
+    fn reconcile_traffic(
+        &mut self,
+        goal: &Goal<'_>,
+        whole: Part<'_>,
+        changes: Option<&Changes>,
+        passes: &mut Passes,
+    ) {
+        let part = changes.map_or(whole, Changes::after);
+        let before = changes.map(Changes::before);
+        self.reconcile_forwarding(whole, part, before, passes);
+        self.announce(part);
+
+        if !self.cache.sysctls {
+            self.reconcile_sysctls(goal, passes);
+        }
+
+        // Apply the rules before creating the uplink, so that egress is never unfiltered.
+        let owners = self.reconcile_rules(part, before, goal, passes);
+        self.renew_refusal(goal, passes);
+        self.reconcile_ingress(whole.network, passes);
+        self.reconcile_uplink(whole.network, goal.pools, passes);
+        self.reconcile_fast_path(goal, whole, part);
+        // Delete stale flows only now, after the fast path's step has discarded the previous
+        // agent's cached flows.
+        self.delete_stale_flows(part, owners, passes);
     }
 
     /// Lowers the MTUs that exceed the network's.
@@ -363,8 +395,7 @@ impl NetworkKernel {
             pass = reconcile(&mut self.links(), |actual| devices::plan(&wanted, actual));
             if pass.applied > 0 {
                 // Replacing a link deletes its dependent entries, so the cache is stale.
-                let sysctls = self.cache.sysctls;
-                self.cache = KernelCache { sysctls, ..KernelCache::default() };
+                self.cache.clear_except_sysctls();
             }
             self.cache.links = pass.errors.is_empty().then_some(wanted);
         }
@@ -513,56 +544,54 @@ impl NetworkKernel {
             }
         };
 
-        let has_admissions = admissions::has_admissions(goal.network);
-        let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
-            let ports = part.ports.values().map(|port| (port.index, &port.identity));
-            let mut rules =
-                NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
-            rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
-            // `has_admissions` describes the whole network, because a part omits the egress classes
-            // from which it is derived.
-            if has_admissions {
-                rules.elements.extend(admitted::senders(part.network));
-            }
-            if goal.refusal.is_some() {
-                rules.ruleset = unreachable::add(rules.ruleset, network.gateway_mac);
-            }
-            rules
-        };
-        let NetworkRules { ruleset, elements, keep } = rules(part, &owners);
-        let old_elements =
-            before.map(|before| rules(before, &self.udp_flows.owners_in(scope)).elements);
+        let rules = desired_rules(goal, part, owners.as_ref());
+        let old_elements = before.map(|before| {
+            desired_rules(goal, before, self.udp_flows.owners_in(scope).as_ref()).elements
+        });
 
+        // Until a pass has succeeded, the kernel may still have release 0.1.0's rules. Copy their
+        // UDP flows before a reload deletes them.
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
         {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to keep the previous release's IPv6 UDP flows");
         }
 
-        let desired = Some((&ruleset, &elements));
+        let (pass, is_reloaded) = self.write_rules(&rules, old_elements.as_ref());
+        passes.insert(Table::Rules, pass);
+        self.reconcile_admissions(goal, is_reloaded, passes);
+        owners
+    }
+
+    /// Writes `rules` to the kernel. With `old_elements`, only the set elements that differ from
+    /// those are written. Returns the result, and whether the whole ruleset was loaded again.
+    fn write_rules(
+        &mut self,
+        NetworkRules { ruleset, elements, keep }: &NetworkRules,
+        old_elements: Option<&nft::Elements>,
+    ) -> (Pass, bool) {
+        let desired = Some((ruleset, elements));
         let mut kernel = KernelRules {
             nft: &mut self.nft,
             known: &mut self.rules,
             tables: network_tables(),
             desired,
         };
+
         let mut is_reloaded = false;
         let pass = reconcile(&mut kernel, |held| {
-            let ops = match &old_elements {
-                Some(old_elements) => nft::plan_elements(old_elements, &elements, held),
-                None => nft::plan(desired, held, &keep),
+            let ops = match old_elements {
+                Some(old_elements) => nft::plan_elements(old_elements, elements, held),
+                None => nft::plan(desired, held, keep),
             };
             is_reloaded = matches!(ops[..], [RulesOp::Load { .. }]);
             ops
         });
-        passes.insert(Table::Rules, pass);
-
-        self.reconcile_admissions(goal, is_reloaded, passes);
-        owners
+        (pass, is_reloaded)
     }
 
-    /// Deletes the flow state of endpoints that have left. A failure counts against the rules, so
-    /// that no new endpoint is attached and inherits that state.
+    /// Deletes the flow state of endpoints that have left. A failure is reported as an error of the
+    /// rules table. That blocks attaches, so no new endpoint can inherit the state.
     fn delete_stale_flows(
         &mut self,
         part: Part<'_>,
@@ -570,7 +599,8 @@ impl NetworkKernel {
         passes: &mut Passes,
     ) {
         let errors = &mut passes.entry(Table::Rules).or_default().errors;
-        // Wait until the rules are applied, or outdated policies could admit the deleted flows again.
+        // Wait until the rules are applied, or outdated policies could admit the deleted flows
+        // again.
         if !errors.is_empty() {
             return;
         }
@@ -629,7 +659,8 @@ impl NetworkKernel {
             uplink::plan(&wanted, actual)
         });
 
-        // Delete the connections of former aliases, which a busy UDP flow would otherwise keep using.
+        // If the network has lost a block of NAT aliases, delete its conntrack entries. A busy UDP
+        // flow would otherwise keep its former alias.
         if renumbered && let Err(error) = self.delete_connections(|_| true) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous aliases");
         }
@@ -733,4 +764,26 @@ impl NetworkKernel {
         }
         Ok(directory.remove(&namespace_name(self.id))?)
     }
+}
+
+/// Builds the network's nftables rules, with the set elements for the endpoints in `part`. `owners`
+/// are the endpoints to which the tracked UDP flows belong.
+fn desired_rules(
+    goal: &Goal<'_>,
+    part: Part<'_>,
+    owners: Option<&udp_flows::Owners>,
+) -> NetworkRules {
+    let ports = part.ports.values().map(|port| (port.index, &port.identity));
+    let mut rules = NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
+    if let Some(owners) = owners {
+        rules.elements.extend(udp_flows::elements(owners));
+    }
+    // Test the whole network for domain policies, because `part` may lack its egress settings.
+    if admissions::has_admissions(goal.network) {
+        rules.elements.extend(admitted::senders(part.network));
+    }
+    if goal.refusal.is_some() {
+        rules.ruleset = unreachable::add(rules.ruleset, part.network.gateway_mac);
+    }
+    rules
 }

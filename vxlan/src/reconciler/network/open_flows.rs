@@ -35,6 +35,7 @@ impl NetworkKernel {
             network.ports.values().flat_map(|port| &port.ips).copied().collect_tree();
         let is_inside = |ip: IpAddr| network.subnets().any(|subnet| subnet.contains(&ip));
 
+        // Conntrack has the connections that leave the network.
         let mut egress = conntrack::read(&mut self.nft.socket)?;
         egress.retain(|entry| {
             (entry.established || entry.protocol == Protocol::Udp)
@@ -47,6 +48,7 @@ impl NetworkKernel {
             protocol: entry.protocol,
         });
 
+        // UDP between endpoints is not in conntrack. The policy rules track it in their own sets.
         let mut datagrams = BTreeSet::new();
         for [set, _] in udp::SETS {
             datagrams.extend(self.nft.keys(set)?.iter().filter_map(|key| datagram(key)));
@@ -57,8 +59,9 @@ impl NetworkKernel {
 
 /// Returns the flows whose server has one of the `local` addresses.
 ///
-/// The set holds both directions of a delivered flow, and does not record which came first. The
-/// client is therefore the side with an ephemeral port. Peers with the same port are both servers.
+/// `datagrams` holds both directions of a delivered flow, and does not record which came first. The
+/// side with an ephemeral port is therefore assumed to be the client. If both sides use the same
+/// port, each counts as a server.
 fn served<'a>(
     datagrams: &'a BTreeSet<Datagram>,
     local: &'a BTreeSet<IpAddr>,

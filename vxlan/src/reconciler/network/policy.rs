@@ -1,4 +1,9 @@
 //! Reads the counters and flows that the policy rules record.
+//!
+//! The rules tag a connection's first packet with a *mark*, which encodes the verdict and a hash of
+//! the deciding policy's name. They then count the packet in dynamic nftables sets: by mark in
+//! `HITS`, and by addresses, port and mark in the `RECORDED` sets. Each set exists in two tables,
+//! one for traffic to the network's endpoints and one for egress.
 
 use std::{
     collections::BTreeMap,
@@ -35,12 +40,14 @@ impl NetworkKernel {
         &mut self,
         policy: &NetworkPolicy,
     ) -> Result<BTreeMap<Label, u64>, KernelError> {
-        let names = names(policy);
+        let policy_names = names(policy);
         let mut denied = BTreeMap::new();
         for (table, _) in TABLES {
+            // Each key is a mark. A mark that matches no name belongs to a removed policy.
             let mut stale = Vec::new();
             for (key, Counted { packets, .. }) in self.counted((table, HITS))? {
-                match key.first_chunk().and_then(|mark| names.get(&u32::from_ne_bytes(*mark))) {
+                let mark = key.first_chunk().map(|bytes| u32::from_ne_bytes(*bytes));
+                match mark.and_then(|mark| policy_names.get(&mark)) {
                     Some(name) => *denied.entry(name.clone()).or_default() += packets,
                     None => stale.push(key),
                 }
@@ -57,28 +64,43 @@ impl NetworkKernel {
         self.last_desired.as_ref().is_some_and(|network| network.policy.record)
     }
 
-    /// Reads the recorded flows, and with `lists_open` the established ones.
+    /// Reads the flows that the policy rules have recorded. If `lists_open` is set, also lists the
+    /// flows that are currently established.
     pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, KernelError> {
-        let desired = self.last_desired.clone();
-        let open = match &desired {
-            Some(network) if lists_open => self.open_flows(network)?,
-            _ => Vec::new(),
-        };
-
-        let names = desired.as_ref().map(|network| names(&network.policy)).unwrap_or_default();
-        let at = SystemTime::now();
-        let mut history = Flows::default();
-        for (table, egress) in TABLES {
-            for set in RECORDED.into_iter().flatten() {
-                let recorded = self.counted((table, set))?;
-                let flows =
-                    recorded.iter().filter_map(|(key, counted)| flow(key, counted, egress, &names));
-                history.flows.extend(flows);
+        let mut open = Vec::new();
+        let mut policy_names = BTreeMap::new();
+        if let Some(network) = self.last_desired.clone() {
+            if lists_open {
+                open = self.open_flows(&network)?;
             }
-            let lost = self.counted((table, UNRECORDED))?;
-            history.unrecorded += lost.values().map(|counted| counted.packets).sum::<u64>();
+            policy_names = names(&network.policy);
         }
-        Ok(FlowReading { network: self.id, at, recorded: history, open, is_last: false })
+
+        let at = SystemTime::now();
+        let recorded = self.recorded_flows(&policy_names)?;
+        Ok(FlowReading { network: self.id, at, recorded, open, is_last: false })
+    }
+
+    /// Reads the recorded flows of both tables. `policy_names` translates their marks.
+    fn recorded_flows(
+        &mut self,
+        policy_names: &BTreeMap<u32, Label>,
+    ) -> Result<Flows, KernelError> {
+        let mut recorded = Flows::default();
+        for (table, is_egress) in TABLES {
+            // Each address family has one set for allowed flows, and one for all other verdicts.
+            for set in RECORDED.into_iter().flatten() {
+                for (key, counted) in self.counted((table, set))? {
+                    recorded.flows.extend(flow(&key, &counted, is_egress, policy_names));
+                }
+            }
+
+            // Add the packets that the rules could not record because a set was full.
+            for counted in self.counted((table, UNRECORDED))?.values() {
+                recorded.unrecorded += counted.packets;
+            }
+        }
+        Ok(recorded)
     }
 
     /// Reads the counter and expiry of each element in `set`. The result is a map, which removes

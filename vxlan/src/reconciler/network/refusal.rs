@@ -10,8 +10,9 @@ use crate::{
 };
 
 impl NetworkKernel {
-    /// Makes the pass plan everything if the refused addresses have changed. The rules, the sysctls
-    /// and the fast path depend on them.
+    /// Discards the cached kernel state if the refused addresses have changed. The pass then plans
+    /// all tables again, because the rules, the sysctls and the fast path depend on those
+    /// addresses.
     pub(super) fn prepare_refusal(&mut self, goal: &Goal<'_>) {
         let addresses = goal.refusal.map(|refusal| Arc::clone(&refusal.addresses));
         if self.fast_path.refused != addresses {

@@ -13,8 +13,9 @@ impl NetworkKernel {
     /// Runs a pass for `goal`, which is derived from `target`, unless the last pass succeeded with
     /// the same inputs.
     pub(crate) fn reconcile_unless_applied(&mut self, goal: &Goal<'_>, target: &Target) -> Passes {
-        // Copy the renewal counter, so that the comparison below ignores it. A renewal alone needs
-        // no pass, and a pass would invalidate the flow cache.
+        // The renewal counter only asks for the dead hosts' addresses to be written again before
+        // they expire. That needs no pass, which would invalidate the flow cache. Copy the counter,
+        // so that the comparison below ignores it.
         let applied = self.applied.as_mut().and_then(|applied| applied.refusal.as_mut());
         if let Some((applied, wanted)) = applied.zip(goal.refusal) {
             applied.renewal = wanted.renewal;
@@ -43,8 +44,9 @@ impl NetworkKernel {
 
     /// Rereads the suspect ports. Returns whether the rest of the cache can still be trusted.
     ///
-    /// The agent removes an entry from the cache when it deletes the entry. One that is deleted but
-    /// still cached was therefore deleted by another program.
+    /// When the agent deletes an FDB or neighbour entry, it removes the entry from the cache too.
+    /// If the kernel reports the deletion of an entry that is still cached, another program must
+    /// have deleted it, so the cache is stale.
     pub(crate) fn check(&mut self, suspects: &Suspects, network: Option<&OverlayNetwork>) -> bool {
         for name in &suspects.ports {
             if ports::learn(&mut self.cache.ports, name, &mut self.inside).is_err() {

@@ -1,7 +1,9 @@
 //! Deletes the tracked UDP flows of endpoints that have left the network. The next owner of an
 //! address would otherwise inherit them and bypass the policies.
 //!
-//! Floating addresses keep their flows, so that those survive a failover.
+//! The *owner* of an address is a hash of the id of the endpoint that has it. The owners are stored
+//! in an nftables map, so that a restarted agent can see which have changed. Floating addresses
+//! have no owner, so their flows survive a failover.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -60,25 +62,28 @@ impl NetworkKernel {
         }
 
         if self.udp_flows.owners.is_none() {
-            let mut stored = Owners::new();
-            for set in udp::OWNERS {
-                stored.extend(self.nft.contents(set)?.iter().filter_map(|(ip, owner)| {
-                    Some((address_of(ip)?, u32::from_ne_bytes(*owner.data().first_chunk()?)))
-                }));
-            }
-            self.udp_flows.owners = Some(stored);
+            self.udp_flows.owners = Some(self.read_stored_owners()?);
         }
 
         let mut owners = if network.provisional {
             // Keep the stored owners, because the peers' records may be missing or outdated.
             self.udp_flows.owners.clone().unwrap_or_default()
         } else {
-            let remote = network.remotes.values().flat_map(|remote| &remote.ips);
-            let fixed = remote.filter(|ip| !network.floating.contains_key(ip));
-            fixed.map(|ip| (*ip, network.policy.owners.get(ip).map_or(0, hash))).collect_tree()
+            remote_owners(network)
         };
         owners.extend(local_owners(network, ports).iter().map(|(ip, id)| (*ip, hash(id))));
         Ok(Some(owners))
+    }
+
+    /// Reads the owners that the previous agent has left in the kernel.
+    fn read_stored_owners(&mut self) -> Result<Owners, KernelError> {
+        let mut stored = Owners::new();
+        for set in udp::OWNERS {
+            stored.extend(self.nft.contents(set)?.iter().filter_map(|(ip, owner)| {
+                Some((address_of(ip)?, u32::from_ne_bytes(*owner.data().first_chunk()?)))
+            }));
+        }
+        Ok(stored)
     }
 
     /// Deletes the flows of the addresses that have lost their owner since the last call.
@@ -113,6 +118,7 @@ impl NetworkKernel {
         for (sets, width) in udp::SETS.into_iter().zip([4, 16]) {
             for set in sets {
                 let mut stale = self.nft.keys(set)?;
+                // Each key starts with two addresses of `width` bytes.
                 stale.retain(|key| key.chunks(width).take(2).filter_map(address_of).any(&has_left));
                 is_deleted |= !stale.is_empty();
                 self.nft.delete_expiring(set, stale)?;
@@ -141,6 +147,13 @@ impl NetworkKernel {
         let ips = local.chain(remote).chain(network.floating.keys()).chain(&network.vips);
         self.nft.load(&udp::conversion(&released, ips.copied()))
     }
+}
+
+/// Returns the owners of the addresses on other hosts. An address whose endpoint is unknown gets 0.
+fn remote_owners(network: &OverlayNetwork) -> Owners {
+    let remote = network.remotes.values().flat_map(|remote| &remote.ips);
+    let fixed = remote.filter(|ip| !network.floating.contains_key(ip));
+    fixed.map(|ip| (*ip, network.policy.owners.get(ip).map_or(0, hash))).collect_tree()
 }
 
 /// Returns the map elements that store `owners`.

@@ -1,8 +1,8 @@
 //! The keepalive that keeps a sandbox's queries from Docker's DNS server while the agent restarts.
 //!
-//! The keepalive is a set element with a timeout, which the agent's heartbeats renew. Until it expires,
-//! a query goes to the agent or is dropped, so that the client repeats it. Docker's server would
-//! answer that the names on other hosts do not exist.
+//! The keepalive is a set element with a timeout, which the agent's heartbeats renew. Until it
+//! expires, a query goes to the agent or is dropped, so that the client repeats it. Docker's server
+//! would answer that the names on other hosts do not exist.
 
 use std::{net::Ipv4Addr, time::Duration};
 
@@ -30,13 +30,15 @@ pub(super) fn new_set(table: Table) -> Request {
         .with_timeout(DURATION)
 }
 
-/// Builds the request that starts a keepalive with the time `remaining`, unless that is almost over.
+/// Builds the request that starts a keepalive with the time `remaining`, unless that is almost
+/// over.
 pub(super) fn start(table: Table, resolver: Ipv4Addr, remaining: Duration) -> Option<Request> {
     (remaining >= MIN_REMAINING)
         .then(|| nft::add_expiring_element(table, SET, &resolver.octets(), remaining.min(DURATION)))
 }
 
-/// Returns the time until the keepalive in `table` expires, or `None` if that has no set for a keepalive.
+/// Returns the time until the keepalive in `table` expires, which is zero if it already has.
+/// Returns `None` if the table or its keepalive set does not exist.
 pub(super) fn remaining(
     socket: &mut Socket,
     table: Table,

@@ -52,7 +52,8 @@ impl Target {
         rules
     }
 
-    /// Builds the table that takes queries from Docker's DNS server while the agent's sockets exist.
+    /// Builds the table that takes queries from Docker's DNS server while the agent's sockets
+    /// exist.
     ///
     /// Docker's DNAT rule shares a chain with the container's own rules, so no other NAT rule can
     /// run between them. This table instead rewrites each query that still goes to the resolver's
@@ -66,12 +67,14 @@ impl Target {
             self.skip_others("output", &[DADDR_OFFSET, SADDR_OFFSET]),
         ]);
 
+        // These registers hold the client's port and the port of Docker's server.
         let client = Register::ONE;
         let server = Register::TWO;
         for (protocol, port) in self.ports() {
             let map = format!("{protocol}_ports");
 
-            // Send a query to the agent's port, and accept it if a socket listens there.
+            // Take a query that was sent to port 53, and store its two ports in the map. Send it to
+            // the agent's port, and accept it if a socket listens there.
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // Match the header's port first, or `nft` could not load its own listing of this rule.
             self.while_alive(take.not_to_port(port).originally_to_port(DNS_PORT));
@@ -112,8 +115,9 @@ impl Target {
         self.new_table().into_iter().chain([chain]).chain(self.ports().map(rule)).collect()
     }
 
-    /// Builds the input chain for [`nat`](Self::nat). It hides the errors from the agent's closed
-    /// ports, so that clients keep waiting. Rules that are added later see no query for the agent.
+    /// Builds the input chain for [`nat`](Self::nat). It drops the errors from the agent's closed
+    /// ports, so that clients keep waiting during a restart. It then accepts the queries for the
+    /// agent's ports, so that rules appended to the chain cannot drop them.
     pub(super) fn hold_translated(self) -> Vec<Request> {
         let accepted = self.ports().map(|(protocol, port)| {
             let mut rule = query(REDIRECT, self.resolver, protocol, port);
@@ -122,15 +126,16 @@ impl Target {
         hold_chain(REDIRECT, self.resolver).into_iter().chain(accepted).collect()
     }
 
-    /// Builds the rule for the output chain that renews the keepalive. It must precede the guard.
+    /// Builds the rule for the output chain that renews the keepalive on each heartbeat. It must
+    /// precede the rules of [`guard`](Self::guard), which would drop the heartbeats.
     pub(super) fn heartbeat(self) -> Request {
         let mut rule = query(REDIRECT, self.resolver, Protocol::Udp, DNS_HEARTBEAT_PORT);
         rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, SPORT_OFFSET, &self.udp.to_be_bytes());
         nft::new_rule(REDIRECT, "output", &keepalive::renew(&mut rule).verdict(NF_DROP).0)
     }
 
-    /// Builds the rules that let only packets with `mark` use the resolver's other ports. They extend
-    /// the output chain of [`intercept`](Self::intercept) or [`nat`](Self::nat).
+    /// Builds the rules that let only packets with `mark` use the resolver's other ports. They
+    /// extend the output chain of [`intercept`](Self::intercept) or [`nat`](Self::nat).
     pub(super) fn guard(self, mark: u32) -> Vec<Request> {
         let rules = self.ports().into_iter().flat_map(|(protocol, _)| {
             let [mut marked, mut other] = [(); 2]

@@ -41,10 +41,12 @@ impl Tables {
         target: Target,
     ) -> Result<Self, NetlinkError> {
         sandbox.run(|| {
+            // Binding the notification socket to `LOCK_PORT` takes the lock.
             let mut notifications = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
             notifications.bind(&SocketAddr::new(LOCK_PORT, 0))?;
             notifications.add_membership(NFNLGRP_NFTABLES)?;
             let requests = Socket::open(NETLINK_NETFILTER)?;
+            // Do not get notified of the agent's own changes.
             ignore_ports(&notifications, [requests.port(); 2])?;
             Ok(Self {
                 requests,
@@ -79,7 +81,8 @@ impl Tables {
     }
 
     pub(super) fn withhold(&mut self, withheld: Withheld) -> Result<(), NetlinkError> {
-        // Replace only the chain, because a new table would lose the replies that are on their way.
+        // Replace only the chain of withheld names. A new table would have empty port maps, so the
+        // replies to pending queries would be lost.
         let rules = self.withheld.insert(withheld).rules();
         replace(&mut self.requests, &[], &rules).or_else(|_| self.restore())
     }

@@ -1,6 +1,7 @@
 //! The rules that keep some names from Docker's DNS server after the agent's keepalive has expired.
 //!
-//! They are in the redirect's own table, so an agent of any release replaces them.
+//! The rules are part of the redirect's table, which every release replaces, so a rollback does not
+//! leave them behind.
 
 use std::{collections::BTreeSet, net::Ipv4Addr};
 
@@ -11,8 +12,8 @@ use crate::sys::nft::{self, Expressions, Request, uapi::*};
 
 const CHAIN: &str = "withheld";
 const DNS_HEADER_BYTES: u32 = 12;
-/// The positions of a DNS message in a packet. A TCP header has 20 bytes, or 32 with timestamps, and
-/// a client may send the message's length in a separate segment.
+/// The positions of a DNS message in a packet. A TCP header has 20 bytes, or 32 with timestamps,
+/// and a client may send the message's length in a separate segment.
 const OFFSETS: [(Protocol, &[u32]); 2] =
     [(Protocol::Udp, &[8]), (Protocol::Tcp, &[20, 22, 32, 34])];
 
@@ -31,10 +32,12 @@ impl Withheld {
         vec![nft::new_chain(REDIRECT, CHAIN), nft::new_rule(REDIRECT, "input", &rule.0)]
     }
 
-    /// Builds the requests that replace the rules of the chain.
+    /// Builds the requests that refill the chain. For each name, it gets one drop rule for every
+    /// position in a packet at which the question's name can start.
     pub(super) fn rules(&self) -> Vec<Request> {
         let mut rules = vec![nft::new_chain(REDIRECT, CHAIN), nft::flush_chain(REDIRECT, CHAIN)];
         for name in &self.names {
+            // Encode the name as DNS does: each label after its length, and a zero at the end.
             let labels = name
                 .labels()
                 .flat_map(|label| [label.len() as u8].into_iter().chain(label.bytes()));

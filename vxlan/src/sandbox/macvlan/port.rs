@@ -50,6 +50,7 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
         .assign_nsid(&sandbox_ns)
         .map_err(failed("assign a namespace id to the sandbox"))?;
 
+    // Reuse the endpoint's macvlan if it is in this sandbox. Otherwise create one.
     let mut existing = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
     let host_ifname = ports::host_name(spec.endpoint);
     let (ifname, new) = match existing.remove(&spec.endpoint) {
@@ -64,6 +65,7 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
         }
     };
 
+    // Configure the interface. If that fails, delete it again unless it existed before.
     let sandbox_link =
         SandboxLink { sandbox_ns, ifname, host_ifname, new, segment: SegmentKind::Lan };
     let configured = prepare(&attachment, &sandbox_link)

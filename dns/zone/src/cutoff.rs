@@ -1,8 +1,8 @@
 //! The rule by which DNS and the load balancer choose among replicas: only the replicas with the
 //! best rank receive traffic.
 
-/// The best rank among the replicas added so far. Replicas of a worse rank are not used. Lower
-/// ranks are better.
+/// The best rank among the replicas with a non-zero weight that have been added so far. Replicas
+/// of a worse rank are not used. Lower ranks are better.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cutoff<R>(Option<R>);
 
@@ -16,7 +16,7 @@ impl<R: Ord> Cutoff<R> {
     }
 
     /// Returns whether replicas of `rank` should receive traffic, which they do unless a replica of
-    /// a better rank has been added.
+    /// a better rank and a non-zero weight has been added.
     pub fn admits(&self, rank: &R) -> bool {
         self.0.as_ref().is_none_or(|best| rank <= best)
     }

@@ -1,7 +1,7 @@
 //! Limits the probe traffic to idle peers.
 //!
 //! With more than a few peers, the probe interval of each idle peer grows with the number of peers,
-//! so that the total probe rate stays about constant.
+//! so that the total probe rate stays bounded.
 
 use std::time::Duration;
 
@@ -21,7 +21,8 @@ impl Rotation {
     pub(super) const NONE: Self = Self { small: Duration::ZERO, full_size: Duration::ZERO };
 
     /// Returns the intervals for a node with `peers` peers. Across all peers, they allow one small
-    /// probe per `PATH_TURN`, and `FULL_SIZE_BYTES_PER_SECOND` of full-size probes.
+    /// probe per `PATH_TURN`, and `FULL_SIZE_BYTES_PER_SECOND` of full-size probes. In a large
+    /// cluster, small probes are more frequent than that, because their interval is capped.
     pub(super) fn of(peers: usize, config: &Config) -> Self {
         if peers <= MAX_FULL_RATE_PEERS {
             return Self::NONE;

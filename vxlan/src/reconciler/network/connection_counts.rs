@@ -1,8 +1,9 @@
 //! Stops dead connections from counting towards the [connection limit].
 //!
 //! Conntrack keeps a TCP connection that was never closed for five days, and cannot distinguish it
-//! from an idle one. The agent therefore empties the nftables sets that count connections, both
-//! periodically and when an address leaves. The connections stay in conntrack and keep working.
+//! from an idle one. The agent therefore empties the nftables sets that count connections
+//! periodically, and deletes an address's counts when it leaves. The connections stay in conntrack
+//! and keep working.
 //!
 //! [connection limit]: crate::rules::connection_limit
 

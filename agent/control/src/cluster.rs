@@ -173,7 +173,8 @@ impl Cluster {
             let state = match unchanged {
                 Some(state) => Arc::clone(state),
                 None => {
-                    Arc::new(part(&view, network, impaired, before.map(AsRef::as_ref), &changes))
+                    let before = before.map(AsRef::as_ref);
+                    Arc::new(derive_network_state(&view, network, impaired, before, &changes))
                 }
             };
             parts.insert(network.id, state);
@@ -422,7 +423,7 @@ impl Cluster {
 ///
 /// Every host that uses a network has a copy of each service and policy. Merging them is the most
 /// expensive step, so it is repeated only if a copy has changed.
-fn part(
+fn derive_network_state(
     view: &ClusterView,
     network: &Network,
     impaired: Impaired,
@@ -447,7 +448,9 @@ fn part(
     let mut services =
         derive_services(view, network, &ipam_records, &endpoint_keys, &impaired, reusable_services);
     if let Some(before) = before {
-        services.keep_last(&before.services, view, network.id);
+        // A host that has just become unreachable may still be serving. During its grace period,
+        // keep using its backends where no other replica is ready, so that the service stays up.
+        services.keep_lost_backends_in_grace(&before.services, view, network.id);
     }
 
     let policies = match before {
@@ -457,10 +460,21 @@ fn part(
         _ => Arc::new(merge_policies(view, network.id)),
     };
 
-    let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
-    let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
-    let refused = OnceLock::new();
-    NetworkState { endpoints, impaired, has_floating, services, policies, has_draining, refused }
+    NetworkState {
+        endpoints,
+        impaired,
+        has_floating,
+        services,
+        policies,
+        has_draining: has_draining_endpoint(view, network.id),
+        refused: OnceLock::new(),
+    }
+}
+
+/// Returns whether any member reports that one of its endpoints in `network` is draining.
+fn has_draining_endpoint(view: &ClusterView, network: NetworkId) -> bool {
+    let conditions = view.members.values().filter_map(|member| member.conditions.get(&network));
+    conditions.flat_map(BTreeMap::values).any(|condition| condition.draining)
 }
 
 /// Returns all removed networks, and the subset that was removed as unused.

@@ -303,7 +303,8 @@ enum StopMethod {
 #[derive(Clone, Debug, Eq, PartialEq)]
 enum Targets {
     Endpoints(BTreeSet<EndpointId>),
-    /// All current and future endpoints of this host.
+    /// The current and future endpoints of all containers on this host. The host's own endpoints
+    /// (`is_host`) are not drained.
     Node,
 }
 

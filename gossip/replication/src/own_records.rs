@@ -92,7 +92,8 @@ impl OwnRecords {
 
         let mut encoded = Vec::new();
         let mut refused = Vec::new();
-        // Go in reverse key order so that the node record comes last, as older agents expect.
+        // The node record has the lowest key, so `.rev()` makes it the last write. Agents up to
+        // version 0.1 treat that record as the end of a node's state.
         for (key, record) in records.into_iter().rev() {
             match encode(key, &record, self.clock.next()) {
                 Ok(value) => encoded.push((key, record, self.count_write(), value)),

@@ -44,6 +44,16 @@ pub struct DryRun {
 /// Performs the kernel operations that only inspect the host, and returns `None` for all others.
 type Inspect<'a> = &'a dyn Fn(KernelWork) -> Option<KernelResult>;
 
+/// Returns `change` without its request for a VIP, if it has one.
+fn without_vip(mut change: Change) -> Change {
+    match &mut change {
+        Change::CreateService(service) => service.vip = Vip::None,
+        Change::UpdateService { update, .. } => update.vip = None,
+        _ => {}
+    }
+    change
+}
+
 impl Controller {
     /// Copies the state for a [`DryRun`].
     #[doc(hidden)]
@@ -101,29 +111,37 @@ impl DryRun {
     /// # Errors
     ///
     /// Fails if the real controller would refuse the change.
-    pub fn change(&mut self, mut change: Change, inspect: Inspect<'_>) -> Result<(), Refusal> {
+    pub fn change(&mut self, change: Change, inspect: Inspect<'_>) -> Result<(), Refusal> {
         if let Some(outcome) = self.request(change.clone(), inspect) {
             return outcome;
         }
 
         // The request is waiting, possibly for a peer to delegate a VIP. No peer can respond to the
         // copy, so cancel the request and repeat it without the VIP, to run the remaining checks.
-        let may_have_peers = self.core.is_warming_up() || self.cluster().running().count() > 1;
-        if may_have_peers {
+        if self.may_have_peers() {
             self.step(Event::Cancelled(RequestId(self.requests)), inspect);
-            if let Change::CreateService(service) = &mut change {
-                service.vip = Vip::None;
-            } else if let Change::UpdateService { update, .. } = &mut change {
-                update.vip = None;
-            }
-            if let Some(outcome) = self.request(change, inspect) {
+            if let Some(outcome) = self.request(without_vip(change), inspect) {
                 return outcome;
             }
         }
 
-        // Let the request time out, to get the reason for its wait.
+        self.time_out_request(inspect)
+    }
+
+    /// Returns whether another host might delegate a VIP to the real controller. While the agent is
+    /// warming up after its start, it may have peers that it has not heard from yet.
+    fn may_have_peers(&self) -> bool {
+        self.core.is_warming_up() || self.cluster().running().count() > 1
+    }
+
+    /// Advances the clock to the deadline of the waiting request, so that the copy refuses it with
+    /// the reason for its wait. A request that is not refused by then counts as accepted.
+    fn time_out_request(&mut self, inspect: Inspect<'_>) -> Result<(), Refusal> {
         self.now.uptime += DELEGATION_DEADLINE;
-        self.step(Event::Tick, inspect).transpose().map(drop)
+        match self.step(Event::Tick, inspect) {
+            Some(Err(refusal)) => Err(refusal),
+            Some(Ok(_)) | None => Ok(()),
+        }
     }
 
     /// Returns the cluster with the changes so far.

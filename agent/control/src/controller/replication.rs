@@ -433,8 +433,9 @@ fn defines_plain(member: &Member, network: NetworkId) -> bool {
     matches!(member.networks.get(&network), Some(NetworkRecord::Defined(copy)) if !copy.encrypted)
 }
 
-/// Returns whether `member` publishes `record` or a later revision. At the same revision the contents
-/// must be equal too, because an older agent's copy may lack the extensions.
+/// Returns whether `member` publishes `record` or a later revision. At the same revision the
+/// contents must be equal too, because an older agent may drop from its copy the fields that later
+/// releases have added.
 fn has_full_copy<T: Definition>(
     kind: &Kind<T>,
     member: &Member,

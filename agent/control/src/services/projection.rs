@@ -495,27 +495,16 @@ impl View<'_> {
             return;
         }
 
-        let definition = service.definition();
-        let (source, _) = source_in_force(service, publication);
+        let (source, _reason) = source_in_force(service, publication);
         let Publication { protocol, port, host_ip, .. } = *publication;
-        // `first` is the publication's first port, once for each address family.
-        for first in host_ports(host_ip, protocol, port.get()) {
-            // The ports of a range share one pool, whose backends keep the frontend's port.
-            let pool_port =
-                if publication.is_range() { None } else { Some(publication.target.get()) };
-            let pool = Arc::new(Pool {
-                service: service.name.clone(),
-                backends: self.backends(service, candidates(), first.family, pool_port),
-                spread: definition.map(|definition| definition.spread).unwrap_or_default(),
-                affinity: affinity(definition.and_then(|definition| definition.affinity)),
-                source,
-            });
+        // `host_ports` yields the publication's first port once for each address family.
+        for first_port in host_ports(host_ip, protocol, port.get()) {
+            let family = first_port.family;
+            let pool = self.published_pool(service, publication, candidates(), family, source);
+            let vip = service.vips.iter().copied().find(|ip| Family::of(*ip) == family);
 
-            let owner = service.vips.iter().copied().find(|ip| Family::of(*ip) == first.family);
-            let clients = publication.allow_from.ranges().iter().copied();
-            let clients = clients.filter(|range| range.family() == first.family);
-            for (port, target) in publication.pairs() {
-                let at = HostPort { port, ..first };
+            for (port, target_port) in publication.pairs() {
+                let at = HostPort { port, ..first_port };
                 // Skip the port if a local container publishes it too, because the container's port
                 // takes precedence on this host.
                 if self.is_container_port(&at) {
@@ -523,15 +512,37 @@ impl View<'_> {
                 }
                 targets.entry(at).or_insert_with(|| PublishedTarget {
                     pool: Arc::clone(&pool),
-                    owner,
-                    port: target,
+                    owner: vip,
+                    port: target_port,
                     is_in_range: publication.is_range(),
                     proxied: publication.proxy_protocol,
                     is_spare: role == PortRole::Spare,
-                    allow_from: publication.is_restricted().then(|| clients.clone().collect()),
+                    allow_from: allowed_clients(publication, family),
                 });
             }
         }
+    }
+
+    /// Builds the pool of backends that all ports of `publication` share in one address family.
+    fn published_pool<'a>(
+        &self,
+        service: &ServiceView<'a>,
+        publication: &Publication,
+        candidates: impl Iterator<Item = cluster::Backend<'a>>,
+        family: Family,
+        source: Source,
+    ) -> Arc<Pool> {
+        // The backends of a range have no port of their own, so a connection keeps the port of the
+        // frontend at which it arrived.
+        let port = if publication.is_range() { None } else { Some(publication.target.get()) };
+        let definition = service.definition();
+        Arc::new(Pool {
+            service: service.name.clone(),
+            backends: self.backends(service, candidates, family, port),
+            spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+            affinity: affinity(definition.and_then(|definition| definition.affinity)),
+            source,
+        })
     }
 
     fn is_container_port(&self, port: &HostPort) -> bool {
@@ -602,42 +613,80 @@ impl View<'_> {
         family: Family,
         port: Option<u16>,
     ) -> BTreeMap<EndpointId, Backend> {
-        let me = self.context.me;
-        let ready = candidates
-            .filter(|backend| self.state.services.sends_to(service, backend, self.warming_up));
-        let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
+        let chosen = self.choose_backends(service, candidates, family);
+        let has_slow_start = chosen.iter().any(|chosen| chosen.percent != FULL_PERCENT);
 
-        // Keep the backends with the best precedence, and only the local ones if those are
-        // preferred.
-        let has_family = |backend: &cluster::Backend<'_>| {
-            backend.endpoint.ips().any(|ip| Family::of(ip) == family)
-        };
-        let usable = ready.iter().map(|(backend, _)| *backend).filter(has_family);
-        let choice = service.choose(Replicas::All, usable);
-        ready.retain(|(backend, _)| choice.includes(backend));
-        if ready.iter().any(|(backend, _)| service.is_preferred_on(me, backend)) {
-            ready.retain(|(backend, _)| backend.node == me);
-        }
-
-        // A share is the percentage of its weight that a backend gets. It is below 100 in slow
-        // start.
-        let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
         let mut backends = BTreeMap::new();
-        for (cluster::Backend { node, endpoint, .. }, share) in ready {
+        for ChosenBackend { backend, percent } in chosen {
+            let cluster::Backend { node, endpoint, .. } = backend;
             let Some(ip) = endpoint.ips().find(|ip| Family::of(*ip) == family) else { continue };
-            // While any backend is in slow start, scale all weights by ten so that partial weights
-            // are integers.
-            let tenths = if is_full_weight { 1 } else { u16::from(share / 10).max(1) };
-            let weight = weight(endpoint).saturating_mul(tenths);
+            let weight =
+                if has_slow_start { weight_in_tenths(endpoint, percent) } else { weight(endpoint) };
 
             // Give a duplicate endpoint id a distinct key, so that a forged id cannot displace
             // another node's backend.
             let is_duplicate = backends.contains_key(&endpoint.id);
             let id = if is_duplicate { distinct(endpoint.id, node) } else { endpoint.id };
-            backends.insert(id, Backend { ip, port, weight, node, local: node == me });
+            backends.insert(id, Backend { ip, port, weight, node, local: node == self.context.me });
         }
         backends
     }
+
+    /// Narrows `candidates` to the backends that receive new connections from this host.
+    fn choose_backends<'a>(
+        &self,
+        service: &ServiceView<'a>,
+        candidates: impl Iterator<Item = cluster::Backend<'a>>,
+        family: Family,
+    ) -> Vec<ChosenBackend<'a>> {
+        let mut chosen: Vec<_> = candidates
+            .filter(|backend| self.state.services.sends_to(service, backend, self.warming_up))
+            .map(|backend| ChosenBackend { backend, percent: service.share(&backend) })
+            .collect();
+
+        // Keep the backends with the best precedence. Only a backend with an address in `family`
+        // can outrank the others.
+        let in_family = chosen
+            .iter()
+            .map(|chosen| chosen.backend)
+            .filter(|backend| backend.endpoint.ips().any(|ip| Family::of(ip) == family));
+        let best = service.choose(Replicas::All, in_family);
+        chosen.retain(|chosen| best.includes(&chosen.backend));
+
+        // If the service prefers a backend on this host, leave out those on other hosts.
+        let me = self.context.me;
+        if chosen.iter().any(|chosen| service.is_preferred_on(me, &chosen.backend)) {
+            chosen.retain(|chosen| chosen.backend.node == me);
+        }
+        chosen
+    }
+}
+
+/// A backend that receives new connections.
+struct ChosenBackend<'a> {
+    backend: cluster::Backend<'a>,
+    /// The percentage of its weight that the backend gets. It is below 100 during slow start, while
+    /// the traffic to a newly ready backend is being increased.
+    percent: u8,
+}
+
+const FULL_PERCENT: u8 = 100;
+
+/// Returns `percent` of the endpoint's weight, counted in tenths so that the result is an integer.
+/// For example, 30% of the weight 2 is 6, and 100% is 20. The percentage counts as at least 10.
+fn weight_in_tenths(endpoint: &Endpoint, percent: u8) -> u16 {
+    let tenths = u16::from(percent / 10).max(1);
+    weight(endpoint).saturating_mul(tenths)
+}
+
+/// Returns the client ranges in `family` that may connect to `publication`, or `None` if every
+/// client may.
+fn allowed_clients(publication: &Publication, family: Family) -> Option<Vec<Cidr>> {
+    if !publication.is_restricted() {
+        return None;
+    }
+    let ranges = publication.allow_from.ranges().iter().copied();
+    Some(ranges.filter(|range| range.family() == family).collect())
 }
 
 fn distinct(id: EndpointId, node: NodeId) -> EndpointId {

@@ -160,7 +160,8 @@ impl<'a> ServiceView<'a> {
             .map(|(_, backend)| backend)
     }
 
-    /// Returns the health check of `backend`: that of the definition, or that of its own labels.
+    /// Returns the health check in the labels of `backend`. If its labels have no check, returns
+    /// the check in the service's definition.
     pub fn check(&self, backend: &Backend<'a>) -> Option<&'a Check> {
         backend.derived.check.as_deref().or_else(|| self.definition()?.check.as_ref())
     }

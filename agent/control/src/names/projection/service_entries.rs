@@ -65,23 +65,41 @@ impl<'a> DnsBuilder<'a> {
     /// Entries come in pairs. The main name, such as `web`, resolves to the VIPs, or to the
     /// backends if there is no VIP. `tasks.web` always resolves to the backends.
     pub(super) fn service_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
+        let spans_projects = service.definition().is_some() && service.scope().is_none();
+        if spans_projects { self.spanning_entries(service) } else { self.scoped_entries(service) }
+    }
+
+    /// Returns the entries of a service that is declared without a project, and so spans all
+    /// projects. The bare name `web` stands for the whole service, whereas `web.shop` resolves to
+    /// the backends in the project `shop`, and never to a VIP.
+    fn spanning_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
+        let name = service.short_name();
+        let projects = self.addresses_by_project(service);
+
+        let backends = self.answering(service, Replicas::All);
+        let backend_ips: Vec<_> = backends.flat_map(|backend| backend.endpoint.ips()).collect();
+        let addresses =
+            if has_vip(service) { self.applied_vips(service) } else { backend_ips.clone() };
+        let mut entries = Vec::new();
+        entries.extend([Entry::service(name.clone(), addresses), Entry::tasks(name, backend_ips)]);
+
+        for (project, Addresses { named, all }) in projects {
+            // A project that declares its own service with this name gets its entries from that
+            // service instead.
+            if !self.has_own_service(service, project.as_deref()) {
+                let names = qualified(name, project.as_deref());
+                entries.extend(project_entries(project, names, named, all));
+            }
+        }
+        entries
+    }
+
+    /// Returns the entries of a service that is declared for a project, or is not declared at all.
+    /// Each project gets both the bare name `web` and the qualified names, such as `web.shop`.
+    fn scoped_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
         let name = service.short_name();
         let mut projects = self.addresses_by_project(service);
-        let has_vip = service.definition().is_some_and(|definition| !definition.vips.is_empty());
-        // A service that is declared without a project spans all projects.
-        let is_spanning = service.definition().is_some() && service.scope().is_none();
-
-        let mut entries = Vec::new();
-        if is_spanning {
-            // The bare name resolves across all projects.
-            let used = self.answering(service, Replicas::All);
-            let all: Vec<_> = used.flat_map(|backend| backend.endpoint.ips()).collect();
-            let named = if has_vip { self.applied_vips(service) } else { all.clone() };
-            entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
-
-            // A project that declares a service with the same name gets its entries from that one.
-            projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
-        } else if projects.is_empty()
+        if projects.is_empty()
             && let Some(scope) = service.scope()
         {
             // The service is declared for a project but has no backends. Its names must still
@@ -89,16 +107,12 @@ impl<'a> DnsBuilder<'a> {
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
 
-        // Each project gets the names that include it, such as `web.shop`. It also gets the bare
-        // name, unless the entries above have that.
+        let mut entries = Vec::new();
         for (project, Addresses { named, all }) in projects {
             let mut names = qualified(name, project.as_deref());
-            if !is_spanning {
-                names.push(name.clone().into());
-            }
+            names.push(name.clone().into());
 
-            let addresses =
-                if has_vip && !is_spanning { self.applied_vips(service) } else { named };
+            let addresses = if has_vip(service) { self.applied_vips(service) } else { named };
             entries.extend(project_entries(project, names, addresses, all));
         }
         entries
@@ -138,6 +152,10 @@ impl<'a> DnsBuilder<'a> {
         let Some(record_name) = name.record_name() else { return false };
         self.cluster.service(spanning.network, &record_name).is_some()
     }
+}
+
+fn has_vip(service: ServiceView<'_>) -> bool {
+    service.definition().is_some_and(|definition| !definition.vips.is_empty())
 }
 
 /// Builds the pair of entries for one project: `names` resolve to `addresses`, and the same names

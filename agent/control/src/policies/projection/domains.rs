@@ -47,38 +47,41 @@ impl<'a> NameRules<'a> {
                 continue;
             }
 
-            // While the source's identity is uncertain, denies apply to it, but allows grant
-            // nothing.
-            match (policy.action, test(cluster, &policy.from, endpoint)) {
+            // `Match::Unknown` means that the source's identity is too uncertain to tell whether
+            // the policy selects it. A deny then applies, but an allow grants nothing.
+            let selects_source = test(cluster, &policy.from, endpoint);
+            match (policy.action, selects_source) {
                 (_, Match::No) => {}
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
                 (PolicyAction::Allow, Match::Yes) => {
-                    if policy.has_domains() {
-                        rules.has_domains = true;
-                        rules.admitting.push((name, policy));
-                    }
-                    if policy.is_lookup() {
-                        rules.resolving.push((name, policy));
-                    }
+                    rules.add_allow(name, policy);
                     ranges.allow(policy);
                 }
                 (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
-
-                    // Count the policy's ranges as denied only if it blocks every port, and no
-                    // learning policy has suspended it.
-                    let blocks_all_ports = !policy.audit && policy.ports == PolicyPorts::All;
-                    let is_lifted = is_learning && policy.is_default_deny();
-                    if blocks_all_ports && !is_lifted {
+                    if blocks_all_ports(policy, is_learning) {
                         ranges.deny(name, policy);
                     }
                 }
             }
         }
 
+        // If the denied ranges cover every address and the allowed ranges do not, the endpoint can
+        // reach only listed destinations. Record the policy that is responsible.
         rules.closed_by = ranges.closing_policy(network);
         rules
+    }
+
+    /// Records an allow policy that certainly selects the endpoint, if the policy lists names.
+    fn add_allow(&mut self, name: &'a Label, policy: &'a PolicyRule) {
+        if policy.has_domains() {
+            self.has_domains = true;
+            self.admitting.push((name, policy));
+        }
+        if policy.is_lookup() {
+            self.resolving.push((name, policy));
+        }
     }
 
     /// Returns the first policy that allows DNS queries for `name`.
@@ -93,6 +96,13 @@ impl<'a> NameRules<'a> {
         let policy = self.closed_by?;
         if self.allowing(name).is_some() { None } else { Some(policy) }
     }
+}
+
+/// Returns whether the policy `deny` currently blocks every port in its ranges. An audit policy
+/// blocks nothing, and a default deny is suspended while the endpoint `is_learning`.
+fn blocks_all_ports(deny: &PolicyRule, is_learning: bool) -> bool {
+    let is_suspended = is_learning && deny.is_default_deny();
+    !deny.audit && deny.ports == PolicyPorts::All && !is_suspended
 }
 
 /// Returns whether a learning policy certainly selects `endpoint`. Such a policy suspends the

@@ -33,26 +33,32 @@ pub(super) fn settle(
 ) {
     let lists = lists(values);
 
-    // Repeat the search for each added field, because it may overlap further ones.
-    let mut due: Vec<_> =
+    // An added field may overlap further fields, so it joins the fields to search from.
+    let mut to_search: Vec<_> =
         written.iter().filter(|field| matches!(field, Field::Published(..))).cloned().collect();
-    while let Some(field) = due.pop() {
+    while let Some(field) = to_search.pop() {
         let ranges = ranges_of(&field, &lists, new);
-        for &other in lists.keys() {
-            if is_settled(&values[other], new.get(other)) {
+        let unsettled = lists.keys().filter(|&&other| !is_settled(&values[other], new.get(other)));
+        for &other in unsettled {
+            if !field_overlaps(other, &ranges, &lists, new) {
                 continue;
             }
 
-            let other_ranges = ranges_of(other, &lists, new);
-            let overlaps = ranges.iter().any(|range| {
-                starts_in(other, range)
-                    || other_ranges.iter().any(|other_range| shares_ports(other_range, range))
-            });
-            if overlaps && written.insert(other.clone()) {
-                due.push(other.clone());
+            let is_added = written.insert(other.clone());
+            if is_added {
+                to_search.push(other.clone());
             }
         }
     }
+}
+
+/// Returns whether `field` has a host port in one of `ranges`. A field that is unset has no
+/// publications, but still counts with the first port that identifies it.
+fn field_overlaps(field: &Field, ranges: &[Publication], lists: &Lists<'_>, new: &Fields) -> bool {
+    let field_ranges = ranges_of(field, lists, new);
+    ranges.iter().any(|range| {
+        starts_in(field, range) || field_ranges.iter().any(|own| shares_ports(own, range))
+    })
 }
 
 /// Returns the publications of `field` in all its concurrent values, and in the `new` definition.
@@ -91,34 +97,48 @@ pub(super) fn narrow(resolved: &mut Fields, values: &BTreeMap<Field, Values>) {
     }
 }
 
-/// Restricts the `ranges` of `field` by the concurrent writes to the field `other`.
+/// Restricts the `ranges` of `field` by each concurrent write to the field `other`.
 ///
-/// `lists` maps each field and write (dot) to the ranges that the write set. An empty list means
-/// that the write unset the field.
+/// A concurrent write that publishes ports narrows the ranges that it overlaps. A concurrent write
+/// that removes `other` matters only if `field` has replaced `other`. For example, one host changes
+/// 8000-8009 (`other`) to 7990-8009 (`field`) while another host removes 8000-8009. The removal
+/// wins, so 7990-8009 is removed too.
 fn restrict_by_field(
     ranges: &mut Vec<Publication>,
     field: &Field,
     other: &Field,
     lists: &Lists<'_>,
 ) {
-    let writes = &lists[field];
-    let other_writes = &lists[other];
-    // A single write that sets `field` and unsets `other` has replaced one range with another, for
-    // example 8000-8009 with 7990-8009. Such a replacement conflicts with every concurrent change
-    // to the old range, even with its removal or its move to another host address.
-    let has_replaced = writes.keys().any(|dot| other_writes.get(dot).is_some_and(Vec::is_empty));
+    let replaces_other = has_replaced(lists, field, other);
 
-    // Visit the writes to `other` that were concurrent, which are those that did not also write
-    // `field`.
-    for (dot, theirs) in other_writes.iter().filter(|(dot, _)| !writes.contains_key(dot)) {
-        if !theirs.is_empty() {
-            *ranges =
-                ranges.iter().flat_map(|range| restricted(range, theirs, has_replaced)).collect();
-        } else if has_replaced && !is_replacement(lists, other, dot) {
-            // The concurrent write has removed the old range, so remove its replacement too.
-            ranges.retain(|range| !starts_in(other, range));
+    for (dot, their_ranges) in &lists[other] {
+        // A write that changed both fields is not concurrent with the value of `field`.
+        if lists[field].contains_key(dot) {
+            continue;
+        }
+
+        if their_ranges.is_empty() {
+            let removes_replaced_range = replaces_other && !is_replacement(lists, other, dot);
+            if removes_replaced_range {
+                ranges.retain(|range| !starts_in(other, range));
+            }
+        } else {
+            // A replacement conflicts with every change to the old range, even with a move to
+            // another host address.
+            let on_any_address = replaces_other;
+            *ranges = ranges
+                .iter()
+                .flat_map(|range| restricted(range, their_ranges, on_any_address))
+                .collect();
         }
     }
+}
+
+/// Returns whether a single write has written the field `new` and unset the field `old`. That is
+/// how a change of a range's first port is stored.
+fn has_replaced(lists: &Lists<'_>, new: &Field, old: &Field) -> bool {
+    let old_writes = &lists[old];
+    lists[new].keys().any(|dot| old_writes.get(dot).is_some_and(Vec::is_empty))
 }
 
 /// Narrows `own` to the connections that an overlapping publication in `theirs` also accepts.

@@ -146,12 +146,17 @@ pub(super) fn apply_reach(backends: &mut [DerivedBackend], impaired: &Impaired) 
 impl Services {
     /// Keeps using the backends whose host has just become unreachable, if they were usable in the
     /// previous state `before` and no replica is ready.
-    pub(crate) fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
+    pub(crate) fn keep_lost_backends_in_grace(
+        &mut self,
+        before: &Self,
+        view: &ClusterView,
+        network: NetworkId,
+    ) {
         for (name, service) in &mut self.current {
             if service.backends.iter().any(|backend| backend.reach.is_in_grace())
                 && let Some(before) = before.current.get(name)
             {
-                service.keep_last(before, view, network);
+                service.keep_lost_backends_in_grace(before, view, network);
             }
         }
     }
@@ -160,7 +165,12 @@ impl Services {
 impl DerivedService {
     /// Marks each backend whose host has just become unreachable as a last resort (`is_kept`), if
     /// it was usable in `before` and no ready backend replaces it.
-    fn keep_last(&mut self, before: &Self, view: &ClusterView, network: NetworkId) {
+    fn keep_lost_backends_in_grace(
+        &mut self,
+        before: &Self,
+        view: &ClusterView,
+        network: NetworkId,
+    ) {
         let were_candidates: BTreeSet<_> = before
             .backends
             .iter()

@@ -260,51 +260,66 @@ impl Comparison<'_> {
         self.cover(wanted, &plain, action)
     }
 
-    /// Returns portable selectors that together match the `wanted` containers.
-    ///
-    /// For each container, tries two variants of `plain`: one that selects by service label, and
-    /// one that selects by container name. It takes the first that matches only wanted containers.
-    /// If neither does, it errs towards less access: a deny policy uses the name anyway, and an
-    /// allow policy leaves the container out.
+    /// Returns portable selectors that together match the `wanted` containers. Chooses a variant of
+    /// `plain` for one container at a time, until every container is matched or left out.
     fn cover(
         &self,
         mut wanted: Endpoints,
         plain: &Selector,
         action: PolicyAction,
     ) -> Vec<Selector> {
+        let mut selectors = Vec::new();
+        let mut unmatched = wanted.clone();
+        while let Some(container) = unmatched.pop_first() {
+            let Some(selector) = self.selector_for(container, &wanted, plain, action) else {
+                continue;
+            };
+
+            // The selector of a deny policy may match extra containers in the current release. They
+            // must also be matched after the rollback, or the next check would report the
+            // replacement itself as a changed policy.
+            let extra = &self.matched_now(&selector) - &wanted;
+            wanted.extend(&extra);
+            unmatched.extend(extra);
+
+            unmatched = &unmatched - &self.matched_after(&selector);
+            selectors.push(selector);
+        }
+        selectors
+    }
+
+    /// Returns a variant of `plain` that selects `container` by its service label or, failing that,
+    /// by its name.
+    ///
+    /// If neither variant fits, the result errs towards less access: a deny policy uses the name
+    /// anyway, and an allow policy gets `None`, which leaves the container out.
+    fn selector_for(
+        &self,
+        container: usize,
+        wanted: &Endpoints,
+        plain: &Selector,
+        action: PolicyAction,
+    ) -> Option<Selector> {
         let mut by_label = plain.clone();
         if let Some(name) = by_label.name.take() {
             by_label.labels.insert(SERVICE.into(), name.to_string());
         }
-
-        let mut selectors = Vec::new();
-        let mut missing = wanted.clone();
-        while let Some(container) = missing.pop_first() {
-            let by_name =
-                Selector { name: Some(self.restarted[container].name.clone()), ..plain.clone() };
-            let exact = [&by_label, &by_name].into_iter().find(|candidate| {
-                !candidate.is_any()
-                    && self.matched_after(candidate).contains(&container)
-                    && self.matched_in_either(candidate).is_subset(&wanted)
-            });
-            let chosen = match (exact, action) {
-                (Some(exact), _) => exact,
-                (None, PolicyAction::Deny) => &by_name,
-                (None, PolicyAction::Allow) => continue,
-            };
-
-            // An inexact deny matches unwanted containers in the current release. Add them to
-            // `wanted`, so that the replacement also matches them after the rollback. Otherwise
-            // the next check would report the replacement itself as a changed policy.
-            for further in self.matched_now(chosen) {
-                if wanted.insert(further) {
-                    missing.insert(further);
-                }
-            }
-            missing = &missing - &self.matched_after(chosen);
-            selectors.push(chosen.clone());
+        if self.fits(&by_label, container, wanted) {
+            return Some(by_label);
         }
-        selectors
+
+        let by_name =
+            Selector { name: Some(self.restarted[container].name.clone()), ..plain.clone() };
+        let is_usable = self.fits(&by_name, container, wanted) || action == PolicyAction::Deny;
+        is_usable.then_some(by_name)
+    }
+
+    /// Returns whether `selector` matches `container` after the rollback, and only `wanted`
+    /// containers in both releases. A selector that matches everything never fits.
+    fn fits(&self, selector: &Selector, container: usize, wanted: &Endpoints) -> bool {
+        !selector.is_any()
+            && self.matched_after(selector).contains(&container)
+            && self.matched_in_either(selector).is_subset(wanted)
     }
 
     /// Returns whether `selector` uses `weft.project=` and the earlier release does not understand

@@ -46,24 +46,18 @@ pub(crate) fn write(
         "every service has a profile; set COMPOSE_PROFILES to those that you use"
     );
 
-    // `foreign` has the hosts that run the project on weft, but are not in the previous file. They
-    // are certainly a separate installation only if this host has its own containers or volumes.
-    // Otherwise, this directory may just be a new checkout of their installation.
     let earlier = files.proposed();
     let foreign = foreign_hosts(&layout, &earlier);
-    let is_separate = !foreign.is_empty() && state.has_part_of(project);
+    let other = OtherInstallation::classify(&foreign, state, project);
+    let is_separate = other == OtherInstallation::Separate;
     let hosts = if is_separate {
         proposal::all_here(&profiles)
     } else {
         proposal::choose(&profiles, &earlier)?
     };
 
-    // Later runs reuse the hosts that the file records. Keep the earlier record unless this
-    // proposal is based on complete information.
-    let knows_hosts_and_docker = state.hosts.len() > 1 && state.drivers.is_some();
-    let may_be_new_checkout = !foreign.is_empty() && !is_separate;
-    let is_informed = knows_hosts_and_docker && !may_be_new_checkout;
-    let recorded = if is_informed { &hosts } else { &earlier };
+    // Later runs reuse the hosts that the file records, so do not record a guess.
+    let recorded = if is_well_informed(state, other) { &hosts } else { &earlier };
     let merged = write_verified(program, file, &profiles, recorded)?;
 
     let stops_containers = !is_separate && !layout.local_bridges().is_empty();
@@ -81,6 +75,37 @@ pub(crate) fn write(
         introduce_commands(&mut plan);
     }
     Ok(Outcome { project: merged, hosts, advice, plan: Some(plan) })
+}
+
+/// How this directory relates to an installation of a project with the same name on other hosts.
+#[derive(Clone, Copy, PartialEq)]
+enum OtherInstallation {
+    /// No host outside the previous file runs the project on weft.
+    Absent,
+    /// This host has its own containers or volumes of the project, so there are two installations.
+    Separate,
+    /// This host has nothing of the project, so the directory may be a new checkout of the
+    /// installation on the other hosts.
+    PossiblySame,
+}
+
+impl OtherInstallation {
+    /// `foreign` lists the hosts that run the project on weft, but are not in the previous file.
+    fn classify(foreign: &[&Host], state: &HostState, project: &Project) -> Self {
+        if foreign.is_empty() {
+            Self::Absent
+        } else if state.has_part_of(project) {
+            Self::Separate
+        } else {
+            Self::PossiblySame
+        }
+    }
+}
+
+/// Returns whether a proposal rests on complete information: other hosts and Docker's drivers are
+/// known, and there is no doubt about which installation this directory belongs to.
+fn is_well_informed(state: &HostState, other: OtherInstallation) -> bool {
+    state.hosts.len() > 1 && state.drivers.is_some() && other != OtherInstallation::PossiblySame
 }
 
 /// Returns the file's text for the hosts from `--place`.

@@ -162,41 +162,32 @@ impl<'a> Transfer<'a> {
         let source = Place::source_of(&item.stored);
         let destination = Place::destination_of(project, item);
 
-        let mut purpose = format!(
-            "copy {} of {} from {} to {}",
-            destination.label, item.service, self.from.name, self.to.name
-        );
-        let mut options = format!("-i {}", destination.mount());
-        let mut unpack = if item.stored.is_own(project, directory) {
-            // Move existing files aside first. Unpacking over an older copy, or over the files of
-            // the image, would mix two databases.
-            purpose += &format!(" (older content goes to the volume {})", aside_volume(project));
-            options += &format!(" {}", aside_mount(project));
-            format!("{} && tar -xC /data --numeric-owner", destination.set_aside())
+        let Unpacking { options, script, note } = if item.stored.is_own(project, directory) {
+            Unpacking::replacing(&destination, project)
         } else {
-            // The destination is not the project's own, so its files must stay. With `-k`, tar
-            // does not overwrite an existing file.
-            purpose += " (move any older copy away first)";
-            "tar -xkC /data --numeric-owner".into()
+            Unpacking::keeping_files(&destination)
         };
 
-        // A path may be the same network storage on both hosts, and unpacking would then destroy
-        // the source. To find out, create a marker file on the new host and remove it on the old
-        // host. Unpack only if the marker is still on the new host.
-        let mut commands = Vec::new();
-        if item.stored.path(project).is_some() {
-            commands.push(self.on(self.to, destination.run(&format!("touch {MARKER}"))));
-            commands.push(self.on(self.from, source.run(&format!("rm -f {MARKER}"))));
-            unpack = format!(
-                "if unlink {MARKER} 2>/dev/null; then {unpack}; \
-                 else echo shared storage needs no copy; cat >/dev/null; fi"
-            );
-        }
-
         let send = self.on(self.from, source.archive());
-        let receive = self.on(self.to, run_script(&options, &unpack));
-        commands.push(format!("{send} | {receive}"));
-        Step::new(&self.group.placement.here().name, purpose, commands.join(" && "))
+        let is_path = item.stored.path(project).is_some();
+        let command = if is_path {
+            // A path may be the same network storage on both hosts, and unpacking would then
+            // destroy the source. To find out, create a marker file on the new host and remove it
+            // on the old host. The storage is shared if the marker then vanishes from the new host.
+            let mark = self.on(self.to, destination.run(&format!("touch {MARKER}")));
+            let unmark = self.on(self.from, source.run(&format!("rm -f {MARKER}")));
+            let receive = self.on(self.to, run_script(&options, &only_if_marked(&script)));
+            format!("{mark} && {unmark} && {send} | {receive}")
+        } else {
+            let receive = self.on(self.to, run_script(&options, &script));
+            format!("{send} | {receive}")
+        };
+
+        let purpose = format!(
+            "copy {} of {} from {} to {} ({note})",
+            destination.label, item.service, self.from.name, self.to.name
+        );
+        Step::new(&self.group.placement.here().name, purpose, command)
     }
 
     /// Returns a command for this host that runs `line` on `host`, through SSH if necessary.
@@ -206,6 +197,46 @@ impl<'a> Transfer<'a> {
         }
         command!("ssh {} {}", host.name, line).to_string()
     }
+}
+
+/// How the helper container on the new host unpacks the archive from its standard input.
+struct Unpacking {
+    /// The options for `docker run`.
+    options: String,
+    script: String,
+    /// Tells the operator what happens to the files that are already at the destination.
+    note: String,
+}
+
+impl Unpacking {
+    /// Unpacks into a destination that belongs to the project, after moving its files aside.
+    /// Unpacking over an older copy, or over the files of the image, would mix two databases.
+    fn replacing(destination: &Place<'_>, project: &Project) -> Self {
+        Self {
+            options: format!("-i {} {}", destination.mount(), aside_mount(project)),
+            script: format!("{} && tar -xC /data --numeric-owner", destination.set_aside()),
+            note: format!("older content goes to the volume {}", aside_volume(project)),
+        }
+    }
+
+    /// Unpacks into a destination that is not the project's own, and whose files must therefore
+    /// stay. With `-k`, tar does not overwrite an existing file.
+    fn keeping_files(destination: &Place<'_>) -> Self {
+        Self {
+            options: format!("-i {}", destination.mount()),
+            script: "tar -xkC /data --numeric-owner".into(),
+            note: "move any older copy away first".into(),
+        }
+    }
+}
+
+/// Returns a script that removes the [`MARKER`] and runs `unpack`. If the marker is missing, the
+/// script discards the archive instead.
+fn only_if_marked(unpack: &str) -> String {
+    format!(
+        "if unlink {MARKER} 2>/dev/null; then {unpack}; \
+         else echo shared storage needs no copy; cat >/dev/null; fi"
+    )
 }
 
 /// A volume or path, which a helper container mounts at `/data`.

@@ -55,32 +55,42 @@ impl<'a> Group<'a> {
     /// choose a copy before the placement can be applied.
     pub(super) fn is_ambiguous(self) -> bool {
         let holders = self.holders();
-
-        // Several holders are no problem if the group was placed on all of them, as replicas.
-        let are_replicas = holders.iter().all(|host| self.was_on(host));
-        if holders.len() < 2 || are_replicas || !self.has_data() {
+        if !self.has_rival_copies(&holders) {
             return false;
         }
 
-        let placed_holders =
+        // The holders on which the group will run under the new placement.
+        let future_holders =
             Vec::from_iter(holders.into_iter().filter(|host| self.is_placed_on(host)));
-        if placed_holders.is_empty() {
-            // The group will run on none of the holders. If a new host needs a copy, it is unclear
-            // which holder should provide it.
-            return !self.targets().is_empty();
+        if future_holders.is_empty() {
+            // If a new host needs a copy, it is unclear which holder should provide it.
+            !self.targets().is_empty()
+        } else {
+            !self.can_continue_on(&future_holders)
         }
+    }
+
+    /// Returns whether `holders` have competing copies of the group's data. The copies do not
+    /// compete if the previous placement had the group on all of those hosts, as replicas.
+    fn has_rival_copies(self, holders: &[&Host]) -> bool {
+        let are_replicas = holders.iter().all(|host| self.was_on(host));
+        holders.len() > 1 && !are_replicas && self.has_data()
+    }
+
+    /// Returns whether the group can safely use the data that is already on `future_holders`, the
+    /// holders on which it will run.
+    fn can_continue_on(self, future_holders: &[&Host]) -> bool {
+        // If the group has containers that have run, the holders are the hosts of those containers,
+        // so their copies are the ones in use.
         if self.has_run_anywhere() {
-            // The group will run on a holder where its containers have already run. It simply
-            // continues with that host's data.
-            return false;
+            return true;
         }
 
-        // No container shows which copy is current. That is harmless if the group stays on a holder
-        // where it was placed. If it moves to another holder, that host's copy may be outdated, or
-        // it may be the current one because the steps of an earlier move never ran.
-        let had_hosts = self.placement.hosts.iter().any(|host| self.was_on(host));
-        let stays_on_holder = placed_holders.iter().any(|host| self.was_on(host));
-        had_hosts && !stays_on_holder
+        // No container shows which copy is current, so trust the data only if the group does not
+        // move. The copy on another holder may be outdated.
+        let is_first_placement = !self.placement.hosts.iter().any(|host| self.was_on(host));
+        let stays_on_holder = future_holders.iter().any(|host| self.was_on(host));
+        is_first_placement || stays_on_holder
     }
 
     /// Returns whether the group's data moves in a project that `weft compose deploy` manages. Only

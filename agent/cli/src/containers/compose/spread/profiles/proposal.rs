@@ -104,41 +104,69 @@ fn present_hosts(
     )
 }
 
-/// Returns the hosts of each member of `group` that can be located. The evidence is the member's
-/// running containers, its data on this host, and `earlier`, the hosts in the previous file.
+/// The hosts of each member of a group that has been located so far.
+type Located<'a> = BTreeMap<&'a str, HostNames>;
+
+/// Returns the hosts of each member of `group` that can be located. The evidence, strongest first,
+/// is the member's running containers, its data on this host, and its *recorded* hosts, which are
+/// those in the previous file (`earlier`).
 fn locate_members<'a>(
     layout: &Layout<'_>,
     group: &BTreeSet<&'a str>,
     earlier: &Hosts,
-) -> BTreeMap<&'a str, HostNames> {
-    // First, locate the members that are running.
-    let mut located = BTreeMap::new();
+) -> Located<'a> {
+    let mut located = locate_running(layout, group, earlier);
+    locate_by_local_data(&mut located, layout, group, earlier);
+    locate_by_record(&mut located, group, earlier);
+    located
+}
+
+/// Returns the hosts of the members that are running.
+fn locate_running<'a>(
+    layout: &Layout<'_>,
+    group: &BTreeSet<&'a str>,
+    earlier: &Hosts,
+) -> Located<'a> {
+    let mut located = Located::new();
     for &name in group {
         let hosts = running_on(layout, name, &recorded(earlier, name));
         if !hosts.is_empty() {
             located.insert(name, hosts);
         }
     }
+    located
+}
 
-    // Next, put a member that is not running on this host if it has data here. However, if the
-    // group is still on that member's recorded hosts, its real data is there, and this is a copy.
+/// Locates each remaining member on this host if it has data here.
+fn locate_by_local_data<'a>(
+    located: &mut Located<'a>,
+    layout: &Layout<'_>,
+    group: &BTreeSet<&'a str>,
+    earlier: &Hosts,
+) {
     for &name in group {
-        let is_copy = located.values().any(|hosts| *hosts == recorded(earlier, name));
-        if layout.has_data_here(name) && !is_copy {
+        // If part of the group was found on this member's recorded hosts, the group has not moved.
+        // The member's real data is then on those hosts, and any data here is only a copy.
+        let is_record_confirmed = located.values().any(|hosts| *hosts == recorded(earlier, name));
+        if layout.has_data_here(name) && !is_record_confirmed {
             located.entry(name).or_insert_with(|| [layout.state.here().to_owned()].into());
         }
     }
+}
 
-    // Finally, use the recorded hosts. The record of a located member is superseded by what was
-    // found above. Leave out any member with the same record, so that it follows the located one.
-    let superseded = Vec::from_iter(located.keys().map(|name| recorded(earlier, name)));
+/// Locates each remaining member on its recorded hosts, unless it was recorded on the same hosts
+/// as a member that is already located. It then stays unlocated, and so follows that member.
+///
+/// For example, `app` and `db` were both recorded on host A, and `app` now runs on host B. `db` is
+/// not located on A, so the whole group goes to B.
+fn locate_by_record<'a>(located: &mut Located<'a>, group: &BTreeSet<&'a str>, earlier: &Hosts) {
+    let records_of_located = Vec::from_iter(located.keys().map(|name| recorded(earlier, name)));
     for &name in group {
         let hosts = recorded(earlier, name);
-        if !hosts.is_empty() && !superseded.contains(&hosts) {
+        if !hosts.is_empty() && !records_of_located.contains(&hosts) {
             located.insert(name, hosts);
         }
     }
-    located
 }
 
 fn recorded(earlier: &Hosts, service: &str) -> HostNames {

@@ -304,7 +304,7 @@ enum StopMethod {
 enum Targets {
     Endpoints(BTreeSet<EndpointId>),
     /// The current and future endpoints of all containers on this host. The host's own endpoints
-    /// (`is_host`) are not drained.
+    /// (`is_host`) are neither waited for nor reported.
     Node,
 }
 

@@ -185,9 +185,9 @@ pub(super) fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress
 
 /// Returns whether a NAT could translate `public` to `local`.
 ///
-/// That requires `local` to be a private address of the same family. `public` must not be in a
-/// subnet of the host, where it would belong to a neighbour. Nor may it be a shared (RFC 6598) or
-/// unique local address, which suggests a mesh VPN that is not up yet.
+/// That requires `local` to be a private, shared (RFC 6598) or unique local address of the same
+/// family. `public` must not be in a subnet of the host, where it would belong to a neighbour. Nor
+/// may it be a shared or unique local address, which suggests a mesh VPN that is not up yet.
 fn may_translate(public: IpAddr, local: IpAddr, addresses: &[HostAddress]) -> bool {
     let is_plausible = match (public, local) {
         (IpAddr::V4(public), IpAddr::V4(local)) => {

@@ -193,9 +193,10 @@ impl Series {
     /// Considers ever longer runs of attempts that end with the latest one. A run qualifies if it
     /// meets two conditions, which both scale with the longest pause in the run:
     ///
-    /// - It spans at least 1.5 times that pause, so that two isolated probes do not count.
-    /// - Its last attempt is at most 2.5 times that pause ago. This allows for a client that doubles
-    ///   its pause after each attempt.
+    /// - It spans at least `MIN_DURATION` and 1.5 times that pause, so that two isolated probes do
+    ///   not count.
+    /// - Its last attempt is at most 2.5 times that pause ago, within the bounds `MIN_HOLD` and
+    ///   `MAX_PAUSE`. This allows for a client that doubles its pause after each attempt.
     fn is_sustained(&self, now: Millis) -> bool {
         let newest_first = self.times.iter().rev();
         let mut duration = 0;

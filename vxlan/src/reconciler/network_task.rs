@@ -115,6 +115,12 @@ impl Timers {
         (wake, scope)
     }
 
+    /// Clears `applied`, which stays unset unless this pass succeeds. Returns whether the change to
+    /// `target` can leave stale conntrack entries, which is assumed if the last pass failed.
+    fn begin_pass(&mut self, target: &Target) -> bool {
+        self.applied.take().is_none_or(|applied| target.needs_sweep_after(&applied))
+    }
+
     /// Brings the next conntrack sweep forward to at most `delay` from now.
     fn sweep_within(&mut self, delay: Duration) {
         self.sweep = self.sweep.min(Instant::now() + delay);
@@ -217,27 +223,14 @@ impl NetworkTask {
     ) -> Option<Opened> {
         let PassInput { wake, scope, .. } = input;
         let is_desired = target.network.is_some();
-        // Compare the target with the last one, to learn whether the change can leave stale
-        // conntrack entries. Taking the last one leaves `applied` unset if this pass fails.
-        let last_applied = timers.applied.take();
-        let needs_sweep = last_applied.is_none_or(|old| target.needs_sweep_after(&old));
+        let needs_sweep = timers.begin_pass(&target);
 
-        // Do the kernel work on a blocking thread.
         let Opened { kernel, mut events } =
             self.open_for_pass(opened, is_desired, &mut input.command, timers).await?;
-        let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
-        let connection_limit = self.context.resources.connection_limit;
-        let job = PassJob { kernel, target: target.clone(), input, suspects, connection_limit };
-        let done = match self.run_blocking(job).await {
-            Ok(done) => done,
-            Err(panic) => {
-                tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
-                self.abort(timers, is_desired, format!("internal error: {panic}"));
-                return None;
-            }
-        };
+        let job = self.new_job(kernel, &mut events, &target, input);
+        let PassOutput { kernel, found, lost, passes, purge, services, next_sweep } =
+            self.run_or_abort(job, is_desired, timers).await?;
 
-        let PassOutput { kernel, found, lost, passes, purge, services, next_sweep } = done;
         self.update_subscriptions(&mut events, &kernel, target.network.as_deref());
         for (endpoint, sandbox) in lost {
             self.report_lost(endpoint, sandbox);
@@ -254,17 +247,63 @@ impl NetworkTask {
         let has_succeeded = self.publish(timers, &target, wake, found, &passes, services);
 
         // Delete an undesired network once its last port is gone, or at once on a purge command.
-        if (!is_desired && ports.is_empty()) || purge {
-            drop(events);
-            self.destroy(kernel).await;
-            for endpoint in ports {
-                self.report_lost(endpoint, SandboxState::Ended);
-            }
-            self.leave(timers).await;
+        let is_unused = !is_desired && ports.is_empty();
+        if is_unused || purge {
+            self.remove_network(Opened { kernel, events }, ports, timers).await;
             return None;
         }
+
         timers.applied = has_succeeded.then_some(target);
         Some(Opened { kernel, events })
+    }
+
+    /// Collects the input for the kernel work of a pass. If the pass is to check the objects that
+    /// kernel notifications have named, takes those suspects from `events`.
+    fn new_job(
+        &self,
+        kernel: NetworkKernel,
+        events: &mut Events,
+        target: &Target,
+        input: PassInput,
+    ) -> PassJob {
+        let suspects =
+            if input.scope.suspects { events.take_suspects() } else { Suspects::default() };
+        let connection_limit = self.context.resources.connection_limit;
+        PassJob { kernel, target: target.clone(), input, suspects, connection_limit }
+    }
+
+    /// Does the kernel work of a pass on a blocking thread. If the work panics, reports the error,
+    /// schedules a retry and returns `None`.
+    async fn run_or_abort(
+        &self,
+        job: PassJob,
+        is_desired: bool,
+        timers: &mut Timers,
+    ) -> Option<PassOutput> {
+        match self.run_blocking(job).await {
+            Ok(output) => Some(output),
+            Err(panic) => {
+                tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
+                self.abort(timers, is_desired, format!("internal error: {panic}"));
+                None
+            }
+        }
+    }
+
+    /// Deletes the network's namespace, reports its remaining `ports` as lost, and tells the
+    /// supervisor that this task can stop.
+    async fn remove_network(
+        &self,
+        opened: Opened,
+        ports: impl IntoIterator<Item = EndpointId>,
+        timers: &mut Timers,
+    ) {
+        drop(opened.events);
+        self.destroy(opened.kernel).await;
+        for endpoint in ports {
+            self.report_lost(endpoint, SandboxState::Ended);
+        }
+        self.leave(timers).await;
     }
 
     /// Publishes the results of a pass, and schedules a retry if anything has failed. Returns

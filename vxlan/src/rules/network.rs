@@ -313,7 +313,7 @@ fn port_elements<'a>(
     }
 
     // Every key starts with the port's interface index. `targets` lists the addresses that a port
-    // may advertise, each by a number from `ids` instead of the address itself.
+    // may advertise, each by an id from `ids` instead of the address itself.
     let mut ids = TargetIds::default();
     let mut add = |set, key| drop(elements.entry(set).or_default().insert(key, Vec::new()));
     for (index, Port { mac, ips }) in ports {
@@ -341,7 +341,7 @@ fn port_elements<'a>(
     elements
 }
 
-/// Assigns a distinct number to each IPv6 address of the ports.
+/// Assigns a distinct id to each IPv6 address of the ports.
 #[derive(Default)]
 struct TargetIds(BTreeMap<u32, Ipv6Addr>);
 
@@ -361,8 +361,8 @@ fn preferred_id(ip: Ipv6Addr) -> u32 {
     ip.to_bits() as u32
 }
 
-/// Returns whether two IPv6 addresses of `ports` compete for a number. If so, the set elements of
-/// one port depend on other ports.
+/// Returns whether two IPv6 addresses of `ports` have the same preferred id. If so, one address
+/// gets another id, so the set elements of its port depend on which other ports exist.
 pub(crate) fn targets_collide<'a>(ports: impl Iterator<Item = &'a Port>) -> bool {
     let mut targets = Vec::new();
     for Port { mac, ips } in ports {
@@ -384,7 +384,7 @@ const PORT_SETS: [(&str, &str); 4] = [
     ("targets", "iif . meta mark"),
 ];
 
-/// Maps the target of a neighbour discovery message to the number that stands for it in `targets`.
+/// Maps the target of a neighbour discovery message to the id that stands for it in `targets`.
 /// Older versions of `nft` cannot concatenate the address itself.
 const TARGET_IDS: SetId = (BRIDGE_TABLE, "target-ids");
 

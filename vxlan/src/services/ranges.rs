@@ -26,17 +26,11 @@ pub(crate) fn with_roles(
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
 ) -> impl Iterator<Item = (Frontend, &Arc<Pool>, Role)> {
     let ranges = find_ranges(frontends);
-    let mut previous_key = None;
     frontends.iter().flat_map(move |(&frontend, pool)| {
         let key = Frontend { port: None, ..frontend };
-        let range_pool = ranges.get(&key).map(|range| range.pool);
-        let role = if range_pool == Some(pool) { Role::Port } else { Role::Whole };
-
-        // Emit the range's entry once, before the first frontend of its address and protocol.
-        let is_first = previous_key.replace(key) != Some(key);
-        let range_entry = match range_pool {
-            Some(range_pool) if is_first => Some((key, range_pool, Role::Range)),
-            _ => None,
+        let (range_entry, role) = match ranges.get(&key) {
+            Some(range) => (range.entry_before(frontend), range.role_of(pool)),
+            None => (None, Role::Whole),
         };
         range_entry.into_iter().chain([(frontend, pool, role)])
     })
@@ -46,6 +40,21 @@ pub(crate) fn with_roles(
 struct PortRange<'a> {
     pool: &'a Arc<Pool>,
     ports: usize,
+    /// The first frontend with the range's address and protocol. It may have another pool.
+    first_frontend: Frontend,
+}
+
+impl<'a> PortRange<'a> {
+    /// Returns the range's own entry if it belongs directly before `frontend` in sorted order.
+    fn entry_before(&self, frontend: Frontend) -> Option<(Frontend, &'a Arc<Pool>, Role)> {
+        let key = Frontend { port: None, ..frontend };
+        (frontend == self.first_frontend).then_some((key, self.pool, Role::Range))
+    }
+
+    /// Returns the role of a frontend that has the range's address and protocol, and uses `pool`.
+    fn role_of(&self, pool: &Arc<Pool>) -> Role {
+        if self.pool == pool { Role::Port } else { Role::Whole }
+    }
 }
 
 /// Finds the ranges, each under the key of an all-ports frontend. An address and protocol has at
@@ -54,7 +63,12 @@ fn find_ranges(frontends: &BTreeMap<Frontend, Arc<Pool>>) -> BTreeMap<Frontend, 
     let mut ranges = BTreeMap::new();
     for (frontend, pool) in frontends.iter().filter(|(_, pool)| keeps_port(pool)) {
         let key = Frontend { port: None, ..*frontend };
-        let range = ranges.entry(key).or_insert(PortRange { pool, ports: 0 });
+        let range = ranges.entry(key).or_insert_with(|| {
+            // The key has no port, so it sorts before every port of its address and protocol.
+            let first_frontend =
+                *frontends.range(key..).next().map_or(frontend, |(first, _)| first);
+            PortRange { pool, ports: 0, first_frontend }
+        });
         if range.pool == pool {
             range.ports += 1;
         }

@@ -154,10 +154,11 @@ fn read_set(
     Ok(ranges.collect())
 }
 
-/// Decodes a rule. A verdict map adds one rule for each of its entries.
+/// Decodes a rule. If it has a verdict map, one rule for each entry of the map precedes it.
 ///
-/// The kernel stores a match as a load into a register, an optional mask, and a comparison. Each
-/// such sequence becomes one [`Test`].
+/// The kernel stores a rule as a list of expressions. Some stand alone, such as `accept`. Others
+/// work together through a register: `udp dport 53` loads the port into the register, and then
+/// compares the register with 53. Each such load and comparison becomes one [`Test`].
 fn decode(
     body: &[u8],
     mut read_set: impl FnMut(&str) -> Result<Set, NetfilterError>,
@@ -168,54 +169,84 @@ fn decode(
         is_marked: comment.as_deref() == Some(MARK),
         ..Rule::default()
     };
-    let mut entries = Vec::new();
-
     let mut register = Register { value: Test::OTHER, has_untested_load: false };
+    let mut decoded = Vec::new();
+
     for (_, expression) in attributes(attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
         let name = string(expression, NFTA_EXPR_NAME);
-        rule.inspects |= inspects(&name, data);
-        rule.checks_source |= checks_source(&name, data);
-        rule.alters |= alters(&name, data);
-        rule.sets_mark |= sets_mark(&name, data);
+        record_effects(&mut rule, &name, data);
 
         match name.as_str() {
-            "counter" => {}
-            "objref" if integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER) => {}
+            // A counter affects neither the match nor the verdict.
+            _ if is_counter(&name, data) => {}
+
+            // These expressions stand alone.
             "log" => rule.logs = true,
             "reject" => rule.verdict = Verdict::Drop,
+            "immediate" => decode_immediate(&mut rule, data),
             "match" => decode_match(&mut rule, data),
-            "target" => match string(data, NFTA_TARGET_NAME).as_str() {
-                "LOG" | "NFLOG" => rule.logs = true,
-                "REJECT" => rule.verdict = Verdict::Drop,
-                _ => rule.tests.push(Test::OTHER),
-            },
-            "immediate" => match attribute(data, NFTA_IMMEDIATE_DATA).and_then(verdict) {
-                Some(verdict) => rule.verdict = verdict,
-                None => rule.tests.push(Test::OTHER),
-            },
+            "target" => decode_target(&mut rule, data),
 
             // These expressions mask or test the value in the register.
             "bitwise" => register.value.mask = Some(value(data, NFTA_BITWISE_MASK).to_vec()),
             "cmp" => rule.tests.push(decode_comparison(register.read(), data)),
             "range" => rule.tests.push(decode_range(register.read(), data)),
             "lookup" => {
-                entries.extend(decode_lookup(&mut rule, register.read(), data, &mut read_set)?);
+                let map_rules = decode_lookup(&mut rule, register.read(), data, &mut read_set)?;
+                decoded.extend(map_rules);
             }
 
-            // Treat any other expression as a load. If it is unknown, the rule may not match.
-            name => {
-                let key = loaded_key(name, data);
-                register.load(key, name, data);
-                if key == Key::Other {
-                    rule.tests.push(Test::OTHER);
-                }
-            }
+            _ => decode_load(&mut rule, &mut register, &name, data),
         }
     }
 
-    entries.push(rule);
-    Ok(entries)
+    decoded.push(rule);
+    Ok(decoded)
+}
+
+/// Sets the flags of `rule` that describe what `expression` reads or changes.
+fn record_effects(rule: &mut Rule, expression: &str, data: &[u8]) {
+    rule.inspects |= inspects(expression, data);
+    rule.checks_source |= checks_source(expression, data);
+    rule.alters |= alters(expression, data);
+    rule.sets_mark |= sets_mark(expression, data);
+}
+
+/// Returns whether an expression is a counter, or a reference to a named counter.
+fn is_counter(expression: &str, data: &[u8]) -> bool {
+    match expression {
+        "counter" => true,
+        "objref" => integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER),
+        _ => false,
+    }
+}
+
+/// Decodes a constant. A verdict becomes the rule's verdict, and any other value an unknown test.
+fn decode_immediate(rule: &mut Rule, data: &[u8]) {
+    match attribute(data, NFTA_IMMEDIATE_DATA).and_then(verdict) {
+        Some(verdict) => rule.verdict = verdict,
+        None => rule.tests.push(Test::OTHER),
+    }
+}
+
+/// Decodes an iptables target, such as `-j REJECT`. An unknown target becomes an unknown test.
+fn decode_target(rule: &mut Rule, data: &[u8]) {
+    match string(data, NFTA_TARGET_NAME).as_str() {
+        "LOG" | "NFLOG" => rule.logs = true,
+        "REJECT" => rule.verdict = Verdict::Drop,
+        _ => rule.tests.push(Test::OTHER),
+    }
+}
+
+/// Decodes `expression` as a load into `register`. An expression that is not modelled may stop the
+/// rule from matching, so it also adds an unknown test to `rule`.
+fn decode_load(rule: &mut Rule, register: &mut Register, expression: &str, data: &[u8]) {
+    let key = loaded_key(expression, data);
+    register.load(key, expression, data);
+    if key == Key::Other {
+        rule.tests.push(Test::OTHER);
+    }
 }
 
 /// The contents of the nftables register while a rule's expressions are decoded.

@@ -437,6 +437,16 @@ impl Path {
     }
 }
 
+/// Where a packet can go after it has matched a rule.
+enum Onward {
+    /// It may continue with the next rule of the same chain.
+    NextRule,
+    /// It may return from the rule's chain.
+    Return,
+    /// It goes no further, because it is accepted or dropped.
+    Stop,
+}
+
 impl<'a> Evaluation<'a> {
     fn of(
         table: &'a Table,
@@ -461,48 +471,74 @@ impl<'a> Evaluation<'a> {
         packet: impl Matcher,
         path: Path,
     ) -> bool {
-        let mut may_return = false;
+        // Whether an earlier rule, whose match was uncertain, may have made the packet return.
+        let mut may_return_early = false;
         for rule in rules {
-            // A rule with an unknown condition may or may not match, so both cases are followed.
             let is_certain = match packet.matches(rule) {
                 Some(false) => continue,
                 Some(true) => true,
                 None => false,
             };
 
-            let path = path.through(rule, is_certain);
-            match &rule.verdict {
-                Verdict::Continue => continue,
-                // A packet that returns from a jump continues with the next rule.
-                Verdict::Jump(name) => {
-                    self.reaches_ufw |= UFW_RULES.contains(&name.as_str());
-                    let may_come_back = self.walk_target(table, name, packet, path);
-                    if may_come_back {
-                        continue;
-                    }
-                }
-                // A packet that returns from a goto leaves this chain too.
-                Verdict::Goto(name) => may_return |= self.walk_target(table, name, packet, path),
-                // Blame a drop rule only if every match on the way to it is certain.
-                Verdict::Drop if path.is_certain => self.dropped_by = Some(rule),
-                Verdict::Drop => {}
-                Verdict::Return => may_return = true,
-                Verdict::Accept => {
-                    // Assume that a rule which names the port admits the peers, even if it also has
-                    // unknown conditions.
-                    let is_open = path.is_certain || path.names_port;
-                    let access = if is_open { Access::Open } else { Access::Uncertain };
-                    self.access = self.access.max(access);
-                    self.accept_rules += 1;
-                }
-            }
-
-            // The packet never gets past a rule that certainly matches.
-            if is_certain {
-                return may_return;
+            // Follow the case in which the packet matches the rule. If the match is uncertain, the
+            // loop goes on to follow the case in which it does not.
+            match self.follow_verdict(table, rule, packet, path.through(rule, is_certain)) {
+                Onward::NextRule => {}
+                Onward::Return if is_certain => return true,
+                Onward::Return => may_return_early = true,
+                Onward::Stop if is_certain => return may_return_early,
+                Onward::Stop => {}
             }
         }
+
+        // A packet that reaches the end of the chain returns from it.
         true
+    }
+
+    /// Records the verdict of `rule` for a packet that matches it, and follows any jump or goto.
+    /// `path` already includes `rule`.
+    fn follow_verdict(
+        &mut self,
+        table: &'a Table,
+        rule: &'a Rule,
+        packet: impl Matcher,
+        path: Path,
+    ) -> Onward {
+        match &rule.verdict {
+            Verdict::Continue => Onward::NextRule,
+            Verdict::Return => Onward::Return,
+            Verdict::Jump(name) => {
+                self.reaches_ufw |= UFW_RULES.contains(&name.as_str());
+                let may_come_back = self.walk_target(table, name, packet, path);
+                if may_come_back { Onward::NextRule } else { Onward::Stop }
+            }
+            // A packet that comes back from a goto skips the rest of this chain.
+            Verdict::Goto(name) => {
+                let may_come_back = self.walk_target(table, name, packet, path);
+                if may_come_back { Onward::Return } else { Onward::Stop }
+            }
+            Verdict::Drop => {
+                // Blame a drop rule only if every match on the way to it is certain.
+                if path.is_certain {
+                    self.dropped_by = Some(rule);
+                }
+                Onward::Stop
+            }
+            Verdict::Accept => {
+                self.record_accept(path);
+                Onward::Stop
+            }
+        }
+    }
+
+    /// Records that the packet may reach an accept rule by `path`.
+    fn record_accept(&mut self, path: Path) {
+        // Assume that a rule which names the port admits the peers, even if it also has unknown
+        // conditions.
+        let is_open = path.is_certain || path.names_port;
+        let access = if is_open { Access::Open } else { Access::Uncertain };
+        self.access = self.access.max(access);
+        self.accept_rules += 1;
     }
 
     /// Evaluates the chain that a jump or goto names, and returns whether the packet may return

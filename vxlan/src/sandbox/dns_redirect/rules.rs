@@ -67,38 +67,52 @@ impl Target {
             self.skip_others("output", &[DADDR_OFFSET, SADDR_OFFSET]),
         ]);
 
-        // These registers hold the client's port and the port of Docker's server.
-        let client = Register::ONE;
-        let server = Register::TWO;
-        for (protocol, port) in self.ports() {
+        for (protocol, agent_port) in self.ports() {
             let map = format!("{protocol}_ports");
-
-            // Take a query that was sent to port 53, and store its two ports in the map. Send it to
-            // the agent's port, and accept it if a socket listens there.
-            let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
-            // Match the header's port first, or `nft` could not load its own listing of this rule.
-            self.while_alive(take.not_to_port(port).originally_to_port(DNS_PORT));
-            take.source_port(client).destination_port(server).remember(&map, client, Some(server));
-            take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
-
-            // Otherwise restore the port of Docker's server.
-            let mut undo = query(REDIRECT, self.resolver, protocol, port);
-            undo.source_port(client).mapped(&map, client, server);
-            undo.set_port_from(protocol, DPORT_OFFSET, server);
-
-            // Give the agent's reply the replaced port as its source.
-            let mut reply = reply(REDIRECT, self.resolver, protocol, port);
-            reply.destination_port(client).mapped(&map, client, server);
-            reply.set_port_from(protocol, SPORT_OFFSET, server);
-
+            // The order of the two input rules matters: a query reaches the second only if the
+            // first has found no socket of the agent.
             rules.extend([
                 port_map(&map),
-                nft::new_rule(REDIRECT, "input", &take.0),
-                nft::new_rule(REDIRECT, "input", &undo.0),
-                nft::new_rule(REDIRECT, "output", &reply.0),
+                self.divert_query_to_agent(protocol, agent_port, &map),
+                self.return_query_to_docker(protocol, agent_port, &map),
+                self.restore_reply_port(protocol, agent_port, &map),
             ]);
         }
         rules
+    }
+
+    /// Builds the input rule that rewrites a query's destination from the port of Docker's server
+    /// to `agent_port`, and accepts the query if a socket listens there. The rule first stores the
+    /// port of Docker's server in `map`, under the client's port.
+    fn divert_query_to_agent(self, protocol: Protocol, agent_port: u16, map: &str) -> Request {
+        let mut rule = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
+        // Match the header's port first, or `nft` could not load its own listing of this rule.
+        rule.not_to_port(agent_port).originally_to_port(DNS_PORT);
+        self.while_alive(&mut rule);
+
+        rule.source_port(CLIENT_REGISTER).destination_port(DOCKER_REGISTER);
+        rule.remember(map, CLIENT_REGISTER, Some(DOCKER_REGISTER));
+
+        rule.set_port(protocol, DPORT_OFFSET, agent_port).has_socket().verdict(NF_ACCEPT);
+        nft::new_rule(REDIRECT, "input", &rule.0)
+    }
+
+    /// Builds the input rule that rewrites a diverted query's destination back to the port of
+    /// Docker's server, which it looks up in `map`.
+    fn return_query_to_docker(self, protocol: Protocol, agent_port: u16, map: &str) -> Request {
+        let mut rule = query(REDIRECT, self.resolver, protocol, agent_port);
+        rule.source_port(CLIENT_REGISTER).mapped(map, CLIENT_REGISTER, DOCKER_REGISTER);
+        rule.set_port_from(protocol, DPORT_OFFSET, DOCKER_REGISTER);
+        nft::new_rule(REDIRECT, "input", &rule.0)
+    }
+
+    /// Builds the output rule that makes the agent's reply come from the port of Docker's server,
+    /// which it looks up in `map`. Conntrack then recognises the reply and reverses Docker's DNAT.
+    fn restore_reply_port(self, protocol: Protocol, agent_port: u16, map: &str) -> Request {
+        let mut rule = reply(REDIRECT, self.resolver, protocol, agent_port);
+        rule.destination_port(CLIENT_REGISTER).mapped(map, CLIENT_REGISTER, DOCKER_REGISTER);
+        rule.set_port_from(protocol, SPORT_OFFSET, DOCKER_REGISTER);
+        nft::new_rule(REDIRECT, "output", &rule.0)
     }
 
     /// Builds the table that uses DNAT. The chain with the lowest `priority` that translates a
@@ -260,6 +274,10 @@ fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Express
     rule
 }
 
+/// The register that holds the key of a port map: the client's port.
+const CLIENT_REGISTER: Register = Register::ONE;
+/// The register that holds the value of a port map: the port of Docker's DNS server.
+const DOCKER_REGISTER: Register = Register::TWO;
 const LOOPBACK: &str = "lo";
 /// Chain priorities. The standard ones range from -300 to 100. Docker's DNAT chain uses -100 with
 /// every firewall backend.

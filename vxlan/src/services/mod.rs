@@ -45,7 +45,7 @@ use self::{
 use crate::{
     OverlayNetwork,
     sys::{
-        nft::{Nft, Table},
+        nft::{Nft, Ruleset, Table},
         reconcile::KernelError,
     },
 };
@@ -150,33 +150,34 @@ impl Services {
             tracing::debug!("incremental update of service tables failed; rereading them");
         }
 
-        let outcome = self.repair(nft, desired, macs)?;
+        let base = base::rules(desired.gateway_mac, &desired.gateways, self.seed);
+        let outcome = self.repair(nft, &base, macs)?;
         self.known = Some(Arc::clone(desired));
         Ok(outcome)
     }
 
-    /// Reads the tables and makes them match the tracked state.
+    /// Reads the tables, and makes them match the `base` rules and the tracked state.
     ///
-    /// Each attempt starts with a new read. The first attempt works on the existing tables, so that
-    /// open connections are not disturbed. If a later one fails too, the tables are recreated.
+    /// Each attempt starts with a new read, because another program may change the tables at any
+    /// time. The first attempt works on the existing tables, so that open connections are not
+    /// disturbed. If a later one fails too, the tables are recreated.
     fn repair(
         &mut self,
         nft: &mut Nft,
-        desired: &NetworkBalance,
+        base: &Ruleset,
         macs: &BTreeSet<MacAddr>,
     ) -> Result<Outcome, KernelError> {
-        let base = base::rules(desired.gateway_mac, &desired.gateways, self.seed);
         let mut kernel = Kernel { nft, seed: self.seed };
         let mut outcome = Outcome::default();
 
-        for attempt in 0.. {
+        for attempt in 0..=MAX_RETRIES {
             self.foreign = Some(kernel.nft.foreign_transactions()?);
             let actual = kernel.read()?;
-            let Some(mut change) = self.installed.compare(&actual, &base) else {
+            let Some(mut change) = self.installed.compare(&actual, base) else {
                 // The base rules are missing or outdated. Load them, and read the tables again.
                 match attempt {
-                    0 => kernel.install(&base)?,
-                    _ => kernel.reinstall(&base)?,
+                    0 => kernel.install(base)?,
+                    _ => kernel.reinstall(base)?,
                 }
                 outcome.applied += 1;
                 continue;
@@ -199,18 +200,18 @@ impl Services {
                     outcome.applied += u64::from(differs);
                     return Ok(outcome);
                 }
-                Err(error) if attempt >= ATTEMPTS => return Err(error),
-                // Retry, because another program may have changed the tables since they were read.
-                // After the first attempt, also recreate them.
+                Err(error) if attempt == MAX_RETRIES => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "failed to repair service tables");
                     if attempt > 0 {
-                        kernel.reinstall(&base)?;
+                        kernel.reinstall(base)?;
                     }
                 }
             }
         }
-        unreachable!("the retry loop only ends by returning")
+
+        let reason = "the service tables differ from their rules after every reload".to_owned();
+        Err(KernelError::Unplanned { reason })
     }
 
     /// Deletes stale conntrack entries, resets connections to dead backends, and removes lingering
@@ -352,9 +353,36 @@ pub(crate) fn tcp_backends(balance: &NetworkBalance) -> impl Iterator<Item = (Ip
     targets.map(|target| (target.ip, target.port.unwrap_or(0)))
 }
 
-const ATTEMPTS: u32 = 3;
+/// The number of times that a repair starts again before it fails.
+const MAX_RETRIES: u32 = 3;
 /// Time to wait for a reply before deleting a stale TCP entry. Shorter than the client's
 /// initial SYN retransmission timeout of one second (RFC 6298 §2.1).
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Interval between checks of connections to unreachable hosts and to former UDP backends.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use weft_model::NetworkId;
+
+    use super::*;
+    use crate::sys::{namespace::Namespace, nft::Chain};
+
+    #[test]
+    #[ignore = "needs root: run `make test`"]
+    fn repair_fails_if_loaded_rules_never_appear() {
+        let namespace = Namespace::temporary().unwrap();
+        let mut nft = Nft::open(&namespace).unwrap();
+        let gateways = ["10.1.0.254".parse().unwrap()].into();
+        let base = base::rules(MacAddr::for_gateway(NetworkId::from([1; 16])), &gateways, 7);
+        Services::new(7).repair(&mut nft, &base, &BTreeSet::new()).unwrap();
+
+        // The repair reads only the service tables, so this chain seems to vanish after each load.
+        let table = Table::inet("other");
+        let chain = Chain { table, name: "unread".into(), hook: None, rules: Vec::new() };
+        let base = base.extended(Vec::new(), vec![chain]);
+        let result = Services::new(7).repair(&mut nft, &base, &BTreeSet::new());
+
+        assert!(matches!(result, Err(KernelError::Unplanned { .. })), "{result:?}");
+    }
+}

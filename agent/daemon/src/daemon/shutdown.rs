@@ -4,7 +4,7 @@ use std::{convert::Infallible, future::pending, io, time::Duration};
 
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use weft_control::{projection::carried, refusal::RefusalKind};
+use weft_control::{Snapshot, projection::carried, refusal::RefusalKind};
 use weft_model::Chain;
 
 use super::{Agent, Environment};
@@ -97,24 +97,29 @@ impl Agent {
         }
     }
 
+    /// Announces this node's departure to its peers, unless the node has endpoints or published
+    /// ports. Those keep working without the agent, so the peers must keep sending traffic to them.
+    async fn leave_if_unused(&self) {
+        let snapshot = self.api.report.snapshot();
+        let attached = snapshot.state.endpoints.by_id.len();
+        if attached > 0 || has_networks_in_kernel(&snapshot) {
+            tracing::info!(attached, "leaving endpoints and published ports in the kernel");
+            return;
+        }
+
+        if let Err(error) = self.gossip.leave().await {
+            tracing::warn!(error = %Chain(&error), "failed to announce the shutdown to peers");
+        }
+    }
+
     /// Stops all tasks.
-    ///
-    /// The node announces its departure only if it has no endpoints and no published ports, because
-    /// those keep working without the agent.
     pub(super) async fn stop(self, env: &Environment) {
         if let Some(docker) = &self.docker {
             docker.stop(GRACE).await;
         }
 
-        let snapshot = self.api.report.snapshot();
-        let attached = snapshot.state.endpoints.by_id.len();
-        if attached == 0 && carried(&snapshot.cluster, &snapshot.state).is_empty() {
-            if let Err(error) = self.gossip.leave().await {
-                tracing::warn!(error = %Chain(&error), "failed to announce the shutdown to peers");
-            }
-        } else {
-            tracing::info!(attached, "leaving endpoints and published ports in the kernel");
-        }
+        // Announce the departure before cancelling the tasks, because that needs gossip.
+        self.leave_if_unused().await;
 
         env.stop.cancel();
         self.carrier.shutdown(GRACE).await;
@@ -124,6 +129,12 @@ impl Agent {
             tracing::warn!(tasks = env.tracker.len(), "timed out waiting for tasks to stop");
         }
     }
+}
+
+/// Returns whether this host needs any network in its kernel, either for a local endpoint or for a
+/// port that is published on every host.
+fn has_networks_in_kernel(snapshot: &Snapshot) -> bool {
+    !carried(&snapshot.cluster, &snapshot.state).is_empty()
 }
 
 /// Sends `states` to systemd, if it started the agent.

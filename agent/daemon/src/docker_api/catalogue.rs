@@ -273,7 +273,8 @@ pub(super) struct Catalogue {
     prefixes: BTreeSet<String>,
     /// The listed containers.
     pub(super) containers: BTreeMap<EndpointId, Arc<Container>>,
-    /// The containers that are replaced, drained or standing by, and those that lost a conflict.
+    /// The containers that are not listed, because they are stopped or because `reserves`, `reach`
+    /// or `traefik` has omitted them.
     pub(super) unlisted: BTreeMap<EndpointId, Arc<Container>>,
     /// The conflicts of omitted containers, and those that remain between listed ones.
     pub(super) conflicts: BTreeMap<EndpointId, Conflict>,
@@ -291,32 +292,21 @@ impl Catalogue {
 
         let Published { entries, decoded } = Published::read(cluster, id, &prefixes, before);
         let reserves = Reserves::choose(&Vec::from_iter(entries.iter().map(Entry::as_server)));
-        let tiers =
-            entries.iter().map(|entry| (entry.container.id, entry.standing.tier)).collect_tree();
-        let mut known = Vec::from_iter(entries.into_iter().map(|entry| entry.container));
+        let mut shortlist = Shortlist::new(entries, &reserves);
 
         // Apply reachability only after choosing which drained or paused containers to omit, so
         // that this host's own path failures cannot make it withdraw a container.
-        let mut omitted = reserves.omitted.clone();
         if cluster.is_impaired(id) {
             // Containers whose host has just become unreachable get a grace period.
             if let Some(before) = before {
-                known.extend(grace::lost_containers(before, cluster));
+                shortlist.known.extend(grace::lost_containers(before, cluster));
             }
-            omit_poorly_reachable(cluster, id, &known, &tiers, &mut omitted);
+            shortlist.omit_poorly_reachable(cluster, id);
         }
 
-        // Among the rest, settle the conflicts between Traefik labels.
-        let is_eligible = |container: &Container| {
-            container.state != RunState::Stopped && !omitted.contains(&container.id)
-        };
-        let LabelConflicts { losers, unresolved } =
-            LabelConflicts::among(known.iter().filter(|container| is_eligible(container)));
-
-        let (containers, unlisted) = known
-            .into_iter()
-            .map(|container| (container.id, Arc::new(container)))
-            .partition(|(id, container)| is_eligible(container) && !losers.contains_key(id));
+        // Among the remaining containers, omit those that lose a conflict between Traefik labels.
+        let LabelConflicts { losers, unresolved } = LabelConflicts::among(shortlist.eligible());
+        let (containers, unlisted) = shortlist.into_listed_and_unlisted(&losers);
 
         let mut conflicts = losers;
         conflicts.extend(unresolved);
@@ -351,21 +341,62 @@ impl Catalogue {
     }
 }
 
-/// Adds to `omitted` each ready container that this host reaches less well than one of its
-/// replicas. Containers that are already omitted do not count as replicas.
-fn omit_poorly_reachable(
-    cluster: &Cluster,
-    network: NetworkId,
-    known: &[Container],
-    tiers: &BTreeMap<EndpointId, Tier>,
-    omitted: &mut BTreeSet<EndpointId>,
-) {
-    let replicas: Vec<_> = known
-        .iter()
-        .filter(|container| container.state.is_ready() && !omitted.contains(&container.id))
-        .map(|container| container.as_replica(tiers, cluster.reach(network, container.node)))
-        .collect();
-    omitted.extend(reach::replaced(cluster, network, &replicas));
+type ContainersById = BTreeMap<EndpointId, Arc<Container>>;
+
+/// A network's containers while `Catalogue::derive` decides which of them to list.
+struct Shortlist {
+    /// All containers, including the omitted ones.
+    known: Vec<Container>,
+    /// The tier of each container on a host that is up. `reach` uses it to rank replicas.
+    tiers: BTreeMap<EndpointId, Tier>,
+    /// The containers that `reserves` or `reach` has omitted so far.
+    omitted: BTreeSet<EndpointId>,
+}
+
+impl Shortlist {
+    /// Starts with all `entries`, and omits the drained or paused ones that `reserves` has chosen.
+    fn new(entries: Vec<Entry>, reserves: &Reserves) -> Self {
+        let tiers =
+            entries.iter().map(|entry| (entry.container.id, entry.standing.tier)).collect_tree();
+        let known = entries.into_iter().map(|entry| entry.container).collect();
+        Self { known, tiers, omitted: reserves.omitted.clone() }
+    }
+
+    /// Omits each ready container that this host reaches less well than one of its replicas.
+    /// Containers that are already omitted do not count as replicas.
+    fn omit_poorly_reachable(&mut self, cluster: &Cluster, network: NetworkId) {
+        let replicas: Vec<_> = self
+            .known
+            .iter()
+            .filter(|container| container.state.is_ready() && !self.omitted.contains(&container.id))
+            .map(|container| {
+                container.as_replica(&self.tiers, cluster.reach(network, container.node))
+            })
+            .collect();
+        self.omitted.extend(reach::replaced(cluster, network, &replicas));
+    }
+
+    /// Returns the containers that may still be listed.
+    fn eligible(&self) -> impl Iterator<Item = &Container> + Clone {
+        self.known.iter().filter(|container| is_eligible(container, &self.omitted))
+    }
+
+    /// Returns the eligible containers that are not `losers` of a label conflict, and then all
+    /// other containers.
+    fn into_listed_and_unlisted(
+        self,
+        losers: &BTreeMap<EndpointId, Conflict>,
+    ) -> (ContainersById, ContainersById) {
+        let Self { known, omitted, .. } = self;
+        known.into_iter().map(|container| (container.id, Arc::new(container))).partition(
+            |(id, container)| is_eligible(container, &omitted) && !losers.contains_key(id),
+        )
+    }
+}
+
+/// Returns whether `container` may be listed, provided that it loses no label conflict.
+fn is_eligible(container: &Container, omitted: &BTreeSet<EndpointId>) -> bool {
+    container.state != RunState::Stopped && !omitted.contains(&container.id)
 }
 
 /// The containers whose Traefik labels contradict those of another container.

@@ -136,6 +136,57 @@ impl Reported {
     }
 }
 
+/// Runs the updates of the listings, at most one at a time for each endpoint.
+struct Updater {
+    control: Control,
+    /// The latest update of each endpoint, whether it is running or has finished.
+    latest: BTreeMap<EndpointId, Update>,
+    /// The `publish` tasks of the running updates.
+    running: JoinSet<(EndpointId, Result<bool, String>)>,
+}
+
+impl Updater {
+    /// Starts an update for each endpoint whose listing is out of date, up to `MAX_UPDATES` at
+    /// once. Also deletes the finished updates of endpoints that no longer need a listing.
+    fn start_due(&mut self, snapshot: &Snapshot, reported: &Reported) {
+        let wanted = wanted(snapshot);
+        self.latest.retain(|id, update| update.is_running || wanted.contains_key(id));
+
+        for (id, (local, prefixes)) in wanted {
+            let Some(occupants) = reported.occupants(snapshot, local) else { continue };
+            let is_due = match self.latest.get(&id) {
+                Some(update) => update.is_outdated(snapshot, local, prefixes, &occupants),
+                None => true,
+            };
+            if is_due && self.running.len() < MAX_UPDATES {
+                let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
+                self.start(id, inputs);
+            }
+        }
+    }
+
+    fn start(&mut self, id: EndpointId, inputs: Inputs) {
+        self.running.spawn(publish(self.control.clone(), inputs.clone()));
+
+        // Keep the previous outcome until this update ends, so that the finding about an earlier
+        // failure stays reported during the retry.
+        let outcome = self.latest.get(&id).map_or(Ok(false), |update| update.outcome.clone());
+        self.latest.insert(id, Update { inputs, is_running: true, outcome });
+    }
+
+    /// Records the result of the `publish` task for endpoint `id`.
+    fn finish(&mut self, id: EndpointId, outcome: Result<bool, String>) {
+        if let Some(update) = self.latest.get_mut(&id) {
+            update.is_running = false;
+            update.outcome = outcome.map_err(|why| (Instant::now(), why));
+        }
+    }
+
+    fn has_failures(&self) -> bool {
+        self.latest.values().any(|update| update.outcome.is_err())
+    }
+}
+
 /// Keeps the listings up to date, and reports the containers that cannot be listed.
 pub(super) async fn follow(
     control: Control,
@@ -149,8 +200,7 @@ pub(super) async fn follow(
         Some(docker) => (docker.containers(), docker.inventory()),
         None => (watch::Sender::default().subscribe(), watch::Sender::default().subscribe()),
     };
-    let mut updates: BTreeMap<EndpointId, Update> = BTreeMap::new();
-    let mut running = JoinSet::new();
+    let mut updater = Updater { control, latest: BTreeMap::new(), running: JoinSet::new() };
 
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
@@ -160,40 +210,17 @@ pub(super) async fn follow(
             podman: pods.borrow_and_update().clone(),
         };
 
-        // Start an update for each endpoint whose listing is out of date. An endpoint has at most
-        // one running update, and `updates` keeps its latest inputs and outcome.
-        let wanted = wanted(&snapshot);
-        updates.retain(|id, update| update.is_running || wanted.contains_key(id));
-        for (id, (local, prefixes)) in wanted {
-            let Some(occupants) = reported.occupants(&snapshot, local) else { continue };
-            let last_update = updates.get(&id);
-            let is_due = last_update
-                .is_none_or(|update| update.is_outdated(&snapshot, local, prefixes, &occupants));
-            if !is_due || running.len() >= MAX_UPDATES {
-                continue;
-            }
+        updater.start_due(&snapshot, &reported);
+        findings.set(updater.latest.values().filter_map(|update| failure(&snapshot, update)));
 
-            let inputs = Inputs { local: local.clone(), prefixes: prefixes.clone(), occupants };
-            running.spawn(publish(control.clone(), inputs.clone()));
-            // Keep the previous outcome until this update ends, so that the finding about an
-            // earlier failure stays reported during the retry.
-            let outcome = last_update.map_or(Ok(false), |update| update.outcome.clone());
-            updates.insert(id, Update { inputs, is_running: true, outcome });
-        }
-        findings.set(updates.values().filter_map(|update| failure(&snapshot, update)));
-
-        let has_failures = updates.values().any(|update| update.outcome.is_err());
+        // Wait until an input changes, an update finishes, or a failed update is due for a retry.
+        let has_failures = updater.has_failures();
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },
             Ok(()) = containers.changed() => {}
             Ok(()) = inventory.changed() => {}
             Ok(()) = pods.changed() => {}
-            Some(Ok((id, outcome))) = running.join_next() => {
-                if let Some(update) = updates.get_mut(&id) {
-                    update.is_running = false;
-                    update.outcome = outcome.map_err(|why| (Instant::now(), why));
-                }
-            }
+            Some(Ok((id, outcome))) = updater.running.join_next() => updater.finish(id, outcome),
             () = time::sleep(RETRY_DELAY), if has_failures => {}
         }
     }

@@ -103,6 +103,29 @@ struct Polls {
     successor: Option<Selection>,
 }
 
+impl Polls {
+    /// Starts without a successful read, so that the first poll reads the host.
+    fn new(vteps: Vec<VtepAddr>) -> Self {
+        Self { last_read: None, path_mtu: u16::MAX, vteps, successor: None }
+    }
+
+    /// Records that the host has just been read successfully, and the current path MTU.
+    fn record_success(&mut self, sources: &Sources) {
+        self.last_read = Some(time::Instant::now());
+        self.path_mtu = narrowest(&sources.paths.borrow());
+    }
+}
+
+/// The conclusion from one read of the host.
+enum PollOutcome {
+    /// The read failed, or found a new underlay address that the next read must confirm.
+    Inconclusive,
+    /// Two consecutive reads found that this address has replaced the underlay address.
+    Moved(IpAddr),
+    /// No other address has replaced the underlay address.
+    SameAddress(Box<Host>),
+}
+
 impl Watcher {
     pub fn new(host: Namespace, name: Label, address: SocketAddr, configured: Resolvers) -> Self {
         let ip = address.ip();
@@ -277,7 +300,11 @@ impl Watcher {
         listed
     }
 
-    /// Publishes changes to the host's network configuration until `stop` is cancelled.
+    /// Publishes changes to the host's network configuration until `stop` is cancelled, or until
+    /// the underlay address changes, which makes the agent restart.
+    ///
+    /// The task wakes at every `INTERVAL`, but reads the host only if a read is due. Between polls,
+    /// it responds to the requests in `refreshes`.
     pub(crate) async fn run_reporting(
         mut self,
         mut sources: Sources,
@@ -293,8 +320,7 @@ impl Watcher {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
         }
 
-        let vteps = peers(&sources.view.borrow_and_update());
-        let mut polls = Polls { last_read: None, path_mtu: u16::MAX, vteps, successor: None };
+        let mut polls = Polls::new(peers(&sources.view.borrow_and_update()));
         let mut interval = clock::every(INTERVAL);
         loop {
             let refresh = tokio::select! {
@@ -320,33 +346,43 @@ impl Watcher {
                 continue;
             }
 
-            // The read counts as complete only once its result is published below.
-            polls.last_read = None;
-            let Some((successor, host)) = self.poll(&polls.vteps, &findings) else { continue };
-
-            // If another address has replaced the underlay address, restart the agent. Wait until
-            // two polls agree, because the address may only be moving between interfaces.
-            let is_confirmed = polls.successor == successor;
-            polls.successor = successor;
-            if let Some(next) = successor {
-                if !is_confirmed {
-                    continue;
+            match self.poll_and_confirm(&mut polls, &findings) {
+                PollOutcome::Inconclusive => {}
+                PollOutcome::Moved(new) => {
+                    let old = self.address.ip();
+                    tracing::warn!(%old, %new, "underlay address changed; restarting the agent");
+                    updates.moved.cancel();
+                    return;
                 }
-                let old = self.address.ip();
-                tracing::warn!(%old, new = %next.ip, "underlay address changed; restarting the agent");
-                updates.moved.cancel();
-                return;
+                PollOutcome::SameAddress(host) => {
+                    let Host { node, resolvers, address } = *host;
+                    polls.record_success(&sources);
+                    publish_node(&updates.node, node, polls.path_mtu);
+                    replace(&updates.resolvers, resolvers);
+                    file.write_later(address.clone());
+                    self.last = Some(address);
+                }
             }
-
-            // The underlay address is unchanged, so publish what was read.
-            polls.last_read = Some(time::Instant::now());
-            polls.path_mtu = narrowest(&sources.paths.borrow());
-            publish_node(&updates.node, host.node, polls.path_mtu);
-            replace(&updates.resolvers, host.resolvers);
-            file.write_later(host.address.clone());
-            self.last = Some(host.address);
         }
         file.flush().await;
+    }
+
+    /// Reads the host and decides whether its underlay address has changed. A change counts only
+    /// once two consecutive reads agree, because the address may just be moving between interfaces.
+    fn poll_and_confirm(&self, polls: &mut Polls, findings: &Reporter) -> PollOutcome {
+        // Make the next poll read the host again, unless the caller records this read as a success.
+        polls.last_read = None;
+        let Some((successor, host)) = self.poll(&polls.vteps, findings) else {
+            return PollOutcome::Inconclusive;
+        };
+
+        let is_confirmed = polls.successor == successor;
+        polls.successor = successor;
+        match successor {
+            None => PollOutcome::SameAddress(Box::new(host)),
+            Some(next) if is_confirmed => PollOutcome::Moved(next.ip),
+            Some(_) => PollOutcome::Inconclusive,
+        }
     }
 
     /// Forgets each former underlay address that a peer has taken over, so that this host does not

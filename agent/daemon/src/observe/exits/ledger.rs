@@ -195,41 +195,38 @@ impl Ledger {
             return;
         }
 
-        // Only a short run continues a series of crashes. An unknown start counts as a long run.
+        // An unknown start counts as a long run.
         let started = self.started.get(&endpoint.id).copied().unwrap_or(0);
-        let ran = now.saturating_sub(started);
-        let previous_crash = if ran < SHORT_RUN {
-            self.exits.iter().rfind(|exit| exit.at <= started && exit.precedes(endpoint))
-        } else {
-            None
-        };
-        let ongoing_outage = previous_crash.filter(|exit| exit.recovered.is_none());
-
-        // If the same container has an unresolved crash, copy that crash's failure. The finding
-        // then stays in place until the engine has reported the cause of this exit.
-        let inherited_failure = match ongoing_outage {
-            Some(exit) if exit.is_of(endpoint) => exit.failure,
-            _ => None,
-        };
-
-        let exit = Exit {
+        let mut exit = Exit {
             endpoint: endpoint.clone(),
             engine,
             at: now,
-            failure: failure.or(inherited_failure),
+            failure,
             phase: None,
             is_server: false,
             is_declared: false,
-            ran,
-            crashes: previous_crash.map_or(1, |exit| exit.crashes.saturating_add(1)),
-            down_since: ongoing_outage.map_or(now, |exit| exit.down_since),
+            ran: now.saturating_sub(started),
+            crashes: 1,
+            down_since: now,
             recovered: None,
-            ready: ongoing_outage.map(|exit| exit.ready.clone()).unwrap_or_default(),
+            ready: BTreeMap::new(),
         };
+        if exit.ran < SHORT_RUN
+            && let Some(previous) = self.last_crash_before(endpoint, started)
+        {
+            exit.continue_series(previous);
+        }
 
+        // Replace the container's earlier exit, and keep only the newest `MAX_EXITS` exits.
         self.exits.retain(|exit| !exit.is_of(endpoint));
         self.exits.push(exit);
         self.exits.drain(..self.exits.len().saturating_sub(MAX_EXITS));
+    }
+
+    /// Returns the latest crash after which `endpoint`, attached at `started`, was another attempt
+    /// to run the same service.
+    fn last_crash_before(&self, endpoint: &Endpoint, started: Millis) -> Option<&Exit> {
+        self.exits.iter().rfind(|exit| exit.at <= started && exit.precedes(endpoint))
     }
 
     /// Updates the exit of `endpoint` with the engine's report on its container. `account` is
@@ -276,6 +273,23 @@ impl Ledger {
 impl Exit {
     fn is_of(&self, endpoint: &Endpoint) -> bool {
         is_same_container(&self.endpoint, endpoint)
+    }
+
+    /// Counts this exit as the next consecutive crash after `previous`. Unless the service has
+    /// recovered in between, this exit also continues the outage that `previous` belongs to.
+    fn continue_series(&mut self, previous: &Self) {
+        self.crashes = previous.crashes.saturating_add(1);
+        if previous.recovered.is_some() {
+            return;
+        }
+
+        self.down_since = previous.down_since;
+        self.ready.clone_from(&previous.ready);
+        // If the same container has crashed again, assume the same cause. The finding then stays in
+        // place until the engine has reported the cause of this exit.
+        if previous.is_of(&self.endpoint) {
+            self.failure = self.failure.or(previous.failure);
+        }
     }
 
     /// Returns the endpoint of the container, if it is running again.

@@ -197,50 +197,14 @@ impl Journal {
     /// Adds the attempts that the kernel has counted since the last reading. `reading.is_last` is
     /// set for the final reading of a namespace that has been deleted.
     pub(super) fn add_attempts(&mut self, reading: &FlowReading, context: &Context<'_>) {
-        // Ignore a reading that is slightly older than the previous one: it was overtaken by the
-        // final reading of a deleted namespace. Accept a reading that seems much older, because
-        // that means the clock has stepped back.
         let at = millis(reading.at);
-        let is_outdated = (1..RECORD_DELAY).contains(&self.read_at.saturating_sub(at));
-        if is_outdated && !reading.is_last {
+        if self.is_overtaken(at) && !reading.is_last {
             return;
         }
-
         self.read_at = at;
-        // If more attempts went unrecorded, the kernel's table has overflowed since the last
-        // reading.
-        if reading.recorded.unrecorded > self.unrecorded {
-            self.overflowed = Some(at);
-        }
-        self.unrecorded = reading.recorded.unrecorded;
 
-        // `counted` has the kernel totals that are already in the journal. Rebuild it from this
-        // reading, and add only the increase over each earlier total.
-        let mut counted_before = mem::take(&mut self.counted);
-        for ((addresses, verdict), Total { tally, policy }) in totals(&reading.recorded, at) {
-            let route = self.with_holders(&addresses, tally.last);
-            let counter = (addresses, verdict);
-            let previous = counted_before.remove(&counter);
-
-            // If the container at one end is not known yet, keep the old baseline, so that the next
-            // reading adds this increase. After the final reading there is no next one.
-            let age = at - tally.last;
-            if context.awaits_record(&route, age) && !reading.is_last {
-                if let Some(previous) = previous {
-                    self.counted.insert(counter, previous);
-                }
-                continue;
-            }
-
-            let count = tally.increase(previous);
-            if count > 0 {
-                for (route, domain) in self.interpret(route, context) {
-                    let key = Key { route, domain, verdict, policy: policy.clone() };
-                    self.entries.entry(key).or_default().add(Tally { count, ..tally });
-                }
-            }
-            self.counted.insert(counter, tally);
-        }
+        self.note_overflow(reading.recorded.unrecorded, at);
+        self.add_increases(reading, at, context);
 
         if reading.is_last {
             // Reset the baseline, because the kernel's counters start from zero if the namespace is
@@ -249,6 +213,64 @@ impl Journal {
             self.unrecorded = 0;
         }
         self.limit_entries();
+    }
+
+    /// Returns whether a reading taken `at` that time is slightly older than the previous reading.
+    /// That happens if the final reading of a deleted namespace has overtaken it. A reading that
+    /// seems much older does not count, because it means that the clock has stepped back.
+    fn is_overtaken(&self, at: Millis) -> bool {
+        at < self.read_at && self.read_at - at < RECORD_DELAY
+    }
+
+    /// Records an overflow of the kernel's table if the kernel's count of `unrecorded` attempts has
+    /// grown since the last reading.
+    fn note_overflow(&mut self, unrecorded: u64, at: Millis) {
+        if unrecorded > self.unrecorded {
+            self.overflowed = Some(at);
+        }
+        self.unrecorded = unrecorded;
+    }
+
+    /// Adds the increase of each kernel counter over its baseline, which is the total in `counted`
+    /// that the journal already includes. Then makes the counter's new total its baseline. The
+    /// baselines of counters that are missing from `reading` are dropped.
+    fn add_increases(&mut self, reading: &FlowReading, at: Millis, context: &Context<'_>) {
+        let mut baselines = mem::take(&mut self.counted);
+        for ((addresses, verdict), total) in totals(&reading.recorded, at) {
+            let route = self.with_holders(&addresses, total.tally.last);
+            let counter = (addresses, verdict);
+            let baseline = baselines.remove(&counter);
+
+            // If the container at one end is not known yet, keep the old baseline, so that the next
+            // reading adds this increase. After the final reading there is no next one.
+            let age = at - total.tally.last;
+            let is_postponed = context.awaits_record(&route, age) && !reading.is_last;
+            if !is_postponed {
+                self.add_increase(route, verdict, &total, baseline, context);
+                self.counted.insert(counter, total.tally);
+            } else if let Some(baseline) = baseline {
+                self.counted.insert(counter, baseline);
+            }
+        }
+    }
+
+    /// Adds the attempts by which `total` exceeds `baseline` to each entry that `route` stands for.
+    fn add_increase(
+        &mut self,
+        route: Route<End>,
+        verdict: FlowVerdict,
+        total: &Total,
+        baseline: Option<Tally>,
+        context: &Context<'_>,
+    ) {
+        let count = total.tally.increase(baseline);
+        if count == 0 {
+            return;
+        }
+        for (route, domain) in self.interpret(route, context) {
+            let key = Key { route, domain, verdict, policy: total.policy.clone() };
+            self.entries.entry(key).or_default().add(Tally { count, ..total.tally });
+        }
     }
 
     /// Adds the containers that held the addresses of `route` at `time`.

@@ -21,6 +21,9 @@ type Key = (NetworkId, String);
 /// The `network` and `service` labels for a [`Key`].
 type KeyLabels = [(&'static str, String); 2];
 
+/// The only label of a metric that has one series for each network.
+type NetworkLabels = [(&'static str, String); 1];
+
 /// A point-in-time sample of the service metrics.
 #[derive(Debug)]
 pub(super) struct Reading {
@@ -140,7 +143,8 @@ impl Reading {
 
         self.encode_backends(out, labels_of)?;
         self.encode_traffic(out, labels_of)?;
-        self.encode_rules(out, label)
+        self.encode_rules(out, label)?;
+        self.encode_published_ports(out)
     }
 
     /// Writes the numbers of backends by state, by project, and by the reason for not serving.
@@ -201,55 +205,52 @@ impl Reading {
         )
     }
 
-    /// Writes the metrics of the load-balancing and published port rules.
+    /// Writes the metrics of each network's load-balancing rules. The repairs and failures of the
+    /// host's rules for published ports are added as series with an empty `network` label.
     fn encode_rules(
         &self,
         out: &mut Writer<'_, '_>,
         label: impl Fn(NetworkId) -> Option<(&'static str, String)> + Copy,
     ) -> fmt::Result {
-        let rows: Vec<_> = self
-            .status
-            .networks
-            .iter()
-            .filter_map(|(id, status)| Some(([label(*id)?], status)))
-            .collect();
+        let mut networks = Vec::new();
+        for (id, status) in &self.status.networks {
+            if let Some(label) = label(*id) {
+                networks.push(([label], status));
+            }
+        }
         let host = &self.status.host;
         let host_labels = [("network", String::new())];
 
-        // `series` gives one series per network, with the counter that `read` selects. The host's
-        // own rules for published ports add a series with an empty `network` label.
-        let series = |read: fn(&NetworkServicesStatus) -> u64| {
-            rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
-        };
-        out.counters(
-            "service_changes",
-            "Updates applied to the load-balancing rules",
-            series(|status| status.changes),
-        )?;
-        let repairs = series(|status| status.repairs).chain([(host_labels.clone(), host.repairs)]);
+        let help = "Updates applied to the load-balancing rules";
+        out.counters("service_changes", help, per_network(&networks, |status| status.changes))?;
+
+        let help =
+            "Repairs of load-balancing or published port rules that were changed outside weft";
+        let repairs = per_network(&networks, |status| status.repairs);
         out.counters(
             "service_repairs",
-            "Repairs of load-balancing or published port rules that were changed outside weft",
-            repairs,
+            help,
+            repairs.chain([(host_labels.clone(), host.repairs)]),
         )?;
-        let failures = series(|status| status.failures).chain([(host_labels, host.failures)]);
-        out.counters(
-            "service_failures",
-            "Failed attempts to apply load-balancing or published port rules",
-            failures,
-        )?;
-        let help = "UDP conntrack entries deleted because their backend was removed";
-        out.counters("service_forgotten_flows", help, series(|status| status.forgotten))?;
 
-        let lag = rows
+        let help = "Failed attempts to apply load-balancing or published port rules";
+        let failures = per_network(&networks, |status| status.failures);
+        out.counters("service_failures", help, failures.chain([(host_labels, host.failures)]))?;
+
+        let help = "UDP conntrack entries deleted because their backend was removed";
+        let forgotten = per_network(&networks, |status| status.forgotten);
+        out.counters("service_forgotten_flows", help, forgotten)?;
+
+        let help = "Time taken to apply the last service change to the kernel";
+        let lag = networks
             .iter()
             .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
-        out.float_gauges(
-            "service_lag_seconds",
-            "Time taken to apply the last service change to the kernel",
-            lag,
-        )?;
+        out.float_gauges("service_lag_seconds", help, lag)
+    }
 
+    /// Writes the number of this host's published ports, and whether their rules are applied.
+    fn encode_published_ports(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let host = &self.status.host;
         let ports = [("open", host.open.len()), ("taken", host.taken.len())];
         let ports = ports.map(|(state, n)| ([("state", state.to_owned())], n));
         out.gauges(
@@ -264,6 +265,14 @@ impl Reading {
             [(NO_LABELS, applied)],
         )
     }
+}
+
+/// Returns one series for each of the `networks`, with the value that `counter` selects.
+fn per_network(
+    networks: &[(NetworkLabels, &NetworkServicesStatus)],
+    counter: fn(&NetworkServicesStatus) -> u64,
+) -> impl Iterator<Item = (NetworkLabels, u64)> {
+    networks.iter().map(move |(labels, status)| (labels.clone(), counter(status)))
 }
 
 /// Counts each service's backends by state. States without a backend get a count of zero, so that

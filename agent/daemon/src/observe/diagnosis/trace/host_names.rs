@@ -26,6 +26,14 @@ use super::{
     published::host_at,
 };
 
+/// An address in the cluster to which a host traces a connection.
+#[derive(Clone, Copy)]
+struct Destination<'a> {
+    ip: IpAddr,
+    /// The network that uses the address, or `None` if only a host has it.
+    network: Option<&'a Network>,
+}
+
 impl Trace<'_> {
     /// Resolves `name` in the container. If that gives no usable address and a host has the name,
     /// returns the host's address instead.
@@ -68,20 +76,11 @@ impl Diagnosis {
             return self.trace_on_peer(snapshot, host, from, to, port).await;
         }
 
-        // Subnets may overlap, so prefer the network in which `to` is a container.
-        let named = lookup::endpoints(cluster, to);
-        let network_of = |ip| {
-            let preferred = named.iter().map(|(network, _)| *network);
-            let others = cluster.networks().map(|network| &**network);
-            preferred.chain(others).find(|network| is_in_use(cluster, network, ip))
-        };
-
-        // Keep only the addresses that belong to a host or a network of this cluster.
-        let mut addresses = self.resolve_on_host(snapshot, to).await;
-        addresses.retain(|ip| host_at(snapshot, *ip).is_some() || network_of(*ip).is_some());
+        let addresses = self.resolve_on_host(snapshot, to).await;
+        let destinations = destinations_in_cluster(snapshot, to, addresses);
 
         let mut steps = self.steps(snapshot);
-        if addresses.is_empty() {
+        if destinations.is_empty() {
             steps.failed(
                 "address",
                 format!("{to} is no host, container or service of this cluster"),
@@ -89,25 +88,36 @@ impl Diagnosis {
             );
         }
 
-        for ip in addresses.into_iter().take(MAX_FOLLOWED) {
-            // Stop at this address if the host has no access to its network.
-            if let Some(network) = network_of(ip)
-                && !self.enter(&mut steps, snapshot, network, ip, port).await
-            {
-                continue;
-            }
-
-            // Check the container behind the address: through a published port, or directly.
-            self.follow_published(&mut steps, snapshot, ip, port).await;
-            if let Some((_, placed)) = lookup::endpoints(cluster, &ip.to_string()).first() {
-                self.check_backend(&mut steps, snapshot, placed.node, placed.endpoint.id, port)
-                    .await;
-            }
-
-            let remedy = remedy_for_host(&cluster.node_name(host), network_of(ip));
-            self.connect_from_host(&mut steps, ip, port, remedy).await;
+        for destination in destinations.into_iter().take(MAX_FOLLOWED) {
+            self.follow_from_host(&mut steps, snapshot, destination, port).await;
         }
         Ok(steps.into_inner())
+    }
+
+    /// Adds the steps of a connection from this host to one destination.
+    async fn follow_from_host(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        Destination { ip, network }: Destination<'_>,
+        port: Option<Port>,
+    ) {
+        // Stop if the host has no access to the destination's network.
+        if let Some(network) = network
+            && !self.enter(steps, snapshot, network, ip, port).await
+        {
+            return;
+        }
+
+        // Check the container behind the address: through a published port, or directly.
+        let cluster = &snapshot.cluster;
+        self.follow_published(steps, snapshot, ip, port).await;
+        if let Some((_, placed)) = lookup::endpoints(cluster, &ip.to_string()).first() {
+            self.check_backend(steps, snapshot, placed.node, placed.endpoint.id, port).await;
+        }
+
+        let remedy = remedy_for_host(&cluster.node_name(snapshot.me), network);
+        self.connect_from_host(steps, ip, port, remedy).await;
     }
 
     /// Asks `host`, which the user named `from`, to trace a connection from itself.
@@ -177,6 +187,28 @@ impl Diagnosis {
             }
         }
     }
+}
+
+/// Selects the `addresses` of `name` that belong to a host or a network of this cluster.
+fn destinations_in_cluster<'a>(
+    snapshot: &'a Snapshot,
+    name: &str,
+    addresses: Vec<IpAddr>,
+) -> Vec<Destination<'a>> {
+    let cluster = &snapshot.cluster;
+    let containers = lookup::endpoints(cluster, name);
+
+    let mut destinations = Vec::new();
+    for ip in addresses {
+        // Subnets may overlap, so prefer a network in which `name` is a container.
+        let preferred = containers.iter().map(|(network, _)| *network);
+        let all = cluster.networks().map(|network| &**network);
+        let network = preferred.chain(all).find(|network| is_in_use(cluster, network, ip));
+        if network.is_some() || host_at(snapshot, ip).is_some() {
+            destinations.push(Destination { ip, network });
+        }
+    }
+    destinations
 }
 
 /// Returns the advice for a failed connection from `host`. `network` is the destination's network,

@@ -240,8 +240,8 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
     }
 }
 
-/// Returns the name of the destination `to` for a message, and a `weft policy allow` command that
-/// lets `from` reach it on all ports.
+/// Returns the destination's name for use in a message, and a `weft policy allow` command that lets
+/// the source containers reach that destination on all ports.
 fn destination_and_allow_command(
     judge: &Judge<'_>,
     me: NodeId,

@@ -108,7 +108,7 @@ pub(super) fn widen(
         Writer { site, section, group }.share_destinations(&observed, flows);
     }
 
-    // For a cluster that was recognised but not named, only propose the members' destinations.
+    // For each cluster that is certain, propose the members' destinations that are not allowed yet.
     for group in groups.iter().filter(|group| group.is_certain) {
         Writer { site, section, group }.propose_destinations(&observed);
     }
@@ -121,7 +121,10 @@ pub(super) fn widen(
 }
 
 /// Allows every member of each `named` cluster to reach the external destinations that any member
-/// has used. This is for a network that the user did not request, where only egress is covered.
+/// has used.
+///
+/// Call this for a network that is only related to those for which the user requested suggestions.
+/// Such a network gets only egress policies, so no policies between the members are added.
 pub(super) fn share_egress(
     site: &Site<'_>,
     section: &mut Suggestion,

@@ -42,17 +42,8 @@ impl<'a> Part<'a> {
 
         let mut parts = Vec::new();
         for whole in cluster.services(network) {
-            let mut names = BTreeSet::new();
-            if by_project && whole.definition().is_none() {
-                names.extend(
-                    whole.backends().map(|backend| part_name(whole.name, backend.endpoint)),
-                );
-            }
-
-            // Split the service if several projects use its name. A project that has declared its
-            // own service with that name counts as a further user.
-            let users = names.len() + usize::from(scoped.contains(whole.name));
-            if users > 1 {
+            let may_split = by_project && whole.definition().is_none();
+            if may_split && let Some(names) = names_if_shared(whole, &scoped) {
                 parts.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));
             } else {
                 parts.push(Self::whole(whole));
@@ -86,6 +77,19 @@ impl<'a> Part<'a> {
     fn has(&self, backend: &Backend<'_>) -> bool {
         self.is_whole || part_name(self.whole.name, backend.endpoint) == self.name
     }
+}
+
+/// Returns the name of each project's part of `service` if several projects use the service's name,
+/// and otherwise `None`.
+///
+/// `scoped` has the names of the services that are declared for a single project. A project that
+/// has declared its own service with the same name counts as a further user of the name.
+fn names_if_shared(service: ServiceView<'_>, scoped: &BTreeSet<&Label>) -> Option<BTreeSet<Label>> {
+    let mut names = BTreeSet::new();
+    names.extend(service.backends().map(|backend| part_name(service.name, backend.endpoint)));
+
+    let users = names.len() + usize::from(scoped.contains(service.name));
+    (users > 1).then_some(names)
 }
 
 fn part_name(service: &Label, endpoint: &Endpoint) -> Label {

@@ -60,8 +60,8 @@ impl Draft<'_> {
         self.add_if_new(egress(PolicyAction::Allow, from), note);
     }
 
-    /// Copies the policies that allow the egress of `sibling` to this network. `sibling` and `from`
-    /// select the same service, on another network and on this one.
+    /// Copies the policies that allow a service's egress on another network to this network. The
+    /// service is identified by `sibling` on the other network, and by `from` on this network.
     fn copy_egress(&mut self, from: &Selector, sibling: &Service) {
         let site = self.site;
         let Some(network) = site.cluster.network(sibling.network) else { return };

@@ -20,6 +20,7 @@ use weft_container::{
     naming::use_id,
 };
 use weft_control::{
+    cluster::Cluster,
     refusal::{Refusal, RefusalKind},
     request::{Description, Mark, Request},
     state::LocalEndpoint,
@@ -170,15 +171,9 @@ fn attachment(cx: &Context, settings: &EndpointSettings) -> Option<SandboxAttach
 /// Updates the names, labels, bandwidth limit and ports of a container's endpoints, and reports the
 /// options that have no effect.
 async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<(), Refusal> {
-    // Collect the labels that the agent adds to every endpoint of the container.
-    let mut added = Labels::new();
-    added.extend(servers_label(cx, inspected).await);
-    if let Some(path) = own_volume(cx, inspected).await {
-        added.insert(labels::VOLUME.to_owned(), path);
-    }
+    let added = added_labels(cx, inspected).await;
 
-    let mut findings = Vec::new();
-    let mut unlisted_port = UnlistedPort::default();
+    let mut ineffective = IneffectiveSettings::default();
     let mut bandwidth_result = Ok(());
     for settings in inspected.network_settings.networks.values() {
         let Some(joined) = attachment(cx, settings) else { continue };
@@ -189,25 +184,7 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
         let members = cx.read(|state| state.containers.inventory.members_of(&inspected.id));
         let description = description(cx, inspected, settings, network, &members, added.clone());
 
-        // Collect the findings about settings that have no effect on this network.
-        let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
-        if let Some(network_name) = snapshot.cluster.network(network).map(|network| &network.name) {
-            let finding =
-                unlisted_ports::finding(inspected, (&description.name, network_name), prefixes);
-            unlisted_port.note(finding, local);
-            findings.extend(ignored_labels(
-                &members,
-                &description.name,
-                &description.labels,
-                network_name,
-            ));
-            findings.extend(names::ignored_options(
-                inspected,
-                settings,
-                &description,
-                network_name,
-            ));
-        }
+        ineffective.check(&snapshot.cluster, inspected, settings, local, &members, &description);
 
         // Apply the bandwidth limit and the description. Return a bandwidth error only at the end,
         // so that it does not block the other updates.
@@ -216,10 +193,62 @@ async fn update_records(cx: &Context, inspected: &ContainerInspect) -> Result<()
         update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
     }
 
-    findings.extend(unlisted_port.into_finding());
-    cx.report(Topic::Options(inspected.id.clone()), findings);
+    cx.report(Topic::Options(inspected.id.clone()), ineffective.into_findings());
 
-    bandwidth_result.and(connectivity::repair_ports(cx, inspected).await)
+    let ports_result = connectivity::repair_ports(cx, inspected).await;
+    bandwidth_result.and(ports_result)
+}
+
+/// Returns the labels that the agent adds to every endpoint of a container.
+async fn added_labels(cx: &Context, inspected: &ContainerInspect) -> Labels {
+    let mut added = Labels::new();
+    added.extend(servers_label(cx, inspected).await);
+    if let Some(path) = own_volume(cx, inspected).await {
+        added.insert(labels::VOLUME.to_owned(), path);
+    }
+    added
+}
+
+/// Collects the findings about a container's settings that have no effect, across its networks.
+#[derive(Default)]
+struct IneffectiveSettings {
+    findings: Vec<Found>,
+    unlisted_port: UnlistedPort,
+}
+
+impl IneffectiveSettings {
+    /// Checks the container's port, labels and options on the network of its endpoint `local`.
+    /// `members` are the other containers that share the container's network namespace.
+    fn check(
+        &mut self,
+        cluster: &Cluster,
+        inspected: &ContainerInspect,
+        settings: &EndpointSettings,
+        local: &LocalEndpoint,
+        members: &[Arc<Inspected>],
+        description: &Description,
+    ) {
+        let network_id = local.endpoint.network;
+        let Some(network) = cluster.network(network_id) else { return };
+        let name = &description.name;
+
+        let prefixes = cluster.settings(network_id).docker_api.as_ref();
+        let port_finding = unlisted_ports::finding(inspected, (name, &network.name), prefixes);
+        self.unlisted_port.note(port_finding, local);
+
+        self.findings.extend(ignored_labels(members, name, &description.labels, &network.name));
+        self.findings.extend(names::ignored_options(
+            inspected,
+            settings,
+            description,
+            &network.name,
+        ));
+    }
+
+    fn into_findings(mut self) -> Vec<Found> {
+        self.findings.extend(self.unlisted_port.into_finding());
+        self.findings
+    }
 }
 
 /// Decides, across all of a container's networks, whether to report that Traefik cannot discover

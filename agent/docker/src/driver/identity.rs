@@ -24,6 +24,12 @@ pub(super) struct Identity {
     stored: Option<ContainerInspect>,
 }
 
+impl Identity {
+    fn new(description: Description, container: Option<Container>) -> Self {
+        Self { description, container, listed: None, stored: None }
+    }
+}
+
 pub(super) struct Container {
     pub(super) id: String,
     pub(super) name: String,
@@ -32,49 +38,76 @@ pub(super) struct Container {
 /// Identifies the container behind a `Join`, from Docker's API or else from its files. Any part of
 /// the description that neither source provides stays pending until the container is inspected.
 pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Identity {
-    // Describes the endpoint from a name and labels only, and marks whatever is missing as pending.
-    let partial_description = |name: Option<&str>, labels| {
-        let selected = labels::selected(&cx.snapshot().cluster, network);
-        names::at_join(name, labels, &req.endpoint_id, &selected)
-    };
-
-    // Try Docker's API first, and look up the container's name by its endpoint ID.
+    let joining = Joining { cx, req, network };
     let listed = list(cx, req).await;
     let listed_name = listed.as_ref().and_then(|network| container_name(network, req));
-    if let Some(name) = &listed_name
-        && let Some(Ok(Some(summary))) = cx.timeout(API_TIMEOUT, cx.summary_of(name)).await
+
+    let identity = if let Some(name) = &listed_name
+        && let Some(identity) = joining.identify_by_api(name).await
     {
-        let description = partial_description(Some(name), Some(summary.labels.unwrap_or_default()));
-        let container = Some(Container { id: summary.id, name: name.clone() });
-        return Identity { description, container, listed, stored: None };
-    }
-
-    // Fall back to Docker's files.
-    let Some(mut stored) = read_stored(cx, req).await else {
-        let description = partial_description(listed_name.as_deref(), None);
-        return Identity { description, container: None, listed, stored: None };
+        identity
+    } else if let Some(stored) = read_stored(cx, req).await {
+        joining.identify_by_files(stored).await
+    } else {
+        let description = joining.partial_description(listed_name.as_deref(), None);
+        Identity::new(description, None)
     };
-    let name = stored.name.trim_start_matches('/').to_owned();
-    let container = Some(Container { id: stored.id.clone(), name: name.clone() });
+    Identity { listed, ..identity }
+}
 
-    // The endpoint's labels also depend on the other containers in this network namespace. The
-    // driver knows those only if it follows Docker's events or has read all containers' files.
-    // Otherwise, publish just the name.
-    let has_read_all_containers = !startup::examination(cx).await.stored.is_empty();
-    if !has_read_all_containers && !cx.is_watching() {
-        let description = partial_description(Some(&name), None);
-        return Identity { description, container, listed, stored: None };
+/// A `Join` request whose container is being identified.
+struct Joining<'a> {
+    cx: &'a Context,
+    req: &'a Join,
+    network: NetworkId,
+}
+
+impl Joining<'_> {
+    /// Gets the ID and labels of the container `name` from Docker's API. Returns `None` if the
+    /// request fails, times out or finds no container.
+    async fn identify_by_api(&self, name: &str) -> Option<Identity> {
+        let response = self.cx.timeout(API_TIMEOUT, self.cx.summary_of(name)).await;
+        let Some(Ok(Some(summary))) = response else { return None };
+
+        let labels = summary.labels.unwrap_or_default();
+        let description = self.partial_description(Some(name), Some(labels));
+        Some(Identity::new(description, Some(Container { id: summary.id, name: name.to_owned() })))
     }
 
-    // If the files lack a part of the full description, settle for the name and labels.
-    match describe_stored(cx, req, network, &mut stored).await {
-        Some(description) => Identity { description, container, listed, stored: Some(stored) },
-        None => {
-            let labels = stored.config.labels.unwrap_or_default();
-            let description = partial_description(Some(&name), Some(labels));
-            Identity { description, container, listed, stored: None }
+    /// Describes the container as fully as `stored`, its record in Docker's files, allows.
+    async fn identify_by_files(&self, mut stored: ContainerInspect) -> Identity {
+        let name = stored.name.trim_start_matches('/').to_owned();
+        let container = Some(Container { id: stored.id.clone(), name: name.clone() });
+
+        // The endpoint's labels also depend on the other containers in its network namespace, so
+        // publish just the name while those containers may be unknown.
+        if !knows_all_containers(self.cx).await {
+            return Identity::new(self.partial_description(Some(&name), None), container);
         }
+
+        let full_description = describe_stored(self.cx, self.req, self.network, &mut stored).await;
+        if let Some(description) = full_description {
+            return Identity { stored: Some(stored), ..Identity::new(description, container) };
+        }
+
+        // The files lack a part of the full description, so settle for the name and labels.
+        let labels = stored.config.labels.unwrap_or_default();
+        Identity::new(self.partial_description(Some(&name), Some(labels)), container)
     }
+
+    /// Describes the endpoint from the container's name and labels only, and marks whatever is
+    /// missing as pending.
+    fn partial_description(&self, name: Option<&str>, labels: Option<Labels>) -> Description {
+        let selected = labels::selected(&self.cx.snapshot().cluster, self.network);
+        names::at_join(name, labels, &self.req.endpoint_id, &selected)
+    }
+}
+
+/// Returns whether the driver knows all of Docker's containers, because it has read all their files
+/// or follows Docker's events.
+async fn knows_all_containers(cx: &Context) -> bool {
+    let has_read_all_files = !startup::examination(cx).await.stored.is_empty();
+    has_read_all_files || cx.is_watching()
 }
 
 /// Records the health of a container that was described from Docker's files, because it becomes a

@@ -11,7 +11,7 @@
 //! delegated units a node can leave unused.
 
 use std::{
-    cell::LazyCell,
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
@@ -30,6 +30,48 @@ pub(crate) struct LocalView<'a> {
     pub(crate) view: &'a View<'a>,
     /// The node's own state, or `None` for an observer that reads all records from the view.
     pub(crate) own: Option<&'a State>,
+}
+
+/// Computes the nodes' allowances for one kind of unit in one address family.
+struct Allowance<'a> {
+    records: LocalView<'a>,
+    kind: UnitKind,
+    family: Family,
+    /// The unused units. They are counted only on first use, because that reads every delegation.
+    unused: OnceCell<UnusedUnits>,
+}
+
+#[derive(Clone, Copy)]
+enum UnitKind {
+    Block,
+    Address,
+}
+
+/// The units that nodes hold without using them.
+struct UnusedUnits {
+    by_node: BTreeMap<NodeId, usize>,
+    /// The number of unused units that one node may hold.
+    limit: usize,
+}
+
+impl<'a> Allowance<'a> {
+    fn new(records: LocalView<'a>, kind: UnitKind, family: Family) -> Self {
+        Self { records, kind, family, unused: OnceCell::new() }
+    }
+
+    /// Returns the number of further units that `node` may receive. The local node has no limit.
+    fn of(&self, node: NodeId) -> usize {
+        if Some(node) == self.records.me() {
+            return usize::MAX;
+        }
+
+        let unused = self.unused.get_or_init(|| match self.kind {
+            UnitKind::Block => self.records.unused_blocks(self.family),
+            UnitKind::Address => self.records.unused_addresses(self.family),
+        });
+        let held = unused.by_node.get(&node).copied().unwrap_or(0);
+        unused.limit.saturating_sub(held)
+    }
 }
 
 impl<'a> LocalView<'a> {
@@ -157,62 +199,42 @@ impl<'a> LocalView<'a> {
     /// Returns the unmet block requests to `owner` from all live nodes, including this one.
     pub(crate) fn claims(&self, owner: NodeId, family: Family) -> impl Iterator<Item = Claim> {
         let borrowed = self.borrowed(owner, family);
-        let allowance = self.allowance(family);
+        let allowance = Allowance::new(*self, UnitKind::Block, family);
 
         self.wants().filter_map(move |(node, want)| {
             let wanted = *want.blocks.get(&(owner, family))? as usize;
             let has = borrowed.get(&node).copied().unwrap_or(0);
             let claimed = wanted.saturating_sub(has);
-            let missing = if claimed == 0 { 0 } else { claimed.min(allowance(node)) };
+            let missing = if claimed == 0 { 0 } else { claimed.min(allowance.of(node)) };
             let urgent = want.urgent.contains(&family);
             (missing > 0).then_some(Claim { node, has, missing, urgent })
         })
     }
 
-    /// Returns a function that gives the number of further blocks that a node may receive.
+    /// Counts each node's unused blocks, which are those without one of its endpoints.
     ///
-    /// A node may hold at most a quarter of the network's blocks without an endpoint in them, so
-    /// one member cannot exhaust the address space. A node that starts many endpoints gets more
-    /// blocks as soon as the first endpoints are published.
-    fn allowance(&self, family: Family) -> impl Fn(NodeId) -> usize {
-        self.remainder(move || {
-            let is_unused = |&(index, to): &(BlockIndex, NodeId)| {
-                !self.layout.usable_in(family, index).any(|ip| self.is_endpoint_of(to, ip))
-            };
-            let owners = BTreeSet::from_iter(self.layout.lenders());
-            let blocks = owners.into_iter().flat_map(|owner| self.lent_blocks(owner, family));
-            let unused = count_by_node(blocks.filter(is_unused));
-            ((self.layout.usable_blocks(family) / 4).max(1), unused)
-        })
-    }
-
-    /// Returns a function that gives the number of further units that a node may receive. This node
-    /// itself has no limit.
-    ///
-    /// `count` returns the limit on unused units, and each peer's number of unused units. It reads
-    /// every delegation, so it is called lazily and at most once.
-    fn remainder(
-        &self,
-        count: impl FnOnce() -> (usize, BTreeMap<NodeId, usize>),
-    ) -> impl Fn(NodeId) -> usize {
-        let me = self.me();
-        let counted = LazyCell::new(count);
-        move |node| {
-            if Some(node) == me {
-                return usize::MAX;
-            }
-            let (limit, unused) = &*counted;
-            limit.saturating_sub(unused.get(&node).copied().unwrap_or(0))
+    /// A node may hold at most a quarter of the network's blocks unused, so one member cannot
+    /// exhaust the address space. A node that starts many endpoints gets more blocks as soon as the
+    /// first endpoints are published.
+    fn unused_blocks(&self, family: Family) -> UnusedUnits {
+        let is_unused = |&(index, to): &(BlockIndex, NodeId)| {
+            !self.layout.usable_in(family, index).any(|ip| self.is_endpoint_of(to, ip))
+        };
+        let owners = BTreeSet::from_iter(self.layout.lenders());
+        let blocks = owners.into_iter().flat_map(|owner| self.lent_blocks(owner, family));
+        UnusedUnits {
+            by_node: count_by_node(blocks.filter(is_unused)),
+            limit: (self.layout.usable_blocks(family) / 4).max(1),
         }
     }
 
     /// Returns the unmet fixed-address requests of live nodes, limited to each node's allowance.
     pub(crate) fn wanted_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
         let allowances =
-            [Family::V4, Family::V6].map(|family| (family, self.address_allowance(family)));
+            [Family::V4, Family::V6].map(|family| Allowance::new(*self, UnitKind::Address, family));
         self.wants().filter(|(_, want)| !want.addresses.is_empty()).flat_map(move |(node, want)| {
             let limits =
-                allowances.each_ref().map(|(family, allowance)| (*family, allowance(node)));
+                allowances.each_ref().map(|allowance| (allowance.family, allowance.of(node)));
             limits.into_iter().flat_map(move |(family, limit)| {
                 self.missing_addresses(node, want, family).take(limit).map(move |ip| (node, ip))
             })
@@ -230,22 +252,21 @@ impl<'a> LocalView<'a> {
         wanted.filter(move |ip| self.lent_to(*ip) != Some(node))
     }
 
-    /// Returns a function that gives the number of further single addresses that a node may
-    /// receive. The single addresses that a node holds without using them are limited to an eighth
-    /// of the subnet or 4, whichever is greater.
-    fn address_allowance(&self, family: Family) -> impl Fn(NodeId) -> usize {
-        self.remainder(move || {
-            let lent = self.lent_addresses(family).into_iter();
-            let unused = count_by_node(lent.filter(|&(ip, to)| !self.is_endpoint_of(to, ip)));
-            ((self.layout.size(family) / 8).max(4), unused)
-        })
+    /// Counts the single addresses that each node holds without using them. A node may hold an
+    /// eighth of the subnet or 4 addresses unused, whichever is greater.
+    fn unused_addresses(&self, family: Family) -> UnusedUnits {
+        let lent = self.lent_addresses(family).into_iter();
+        UnusedUnits {
+            by_node: count_by_node(lent.filter(|&(ip, to)| !self.is_endpoint_of(to, ip))),
+            limit: (self.layout.size(family) / 8).max(4),
+        }
     }
 
     /// Returns a function that counts the blocks and single addresses denied to a node because it
     /// already holds the maximum number of unused ones.
     pub(crate) fn refused(&self, family: Family) -> impl Fn(NodeId, &'a WantRecord) -> u64 {
-        let allowance = self.allowance(family);
-        let address_allowance = self.address_allowance(family);
+        let block_allowance = Allowance::new(*self, UnitKind::Block, family);
+        let address_allowance = Allowance::new(*self, UnitKind::Address, family);
 
         // Compute an allowance only for a node with unmet requests, because that reads every
         // delegation.
@@ -253,12 +274,12 @@ impl<'a> LocalView<'a> {
             let mut refused = 0;
 
             let blocks = self.count_missing_blocks(node, want, family);
-            if blocks > 0 && allowance(node) == 0 {
+            if blocks > 0 && block_allowance.of(node) == 0 {
                 refused += blocks;
             }
 
             let addresses = self.missing_addresses(node, want, family).count() as u64;
-            if addresses > 0 && address_allowance(node) == 0 {
+            if addresses > 0 && address_allowance.of(node) == 0 {
                 refused += addresses;
             }
             refused

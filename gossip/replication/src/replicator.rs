@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::{CollectTree as _, Member, NodeId};
 
 use crate::{
     ClusterView, Config, Counters, EncodeError, Key, OverBudget, Record, Signer, Timing,
@@ -481,32 +481,54 @@ impl Replicator {
         }
     }
 
-    /// Rebuilds `node` in the view, and returns whether it has changed. Peers without a node record
-    /// are left out.
+    /// Rebuilds `node` in the view, and returns whether it has changed.
     fn refresh_member(&mut self, node: NodeId) -> bool {
-        let View { current, blocked, .. } = &mut self.view;
-        let is_own = node == self.config.node;
-        let is_alive = self.detector.is_alive(node);
-        let member = (is_own || self.replica.is_member(node))
-            .then(|| assemble(node, is_own || is_alive, &self.replica));
+        let has_entry_changed = self.refresh_entry(node);
+        let has_stopped_changed = self.refresh_stopped(node);
+        has_entry_changed || has_stopped_changed
+    }
 
-        let is_blocked = blocked.contains(&node);
-        let differs = current.members.get(&node).map(Arc::as_ref) != member.as_ref();
-        if is_blocked {
+    /// Assembles `node` from its records. Returns `None` for a peer without a node record.
+    fn assemble_member(&self, node: NodeId) -> Option<Member> {
+        let is_own = node == self.config.node;
+        if !is_own && !self.replica.is_member(node) {
+            return None;
+        }
+        let is_alive = is_own || self.detector.is_alive(node);
+        Some(assemble(node, is_alive, &self.replica))
+    }
+
+    /// Updates the entry of `node` among the view's members. Returns whether the old entry differed
+    /// from the member that the records describe.
+    fn refresh_entry(&mut self, node: NodeId) -> bool {
+        let member = self.assemble_member(node);
+        let View { current, blocked, .. } = &mut self.view;
+        let old_entry = current.members.get(&node).map(Arc::as_ref);
+        let differs = old_entry != member.as_ref();
+
+        if blocked.contains(&node) {
             // Keep a blocked member out of the view, even if its records have not changed.
-            if differs || member.is_some() {
+            if old_entry.is_some() || member.is_some() {
                 replace_member(Arc::make_mut(current), &mut self.counters, node, None);
             }
         } else if differs {
             replace_member(Arc::make_mut(current), &mut self.counters, node, member);
         }
+        differs
+    }
 
-        // Update the set of peers whose host is up while their agent is not. No other place has to,
-        // because a peer is marked dirty whenever it enters or leaves that state.
-        let is_stopped = is_alive && !self.detector.is_running(node);
+    /// Updates whether `node` is in the view's `stopped` set, which has the peers whose host is up
+    /// while their agent is not. Returns whether the set has changed.
+    ///
+    /// No other function has to update the set, because a peer is marked dirty, and thus refreshed,
+    /// whenever it enters or leaves that state.
+    fn refresh_stopped(&mut self, node: NodeId) -> bool {
+        let is_stopped = self.detector.is_alive(node) && !self.detector.is_running(node);
+        let current = &mut self.view.current;
         if is_stopped == current.stopped.contains(&node) {
-            return differs;
+            return false;
         }
+
         let stopped = Arc::make_mut(&mut Arc::make_mut(current).stopped);
         if is_stopped {
             stopped.insert(node);

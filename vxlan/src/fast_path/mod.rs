@@ -293,25 +293,19 @@ impl FastPath {
         changed: Part<'_>,
     ) -> Result<(), Failure> {
         let Kernel { namespace, inside, host, nft, own_tables } = kernel;
-        if !self.shared.is_enabled {
-            // Keep the transit link during the first pass, in which `off` is still `None`. The
-            // previous agent's programs on the underlay may still be redirecting packets to it.
-            if self.off.is_some() {
-                delete_transit(inside)?;
-            }
-            return Err(Failure::Disabled);
-        }
+        self.check_enabled(inside)?;
 
         let tables = match &mut self.tables {
             Some(tables) => tables,
             empty_slot => empty_slot.insert(new_tables(&self.shared, inside)?),
         };
-        let (links, are_links_fresh) = match self.links {
-            Some(links) => (links, false),
-            None => (Links::ensure(network, namespace, inside, host)?, true),
+        let are_links_fresh = self.links.is_none();
+        let links = match self.links {
+            Some(links) => links,
+            None => Links::ensure(network, namespace, inside, host)?,
         };
 
-        // Add the filter blocks to all links before the check that may keep the programs off.
+        // Add the filter blocks to all links now, even if the next check keeps the programs off.
         // Adding a block briefly stops a link's traffic, so it is best done while the link is new.
         let wanted = ports.values().map(|port| port.index).chain(links.trunk).chain(links.uplink);
         let may_lack_filters = add_blocks(inside, &mut self.attached, wanted.collect_tree())?;
@@ -321,24 +315,31 @@ impl FastPath {
         tables.set_network(network, changed, links, self.refused.as_deref())?;
 
         // Install the programs, now that their maps are filled.
-        let programs = &tables.loaded;
-        let number = tables.number;
-        // The transit link gets its own filters instead of the shared blocks. After a rollback, an
-        // older agent replaces the filters in the blocks, but the transit link must keep delivering
-        // the packets that the host's programs still decapsulate.
-        if let Some(transit) = links.transit
-            && (are_links_fresh || may_lack_filters)
-        {
-            set_ingress_filter(host, transit.host, &programs.transit, number)?;
-            set_ingress_filter(inside, transit.inside, &programs.forward, number)?;
+        if are_links_fresh || may_lack_filters {
+            install_on_transit(tables, links, host, inside)?;
         }
-        if may_lack_filters && !self.attached.is_empty() {
-            inside.set_filter(Hook::Block(Block::Egress), &programs.learn, number)?;
-            inside.set_filter(INGRESS, &programs.forward, number)?;
+        let are_blocks_in_use = !self.attached.is_empty();
+        if may_lack_filters && are_blocks_in_use {
+            install_in_blocks(tables, inside)?;
         }
 
         self.links = Some(links);
         Ok(())
+    }
+
+    /// Fails if the fast path is disabled on this host, and then also deletes the transit link.
+    fn check_enabled(&self, inside: &mut Netlink) -> Result<(), Failure> {
+        if self.shared.is_enabled {
+            return Ok(());
+        }
+
+        // Keep the transit link during the first pass, because the previous agent's programs on the
+        // underlay may still be redirecting packets to it.
+        let is_first_pass = self.off.is_none();
+        if !is_first_pass {
+            delete_transit(inside)?;
+        }
+        Err(Failure::Disabled)
     }
 
     fn turn_off(&mut self, inside: &mut Netlink) -> Result<(), Failure> {
@@ -442,6 +443,30 @@ fn add_blocks(
     }
     *attached = wanted;
     Ok(may_lack_filters)
+}
+
+/// Installs the network's programs in the shared filter blocks.
+fn install_in_blocks(tables: &Tables, inside: &mut Netlink) -> Result<(), NetlinkError> {
+    let programs = &tables.loaded;
+    inside.set_filter(Hook::Block(Block::Egress), &programs.learn, tables.number)?;
+    inside.set_filter(INGRESS, &programs.forward, tables.number)
+}
+
+/// Installs the network's programs on both ends of its transit link, if it has one.
+///
+/// The transit link gets its own filters instead of the shared blocks. After a rollback, an older
+/// agent replaces the filters in the blocks, but the transit link must keep delivering the packets
+/// that the host's programs still decapsulate.
+fn install_on_transit(
+    tables: &Tables,
+    links: Links,
+    host: &mut Netlink,
+    inside: &mut Netlink,
+) -> Result<(), NetlinkError> {
+    let Some(transit) = links.transit else { return Ok(()) };
+    let programs = &tables.loaded;
+    set_ingress_filter(host, transit.host, &programs.transit, tables.number)?;
+    set_ingress_filter(inside, transit.inside, &programs.forward, tables.number)
 }
 
 /// Installs `program` on a link that does not use the shared blocks.

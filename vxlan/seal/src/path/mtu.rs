@@ -4,15 +4,22 @@
 //! large packets and passes small ones, just like a link with a small MTU. Probes are therefore
 //! sent in rounds. A round consists of these probes, sent back to back:
 //!
-//! 1. A probe of the current size. One reply to it cancels a decrease.
-//! 2. During a search, a probe of the size that is being tested.
-//! 3. After a loss, several *control probes* of the minimum size. If they deliver as many bytes as
-//!    the lost probe had, the path had enough bandwidth, so that probe's size is the likely cause.
+//! 1. A *liveness probe*, which is an ordinary small path probe that the caller sends. Its reply
+//!    shows that the path is up.
+//! 2. A probe of the current size. One reply to it cancels a decrease.
+//! 3. During a search, a probe of the size that is being tested, which may be above or below the
+//!    current size.
+//! 4. After a loss, several *control probes* of the minimum packet size, `floor`. If they deliver
+//!    as many bytes as the lost probe had, the path had enough bandwidth, so that probe's size is
+//!    the likely cause.
+//!
+//! The round's *main probe* is the third during a search, and otherwise the second. The round ends
+//! when the main probe is answered or times out.
 
 use std::time::{Duration, Instant};
 
-/// The minimum timeout of an MTU probe. The caller sends a small probe with each MTU probe, and
-/// this time is enough for the reply to the small one.
+/// The minimum timeout of a round's main probe. A timeout counts against the probed size only if
+/// the path is known to be up by then, so this must leave time for the liveness probe's reply.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The number of consecutive lost probes after which a search treats a size as too large.
@@ -85,7 +92,7 @@ struct Search {
     high_first: bool,
 }
 
-/// An MTU probe that awaits a reply.
+/// The main probe of the current round, with the ids of the round's other MTU probes.
 #[derive(Debug)]
 struct PendingProbe {
     id: u32,
@@ -118,17 +125,17 @@ impl PendingProbe {
 
 /// The likely reason why an MTU probe got no reply.
 enum LossCause {
-    /// No probe at all, not even a small one, has been answered since the MTU probe was sent.
+    /// No probe, not even the liveness probe, has been answered since the main probe was sent.
     PathDown,
     /// Too many control probes were lost as well, although they fit the path.
     Congestion,
-    /// Smaller packets got through, so the probe may be too large.
+    /// The path is up and shows no congestion, so the main probe may be too large.
     Size,
 }
 
-/// A probe of the current size whose round ended early, because the round's smaller probe was
-/// answered first. If its reply arrives before `until`, the current size fits after all, and any
-/// decrease is cancelled.
+/// A probe of the current size that was still unanswered when its round ended, because the main
+/// probe, which tested a lower size, was answered first. If the overtaken probe's reply arrives
+/// before `until`, the current size fits after all, and any decrease is cancelled.
 #[derive(Debug)]
 struct OvertakenProbe {
     id: u32,
@@ -307,39 +314,59 @@ impl Mtu {
 
     /// Applies a probe reply. Returns `false` if `id` is not a pending MTU probe.
     pub fn reply(&mut self, now: Instant, id: u32) -> bool {
-        // A late reply from a round that has already ended shows that the former size still fits.
-        self.overtaken.retain(|probe| now < probe.until);
-        if let Some(probe) = self.overtaken.iter().find(|probe| probe.id == id) {
-            self.cancel_decrease(now, probe.size);
-            return true;
-        }
+        self.apply_overtaken_reply(now, id)
+            || self.apply_main_reply(now, id)
+            || self.apply_current_size_reply(now, id)
+            || self.apply_control_reply(id)
+    }
 
-        // Otherwise the reply may belong to one of the three kinds of probe in the current round.
-        let Some(probe) = &mut self.probe else { return false };
-        if probe.id == id {
-            // The probed size fits. If it is below the current size, a late reply to the probe of
-            // the current size must still be able to cancel the decrease.
-            let size = probe.size;
-            if size < self.packet
-                && let Some(id) = probe.current_size_id
-            {
-                self.overtaken.push(OvertakenProbe { id, size: self.packet, until: probe.until });
-            }
-            self.accept(now, size);
-        } else if probe.current_size_id == Some(id) {
-            // The current size still fits, so a search for a smaller one is unnecessary.
-            self.rounds_since_proof = Some(0);
-            self.failed_rounds = 0;
-            if probe.size < self.packet {
-                self.accept(now, self.packet);
-            }
-        } else if probe.controls.contains(&id) {
-            // A control probe got through. `controls` keeps only the unanswered ones.
-            probe.controls.retain(|control| *control != id);
-        } else {
+    /// Cancels a decrease if `id` is an overtaken probe that has not timed out, because its reply
+    /// shows that the size before the decrease still fits. Returns whether `id` is such a probe.
+    fn apply_overtaken_reply(&mut self, now: Instant, id: u32) -> bool {
+        self.overtaken.retain(|probe| now < probe.until);
+        let Some(probe) = self.overtaken.iter().find(|probe| probe.id == id) else { return false };
+        self.cancel_decrease(now, probe.size);
+        true
+    }
+
+    /// Accepts the probed size if `id` is the round's main probe. Returns whether it is.
+    fn apply_main_reply(&mut self, now: Instant, id: u32) -> bool {
+        let Some(probe) = self.probe.take_if(|probe| probe.id == id) else { return false };
+
+        // During a decrease, remember the round's probe of the current size, so that a late reply
+        // to it can still cancel the decrease.
+        let is_decrease = probe.size < self.packet;
+        if is_decrease && let Some(id) = probe.current_size_id {
+            self.overtaken.push(OvertakenProbe { id, size: self.packet, until: probe.until });
+        }
+        self.accept(now, probe.size);
+        true
+    }
+
+    /// Confirms the current size if `id` is the probe of that size which accompanies a search's
+    /// main probe. Returns whether it is.
+    fn apply_current_size_reply(&mut self, now: Instant, id: u32) -> bool {
+        let Some(probe) = &self.probe else { return false };
+        if probe.current_size_id != Some(id) {
             return false;
         }
+
+        self.rounds_since_proof = Some(0);
+        self.failed_rounds = 0;
+        // A search below the current size is now unnecessary. A search above it continues.
+        let is_decrease = probe.size < self.packet;
+        if is_decrease {
+            self.accept(now, self.packet);
+        }
         true
+    }
+
+    /// Removes `id` from the round's unanswered control probes. Returns whether it was among them.
+    fn apply_control_reply(&mut self, id: u32) -> bool {
+        let Some(probe) = &mut self.probe else { return false };
+        let unanswered = probe.controls.len();
+        probe.controls.retain(|control| *control != id);
+        probe.controls.len() < unanswered
     }
 
     /// Records that a local send of `size` bytes failed with `EMSGSIZE`. That is conclusive, so the

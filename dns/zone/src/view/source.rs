@@ -68,6 +68,25 @@ impl<'a> Selection<'a> {
     }
 }
 
+/// A queried name, as it is looked up in one network.
+#[derive(Clone, Copy)]
+struct QueriedName<'k> {
+    key: &'k str,
+    /// The key without the network's name. In network `app`, both `db.app` and `db` give `db`.
+    bare: &'k str,
+    /// Whether the query has the form `<name>.<network>`.
+    names_network: bool,
+}
+
+impl<'k> QueriedName<'k> {
+    fn new(key: &'k str, network: &'k NetworkNames) -> Self {
+        match below(key, network.name().as_str()) {
+            Some(bare) if !bare.is_empty() => Self { key, bare, names_network: true },
+            _ => Self { key, bare: key, names_network: false },
+        }
+    }
+}
+
 impl<'a> View<'a> {
     /// Selects the network that answers for `<name>` or `<name>.<network>`. Returns `None` if no
     /// attached network has the name.
@@ -110,28 +129,22 @@ impl<'a> View<'a> {
         network: &Attached<'a>,
         mut selection: Selection<'a>,
     ) -> Source<'a> {
-        // Strip the network's name if the query has it, so that `db.app` and `db` both give `db`.
-        let below_network =
-            below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
-        let is_qualified = below_network.is_some();
-        let bare = below_network.unwrap_or(key);
+        let queried = QueriedName::new(key, network.names);
 
         // Do not let a Nomad job resolve a task group's name to another namespace's containers.
-        if selection.distance == Distance::OtherNamespace
-            && !may_leave_namespace(self.project, bare)
-        {
+        let is_other_namespace = selection.distance == Distance::OtherNamespace;
+        if is_other_namespace && !may_leave_namespace(self.project, queried.bare) {
             return Source::Hidden;
         }
 
-        // Another project's entries for a short name may collide with a service of the client's own
-        // project, in which case they are hidden.
-        if selection.distance != Distance::SameProject
-            && let Some(name) = short_name(bare)
-        {
+        // A short name such as `db` may exist in several projects, so check that the entries from
+        // outside the client's project do not stand in for the client's own service.
+        let is_outside_project = selection.distance != Distance::SameProject;
+        if is_outside_project && let Some(name) = short_name(queried.bare) {
+            // If the name is a service for all projects, select only that service's entries.
             selection.is_spanning = network.names.spanned(&name).is_some();
-            let is_own = self.means_own_service(&name, is_qualified);
-            if let Some(source) = self.check_collision(key, name, is_own, network, selection) {
-                return source;
+            if let Some(replacement) = self.check_collision(queried, name, network, selection) {
+                return replacement;
             }
         }
 
@@ -158,17 +171,17 @@ impl<'a> View<'a> {
     }
 
     /// Decides whether other projects' entries may answer for the short `name`, and records any
-    /// collision. `is_own` is whether the client's project has a service of that name.
+    /// collision.
     ///
     /// Returns `None` if `selection` may answer, and otherwise the source that replaces it.
     fn check_collision(
         &self,
-        key: &str,
+        QueriedName { key, names_network, .. }: QueriedName<'_>,
         name: Label,
-        is_own: bool,
         network: &Attached<'a>,
         selection: Selection<'a>,
     ) -> Option<Source<'a>> {
+        let is_own = self.means_own_service(&name, names_network);
         let is_ambiguous = match network.names.spanned(&name) {
             // Never hide a service that is declared for all projects. Its name is ambiguous if the
             // client's project has that service and another project has backends in it.

@@ -167,8 +167,9 @@ impl Task {
 fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
     // From Linux 6.15, this shortens the wait for a retransmission after an outage.
     let _ = fs::write("/proc/sys/net/ipv4/tcp_rto_max_ms", "1000");
-    // Keep a connection attempt alive for a minute despite that.
+    // Keep both ends of a handshake alive for a minute despite that.
     fs::write("/proc/sys/net/ipv4/tcp_syn_retries", "60")?;
+    fs::write("/proc/sys/net/ipv4/tcp_synack_retries", "60")?;
     let open = |(role, port)| {
         let kind =
             if matches!(role, Role::Datagrams | Role::Dns) { Type::DGRAM } else { Type::STREAM };

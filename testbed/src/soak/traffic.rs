@@ -183,6 +183,16 @@ impl Traffic {
         });
     }
 
+    /// Follows a container's default route to another network. Its connections with the outside
+    /// stall, because their packets now leave through a network that has not translated them.
+    pub(super) fn excuse_default_route(&self, uid: &str) {
+        let uses_default_route = |path: &Path| {
+            let mut ends = path.source.iter().chain(&path.target);
+            !matches!(path.route, Route::Direct | Route::Vip) && ends.any(|end| end.uid == uid)
+        };
+        self.excuse(uses_default_route, |_| false);
+    }
+
     pub(super) fn excuse_network(&self, network: &str) {
         let uses = |path: &Path| path.network.as_deref() == Some(network);
         self.excuse(uses, uses);

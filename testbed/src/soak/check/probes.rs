@@ -231,15 +231,7 @@ impl<'a> Plan<'a> {
 
     fn add_egress(&mut self, source: &Container) {
         let (networks, to) = (self.model.networks_of(source), (OUTSIDE[0], 80));
-        // The source address of a UDP socket shows which network has the default route.
-        let dial = Dial {
-            from: self.world.netns(source),
-            bind: None,
-            to: to.into(),
-            protocol: Protocol::Udp,
-        };
-        let local = dial.connect().and_then(|socket| socket.local_addr()).ok();
-        let local = local.and_then(|address| address.as_socket()).map(|address| address.ip());
+        let local = self.world.default_source(source);
         let is_default = |id: &&NetworkId| {
             local.is_some_and(|it| self.model.addresses(id, source).contains(&it))
         };

@@ -10,11 +10,13 @@ use serde_json::{Value, json};
 
 use super::{World, docker, labels};
 use crate::soak::{
+    declarations::Protocol,
     listing, locked,
     model::{Container, Doubt, Key},
     node::{Node, Power, items},
     outcome::{Failure, Outcome, need, optional, repeat, wait_until},
     server::Server,
+    sockets::{Dial, OUTSIDE},
     step::{NewContainer, Runtime},
 };
 
@@ -150,6 +152,15 @@ impl World {
         self.model().attach(listing::endpoint_key(status), addresses, port, self.step());
     }
 
+    /// Returns the address from which the container reaches the outside, which shows the network
+    /// that has its default route.
+    pub(in crate::soak) fn default_source(&self, container: &Container) -> Option<IpAddr> {
+        let to = (OUTSIDE[0], 80).into();
+        let dial = Dial { from: self.netns(container), bind: None, to, protocol: Protocol::Udp };
+        let local = dial.connect().and_then(|socket| socket.local_addr()).ok()?;
+        local.as_socket().map(|address| address.ip())
+    }
+
     pub(super) fn attach(
         &self,
         container: &Container,
@@ -165,7 +176,12 @@ impl World {
         need(!own.any(|old| old.subnets.iter().any(|subnet| new.subnets.contains(subnet))))?;
         if container.is_docker() {
             need(new.docker && !container.stranded)?;
+            let old_source = self.default_source(container);
             self.request(node, || docker::connect(node, &new.name, container))?;
+            // Docker may give the default route to the new network.
+            if self.default_source(container) != old_source {
+                self.traffic.excuse_default_route(&container.uid);
+            }
             return self.adopt_endpoint(container, network, None);
         }
         let sandbox = match self.pid(container) {

@@ -105,6 +105,16 @@ class FirstRun(unittest.TestCase):
         """
         self.assertEqual(self.output(USER_WITH_RUSTUP + script), ["4711", "4711", "target/tools"])
 
+    def test_user_adds_a_tool_after_sudo(self):
+        script = """
+            mkdir .ci
+            cp "$ROOT/.ci/tools" .ci
+            SUDO_UID=4711 PATH=$SCRATCH/home/.cargo/bin:$PATH .ci/tools nextest
+            setpriv --reuid 4711 touch target/tools/{.crates.toml,bin/mdbook,conda/mdbook}
+            ls target/tools/bin
+        """
+        self.assertEqual(self.output(USER_WITH_RUSTUP + script), ["mdbook"])
+
     def test_sudo_runs_tests_as_root(self):
         self.assertEqual(self.output(USER_WITH_RUSTUP + "SUDO_UID=4711 make -s docs"), ["0"])
 

@@ -162,6 +162,7 @@ test-reproducible: deps ## Check that two builds of this commit in different dir
 	deploy/package/reproduce.sh
 
 test-benchmarks: deps engine-deps web-deps name-deps bench-deps current-programs bench-build ## Start every benchmark briefly, without judging its results
+	$(CARGO) build --release -p weft-vxlan --example services
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/start-benchmarks target/release
 
 .PHONY: test-newest-nft test-oldest-nft test-platforms test-profiles test-upgrade test-paths test-firewalls

@@ -1,15 +1,18 @@
 //! Released paths and functions that the agent does not use.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub use weft_model::Chain;
-use weft_model::{NetworkId, VtepAddr};
+use weft_model::{EndpointId, NetworkId, VtepAddr};
 
 use crate::{
     Config, DataPlane, Desired, Flows, KernelError, Namespace, PortFilter, QueryError, StartError,
-    reconciler::handle::empty_if_absent,
+    reconciler::handle::empty_if_absent, services::maglev::table,
 };
 
 impl DataPlane {
@@ -58,4 +61,12 @@ impl PortFilter {
         let filters = Self::find_with_denials(host, vtep, ifname, ports)?;
         Ok(filters.into_iter().map(|(filter, _)| filter).collect())
     }
+}
+
+/// Builds a Maglev lookup table in which each backend appears in proportion to its weight. The
+/// table is empty if all weights are zero.
+///
+/// A connection with hash `h` goes to `table[h % table.len()]`.
+pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
+    table(weights.iter().map(|(id, weight)| (*id, *weight, *id)), seed)
 }

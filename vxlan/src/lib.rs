@@ -75,7 +75,6 @@ pub use sandbox::{
     reject_route::{Reject, add_reject_route},
     shaping::{TokenBucket, limit_port},
 };
-pub use services::maglev;
 pub use sys::{
     ipv6::has_ipv6,
     namespace::{Namespace, NamespaceError, namespace_name},

@@ -8,6 +8,7 @@
 //! The rules are sent over netlink, so that starting a container spawns no process. An agent leaves
 //! them for the next one to replace.
 
+mod compat;
 mod table_guard;
 mod tables;
 mod waiting;
@@ -25,8 +26,8 @@ use std::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_model::{Chain, DnsName};
 
-pub use self::keepalive::DNS_HEARTBEAT_PORT;
 pub(crate) use self::rules::HELD;
+pub use self::{compat::hold_dns, keepalive::DNS_HEARTBEAT_PORT};
 use self::{
     rules::{
         AFTER_CONTAINER, BEFORE_DOCKER, DNS_PORT, HELD_ON_LOOPBACK, REDIRECT, REDIRECT_ON_LOOPBACK,
@@ -186,20 +187,6 @@ pub fn rewrite_dns(
     let tables = Tables::open(sandbox, &ALL_TABLES, target)?;
     let (table_guard, _) = install(sandbox, tables, [stateless, nat])?;
     Ok(DnsRedirect { table_guard: Some(table_guard), blocks_docker: false })
-}
-
-/// Drops DNS queries that arrive while no redirect is active, until [`refuse_dns`] is called.
-///
-/// Without this, such queries are refused. The C library retries a dropped query, so the next agent
-/// can answer it. Call this after [`redirect_dns`].
-///
-/// # Errors
-///
-/// Fails if the sandbox no longer exists or the kernel rejects the rules.
-pub fn hold_dns(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
-    replace_hold(sandbox, &rules::hold(HELD, resolver))?;
-    flush_queries(sandbox, resolver, |port| port == DNS_PORT);
-    Ok(())
 }
 
 /// Removes the rules of [`hold_dns`], so that unredirected queries are refused again.

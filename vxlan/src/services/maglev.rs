@@ -3,28 +3,22 @@
 //! The lookup table depends only on the backends' ids and weights, so every host computes the same
 //! table regardless of the order in which it learnt of the backends.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BinaryHeap},
-};
+use std::{cmp::Reverse, collections::BinaryHeap};
 
 use weft_model::EndpointId;
 
 /// Builds a lookup table in which each backend appears in proportion to its weight. The table is
 /// empty if all weights are zero.
 ///
+/// `backends` yields each backend's id, its weight, and the value with which to fill its slots. It
+/// must be sorted by id.
+///
 /// A connection with hash `h` goes to `table[h % table.len()]`. Shares are exact to about one slot.
 /// Removing one of several equal backends reassigns its slots and few others. The fraction of
 /// clients that move is 0.50 with 2 backends, 0.35 with 3, 0.29 with 4, 0.15 with 10 and 0.07 with
 /// 30. Most clients move only when the table size changes, which first happens between 4 and 5
 /// backends.
-pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
-    table(weights.iter().map(|(id, weight)| (*id, *weight, *id)), seed)
-}
-
-/// Like [`maglev`], but fills each slot with the value that accompanies its backend's id and
-/// weight. `backends` must be sorted by id.
-pub(super) fn table<T: Copy>(
+pub(crate) fn table<T: Copy>(
     backends: impl Iterator<Item = (EndpointId, u16, T)>,
     seed: u32,
 ) -> Vec<T> {
@@ -145,6 +139,8 @@ fn mix(value: u64) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -161,6 +157,11 @@ mod tests {
 
     fn alike(ids: &[EndpointId]) -> BTreeMap<EndpointId, u16> {
         ids.iter().map(|&id| (id, 1)).collect()
+    }
+
+    /// Builds a table whose slots hold the backends' ids.
+    fn id_table(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
+        table(weights.iter().map(|(id, weight)| (*id, *weight, *id)), seed)
     }
 
     fn shares(table: &[EndpointId]) -> BTreeMap<EndpointId, usize> {
@@ -202,7 +203,7 @@ mod tests {
             seed: u32,
         ) {
             let weights = ids(weights.len(), salt).into_iter().zip(weights).collect();
-            prop_assert_eq!(maglev(&weights, seed), reference(&weights, seed));
+            prop_assert_eq!(id_table(&weights, seed), reference(&weights, seed));
         }
     }
 
@@ -216,7 +217,7 @@ mod tests {
             let weights: BTreeMap<_, _> =
                 ids(weights.len(), salt).into_iter().zip(weights).collect();
             let total: u64 = weights.values().map(|weight| u64::from(*weight)).sum();
-            let table = maglev(&weights, seed);
+            let table = id_table(&weights, seed);
             let shares = shares(&table);
             for (id, weight) in &weights {
                 let found = shares.get(id).copied().unwrap_or_default() as f64;
@@ -232,8 +233,8 @@ mod tests {
         #[test]
         fn table_is_determined_by_seed(salt: u64, seed: u32) {
             let weights = alike(&ids(7, salt));
-            prop_assert_eq!(maglev(&weights, seed), maglev(&weights.clone(), seed));
-            prop_assert_ne!(maglev(&weights, seed), maglev(&weights, !seed));
+            prop_assert_eq!(id_table(&weights, seed), id_table(&weights.clone(), seed));
+            prop_assert_ne!(id_table(&weights, seed), id_table(&weights, !seed));
         }
     }
 
@@ -245,8 +246,8 @@ mod tests {
             let mut moved = 0.0;
             for salt in 0..20 {
                 let ids = ids(count, salt);
-                let before = maglev(&alike(&ids), 1);
-                let after = maglev(&alike(&ids[1..]), 1);
+                let before = id_table(&alike(&ids), 1);
+                let after = id_table(&alike(&ids[1..]), 1);
                 // The tables may differ in size, so compare by hash, scaled as the kernel does.
                 let hashes = 0..10_000u64;
                 let differ = hashes.clone().filter(|hash| {
@@ -264,9 +265,9 @@ mod tests {
     #[test]
     fn trivial_pools_have_trivial_tables() {
         let ids = ids(2, 0);
-        assert_eq!(maglev(&alike(&ids[..1]), 1), ids[..1]);
-        assert_eq!(maglev(&[(ids[0], 0), (ids[1], 3)].into(), 1), ids[1..]);
-        assert_eq!(maglev(&[(ids[0], 0)].into(), 1), []);
-        assert_eq!(maglev(&BTreeMap::new(), 1), []);
+        assert_eq!(id_table(&alike(&ids[..1]), 1), ids[..1]);
+        assert_eq!(id_table(&[(ids[0], 0), (ids[1], 3)].into(), 1), ids[1..]);
+        assert_eq!(id_table(&[(ids[0], 0)].into(), 1), []);
+        assert_eq!(id_table(&BTreeMap::new(), 1), []);
     }
 }

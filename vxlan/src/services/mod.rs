@@ -19,7 +19,7 @@ mod frontend;
 mod ranges;
 mod slots;
 mod jhash;
-mod maglev;
+pub(crate) mod maglev;
 mod set;
 
 use std::{
@@ -29,7 +29,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{CollectTree as _, MacAddr, Protocol};
 

@@ -6,11 +6,11 @@ use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 use tokio::sync::mpsc;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_api::types::{Event, FlowReport, ServiceStatus};
-use weft_control::{Controller, refusal::Refusal};
+use weft_control::{Controller, refusal::Refusal, request::Request};
 use weft_dns::Server;
 use weft_gossip::identity::Identity;
 use weft_host::config::Config;
-use weft_model::{Label, NetworkId, NodeId};
+use weft_model::{EndpointId, Label, NetworkId, NodeId};
 use weft_vxlan::DataPlane;
 
 use crate::{
@@ -22,6 +22,14 @@ use crate::{
     membership::{decisions::Follower, local_rules::LocalRules},
     observe::{diagnosis::Diagnosis, events::Events, flows::FlowFilter, status::Report},
 };
+
+impl Control {
+    /// Records that the container's default route no longer uses `endpoint`, and unpublishes the
+    /// endpoint's host ports. On return, the ports are free for reuse.
+    pub async fn close_ports(&self, endpoint: EndpointId) -> Result<(), Refusal> {
+        self.send(Request::Ports(endpoint, None)).await.map(drop)
+    }
+}
 
 impl Task {
     /// Creates the task, its request handle and its snapshot channel. Call [`run`](Self::run) to
@@ -145,6 +153,19 @@ pub(crate) mod daemon {
     }
 }
 
+pub(crate) mod decisions {
+    use std::path::Path;
+
+    use weft_gossip::Statement;
+    use weft_host::state_files;
+
+    /// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
+    /// function, because the result may lack removals.
+    pub fn load(state_dir: &Path) -> Vec<Statement> {
+        state_files::decisions(state_dir).load_or_relearn().unwrap_or_default()
+    }
+}
+
 pub(crate) mod peer_cache {
     use std::{path::PathBuf, sync::Arc};
 
@@ -165,6 +186,18 @@ pub(crate) mod peer_cache {
         stop: CancellationToken,
     ) {
         keep_reporting(cache, me, state_dir, view, Findings::of_process().reporter(), stop).await;
+    }
+}
+
+pub(crate) mod scrape {
+    use weft_control::cluster::Cluster;
+
+    use crate::observe::scrape::{Scraper, Selection, TargetGroup, targets_for};
+
+    /// Returns the scrape targets: agents sorted by name, then opted-in containers sorted by
+    /// network and name. Targets on unreachable nodes stay in the list until the node leaves.
+    pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
+        targets_for(cluster, selection, &Scraper::default())
     }
 }
 

@@ -245,12 +245,6 @@ impl Control {
         }
     }
 
-    /// Records that the container's default route no longer uses `endpoint`, and unpublishes the
-    /// endpoint's host ports. On return, the ports are free for reuse.
-    pub async fn close_ports(&self, endpoint: EndpointId) -> Result<(), Refusal> {
-        self.send(Request::Ports(endpoint, None)).await.map(drop)
-    }
-
     /// Creates, updates or removes a service. On return, every reachable node has received the
     /// change.
     pub async fn service(&self, order: ServiceOrder) -> Result<ServiceKey, Refusal> {

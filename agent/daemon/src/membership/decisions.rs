@@ -31,8 +31,9 @@ use weft_gossip::{
 use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId, command};
 use weft_storage::{off_worker, write_atomic};
 
-pub use self::follower::{Follower, dismissed, load, load_entries, removed};
+pub use self::follower::{Follower, dismissed, load_entries, removed};
 pub use self::member_list::first_entries;
+pub use crate::compat::decisions::load;
 use crate::{
     control::Snapshots,
     host::clock,

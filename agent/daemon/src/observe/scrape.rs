@@ -15,6 +15,8 @@ use weft_model::{
     SandboxId,
 };
 
+pub use crate::compat::scrape::targets;
+
 /// A target group in the Prometheus HTTP service discovery format.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct TargetGroup {
@@ -63,14 +65,11 @@ pub(crate) enum Relay<'a> {
 /// Returns the scrape targets: agents sorted by name, then opted-in containers sorted by network
 /// and name.
 ///
+/// If the networks of `scraper` are known, only the containers on those networks are listed. Its
+/// relay setting applies to the agents.
+///
 /// Targets on unreachable nodes stay in the list until the node leaves, because an alert on `up ==
 /// 0` needs the target to exist.
-pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
-    targets_for(cluster, selection, &Scraper::default())
-}
-
-/// Like [`targets`], but lists only the containers on the networks of `scraper`, if those are
-/// known, and applies its relay setting to agents.
 pub(crate) fn targets_for(
     cluster: &Cluster,
     selection: Selection,
@@ -328,6 +327,11 @@ mod tests {
     const ON_HOST: Scraper<'_> =
         Scraper { relay: Relay::Fallback("localhost:9480"), networks: None };
 
+    /// Returns the targets for a scraper that uses no relay, and whose networks are unknown.
+    fn direct_targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
+        targets_for(cluster, selection, &Scraper::default())
+    }
+
     fn labelled(network: &Network, name: &str, pairs: &[(&str, &str)]) -> impl FnOnce(&mut Member) {
         let (id, name) = (network.id, name.to_owned());
         let pairs: Labels =
@@ -370,14 +374,14 @@ mod tests {
     #[test]
     fn targets_include_agents_and_labelled_containers() {
         let cluster = built(Liveness::Alive);
-        let all = targets(&cluster, Selection::default());
+        let all = direct_targets(&cluster, Selection::default());
         insta::assert_snapshot!(serde_json::to_string_pretty(&all).unwrap());
         // The order is deterministic.
-        assert_eq!(targets(&built(Liveness::Alive), Selection::default()), all);
+        assert_eq!(direct_targets(&built(Liveness::Alive), Selection::default()), all);
 
         let chosen = |network: Option<&str>, role| -> Vec<String> {
             let network = network.map(|name| cluster.find_network(name).unwrap().id);
-            let found = targets(&cluster, Selection { network, role });
+            let found = direct_targets(&cluster, Selection { network, role });
             found.into_iter().flat_map(|group| group.targets).collect()
         };
         assert_eq!(chosen(Some("db"), None), ["10.2.0.8:80"]);
@@ -400,7 +404,7 @@ mod tests {
             shown.collect::<Vec<_>>(),
             ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/h2 Some(\"h2\")"]
         );
-        assert_eq!(targets(&cluster, Selection::default()), found[..1]);
+        assert_eq!(direct_targets(&cluster, Selection::default()), found[..1]);
     }
 
     #[test]
@@ -468,7 +472,7 @@ mod tests {
     #[test]
     fn suspect_node_keeps_targets_until_it_leaves() {
         let found = |liveness| {
-            let found = targets(&built(liveness), Selection::default()).into_iter();
+            let found = direct_targets(&built(liveness), Selection::default()).into_iter();
             let state = |group: &TargetGroup| group.labels["__meta_weft_host_state"].clone();
             found.map(|group| format!("{} {}", group.targets[0], state(&group))).collect::<Vec<_>>()
         };
@@ -488,7 +492,7 @@ mod tests {
             .endpoint(1, &app, "web", "10.1.0.8")
             .change(1, labelled(&app, "web", &labels))
             .build();
-        let found = targets(&cluster, Selection::default()).into_iter();
+        let found = direct_targets(&cluster, Selection::default()).into_iter();
         let shown = found.map(|group| {
             assert_eq!(group.labels["__meta_weft_label___a"], "x");
             format!("{} {}", group.targets[0], group.labels["__meta_weft_instance"])

@@ -25,12 +25,6 @@ use crate::findings::{Reporter, unwritable};
 /// its peers.
 const ENTRIES: &str = "identity/members.json";
 
-/// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
-/// function, because the result may lack removals.
-pub fn load(state_dir: &Path) -> Vec<Statement> {
-    state_files::decisions(state_dir).load_or_relearn().unwrap_or_default()
-}
-
 /// Loads the member list that the agent persisted during its last run.
 pub fn load_entries(state_dir: &Path) -> Vec<Statement> {
     entries(state_dir).load_or_relearn().unwrap_or_default()

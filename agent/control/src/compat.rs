@@ -3,6 +3,44 @@
 //! Each submodule is glob-imported by the module that it is named after. New code uses the
 //! current names.
 
+use std::sync::Arc;
+
+use weft_model::{ListingPart, NetworkId};
+
+use crate::cluster::{Backend, Cluster, Placed, ServiceView};
+
+impl Cluster {
+    /// Returns the ready containers of `network`, each with the parts of its listing that have
+    /// arrived.
+    ///
+    /// A container is ready if its node is alive, it is not draining, and every service that it
+    /// backs would send it connections. [`Listing::join`](crate::cluster::Listing::join) fails
+    /// while the container engine's health check has not passed.
+    pub fn ready_containers(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (Placed<'_>, Vec<Arc<ListingPart>>)> {
+        let listed = self.listed_containers(network);
+        let ready =
+            listed.filter(|(_, standing, _)| standing.state.is_ready() && !standing.is_spare);
+        ready.map(|(placed, _, parts)| (placed, parts))
+    }
+}
+
+impl ServiceView<'_> {
+    /// Returns whether `backend` receives new connections.
+    ///
+    /// If `as_remembered` is set, a backend on an unreachable node counts with its last known
+    /// state. Otherwise it receives no connections.
+    pub fn gets_connections(&self, backend: &Backend<'_>, as_remembered: bool) -> bool {
+        if as_remembered {
+            self.gets_connections_assuming(backend, |_| true)
+        } else {
+            backend.state.is_ready()
+        }
+    }
+}
+
 pub(crate) mod root {
     pub use crate::{
         cluster::lookup,

@@ -23,22 +23,6 @@ pub struct Standing {
 }
 
 impl Cluster {
-    /// Returns the ready containers of `network`, each with the parts of its listing that have
-    /// arrived.
-    ///
-    /// A container is ready if its node is alive, it is not draining, and every service that it
-    /// backs would send it connections. [`Listing::join`](super::Listing::join) fails while the
-    /// container engine's health check has not passed.
-    pub fn ready_containers(
-        &self,
-        network: NetworkId,
-    ) -> impl Iterator<Item = (Placed<'_>, Vec<Arc<ListingPart>>)> {
-        let listed = self.listed_containers(network);
-        let ready =
-            listed.filter(|(_, standing, _)| standing.state.is_ready() && !standing.is_spare);
-        ready.map(|(placed, _, parts)| (placed, parts))
-    }
-
     /// Returns the containers of `network` whose host is up and whose identity is complete. Each
     /// comes with its state as a backend (`Standing`) and the parts of its listing that have
     /// arrived.
@@ -160,7 +144,10 @@ mod tests {
             ("draining", start().condition(2, &app, draining), 0),
             ("suspect", start().change(2, |member| member.liveness = Liveness::Suspect), 0),
         ] {
-            assert_eq!(cluster.build().ready_containers(app.id).count(), expected, "{case}");
+            let cluster = cluster.build();
+            let standings = cluster.listed_containers(app.id).map(|(_, standing, _)| standing);
+            let ready = standings.filter(|it| it.state.is_ready() && !it.is_spare);
+            assert_eq!(ready.count(), expected, "{case}");
         }
     }
 }

@@ -175,18 +175,6 @@ impl<'a> ServiceView<'a> {
         }
     }
 
-    /// Returns whether `backend` receives new connections.
-    ///
-    /// If `as_remembered` is set, a backend on an unreachable node counts with its last known
-    /// state. Otherwise it receives no connections.
-    pub fn gets_connections(&self, backend: &Backend<'_>, as_remembered: bool) -> bool {
-        if as_remembered {
-            self.gets_connections_assuming(backend, |_| true)
-        } else {
-            backend.state.is_ready()
-        }
-    }
-
     /// Returns whether `backend` receives new connections if the unreachable backends that
     /// `is_remembered` selects count with their last known state.
     pub(crate) fn gets_connections_assuming(

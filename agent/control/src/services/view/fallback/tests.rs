@@ -65,9 +65,9 @@ fn replicas(states: &[&str]) -> Builder {
 fn in_use(cluster: Builder) -> String {
     let cluster = cluster.build();
     let service = cluster.services(network(1, "app").id).next().unwrap();
-    assert!(
-        service.backends().all(|it| service.gets_connections(&it, true) == it.state.is_ready())
-    );
+    for backend in service.backends() {
+        assert_eq!(service.gets_connections_assuming(&backend, |_| true), backend.state.is_ready());
+    }
     let used = service.backends().filter(|it| service.is_used(it));
     BTreeSet::from_iter(used.map(|it| it.node.as_bytes()[0].to_string())).into_iter().collect()
 }

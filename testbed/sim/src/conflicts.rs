@@ -10,7 +10,9 @@ use weft_control::{
     cluster::Cluster,
     request::{Answer, Request, RequestId, ServiceName, ServiceOrder},
 };
-use weft_model::{Label, NetworkId, NodeId, PolicyAction, Protocol, Publication};
+use weft_model::{
+    Label, NetworkId, NodeId, PolicyAction, PortRange, PortSpan, Protocol, Publication,
+};
 
 use crate::{
     host::{address, pick_present},
@@ -305,7 +307,8 @@ impl Objects {
             }
             Change::LabelPorts(first) => (1..40_u16).any(|port| {
                 let number = port.try_into().expect("the port is not 0");
-                cluster.settings(self.network).allows_port(Protocol::Tcp, number)
+                let probe = PortRange::new(Protocol::Tcp, PortSpan { first: number, last: number });
+                probe.is_within(&cluster.settings(self.network).label_ports)
                     && !(first..first + 10).contains(&port)
             }),
             Change::Affinity(_) | Change::AddPolicy(_) | Change::RemovePolicy(_) => false,

@@ -292,7 +292,6 @@ mod tests {
     use crate::{
         cluster::Cluster,
         fixture::{Builder, network, node_id, state_with},
-        projection::with_own,
     };
 
     #[test]
@@ -346,7 +345,8 @@ mod tests {
         assert!(own.private.keys().all(|key| key.network() == Some(local.id)), "{own:?}");
 
         let published = Builder::default().node(1).node(2).view();
-        let whole = with_own(&published, node_id(1), &own);
+        let mut whole = Arc::clone(&published);
+        Arc::make_mut(&mut whole).members.insert(node_id(1), Arc::new(own.member(node_id(1))));
         let (known, ended) = (BTreeMap::new(), BTreeSet::new());
         let cluster = Cluster::resolve(whole, &state.networks.by_id, &ended);
         assert_eq!(cluster.find_network("local").unwrap().id, local.id);

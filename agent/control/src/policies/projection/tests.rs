@@ -135,12 +135,12 @@ fn expected(
             Ok(role) if it.rule().is_learning() => selects(&it.from, role),
             Ok(role) => !it.is_egress() && selects(&it.to, role),
             Err(to) => {
-                it.covers_address(to)
+                it.rule().covers_address(to)
                     || it.rule().is_learning()
                     || it.rule().is_to_host() && to == ip(HOST)
             }
         };
-        reaches && selects(&it.from, from) && it.covers_port(port)
+        reaches && selects(&it.from, from) && it.rule().ports.covers(port)
     };
     let (learning, others): (Vec<_>, Vec<_>) =
         policies.iter().filter(is_match).partition(|it| it.rule().is_learning());

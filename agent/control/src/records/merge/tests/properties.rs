@@ -2,7 +2,7 @@
 //! of them has seen.
 
 use proptest::{prelude::*, sample::Index};
-use weft_model::{PolicyAction, Publication};
+use weft_model::{PolicyAction, PortRange, PortSpan, Publication};
 
 use super::*;
 use crate::services::host_port::clash;
@@ -301,11 +301,13 @@ fn access(field: &Field, value: Option<&String>) -> Option<BTreeSet<usize>> {
             numbers.flat_map(|port| CLIENTS.map(|client| admits(&ports, port, client))).collect()
         }
         Field::LabelPorts => {
-            let settings = NetworkSettings { label_ports: list(value), docker_api: None };
+            let allowed: Vec<PortRange> = list(value);
             let ports = (99..132_u16).map(|port| port.try_into().unwrap());
             ports
                 .flat_map(|port| {
-                    [Protocol::Tcp, Protocol::Udp].map(|it| settings.allows_port(it, port))
+                    let span = PortSpan { first: port, last: port };
+                    [Protocol::Tcp, Protocol::Udp]
+                        .map(|it| PortRange::new(it, span).is_within(&allowed))
                 })
                 .collect()
         }

@@ -378,7 +378,7 @@ fn tcp_answer_is_capped_at_64_kib() {
             falls_through: false,
         };
         let packet = query("tasks.web", Rtype::A);
-        let reply = weft_dns::answer(&packet, &asker, &large_service(count), TTL, &mut rand::rng());
+        let reply = reply_to(&packet, &asker, &large_service(count), &mut rand::rng());
         let message = bytes_of(reply);
         assert_eq!(records(&message).len(), expected);
         assert!(!Message::from_slice(&message).unwrap().header().tc());
@@ -397,8 +397,7 @@ fn all_backends_are_returned_in_random_order() {
     let mut rng = <rand::rngs::StdRng as rand::SeedableRng>::seed_from_u64(7);
     let firsts: std::collections::BTreeSet<String> = (0..200)
         .map(|_| {
-            let reply =
-                weft_dns::answer(&query("web", Rtype::A), &asker, &directory, TTL, &mut rng);
+            let reply = reply_to(&query("web", Rtype::A), &asker, &directory, &mut rng);
             let mut addresses = records(&bytes_of(reply));
             assert_eq!(addresses.len(), 20);
             addresses.swap_remove(0)

@@ -13,11 +13,12 @@ use domain::{
     base::{Message, MessageBuilder, Name, Rtype},
     rdata::AllRecordData,
 };
-use rand::{SeedableRng, rngs::StdRng};
+use rand::{Rng, SeedableRng, rngs::StdRng};
 use weft_dns::{
-    Asker, Attachment, Client, Directory, Entry, NetworkNames, Reply, Transport, answer,
+    Asker, Attachment, Client, Directory, EngineView, Entry, NetworkNames, Reply, Transport,
 };
 use weft_model::{AddressGrant, DnsName, Endpoint, EndpointId, Labels, NetworkId, Unit};
+use weft_zone::answer_with_collision;
 
 pub(crate) const APP: u8 = 1;
 pub(crate) const BACK: u8 = 2;
@@ -142,11 +143,23 @@ pub(crate) fn query_with_edns(name: &str, rtype: Rtype, payload: u16, version: u
     additional.finish()
 }
 
+/// Answers a query from a sandbox whose container engine has no DNS server of its own.
+pub(crate) fn reply_to(
+    packet: &[u8],
+    asker: &Asker,
+    directory: &Directory,
+    rng: &mut impl Rng,
+) -> Reply {
+    let (reply, _) =
+        answer_with_collision(packet, asker, directory, EngineView::default(), TTL, rng);
+    reply
+}
+
 /// Answers a UDP query from the sandbox with `address` in network `at`.
 pub(crate) fn ask(packet: &[u8], directory: &Directory, at: u8, address: &str) -> Reply {
     let (network, address) = (network(at), ip(address));
     let asker = Asker { network, address, transport: Transport::Udp, falls_through: false };
-    answer(packet, &asker, directory, TTL, &mut StdRng::seed_from_u64(1))
+    reply_to(packet, &asker, directory, &mut StdRng::seed_from_u64(1))
 }
 
 pub(crate) fn bytes_of(reply: Reply) -> Vec<u8> {

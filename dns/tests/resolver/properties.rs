@@ -10,7 +10,7 @@ use proptest::{
     sample::{select, subsequence},
 };
 use rand::{SeedableRng as _, rngs::StdRng};
-use weft_dns::{Asker, Attachment, Client, Directory, Reply, Transport, answer};
+use weft_dns::{Asker, Attachment, Client, Directory, Reply, Transport};
 
 use crate::fixture::*;
 
@@ -119,7 +119,7 @@ proptest! {
         packet in vec(any::<u8>(), 0..300),
         asker in any_asker(),
     ) {
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
+        let reply = reply_to(&packet, &asker, shared_directory(), &mut StdRng::seed_from_u64(0));
         check(&packet, &asker, &reply)?;
     }
 
@@ -144,7 +144,7 @@ proptest! {
         if cuts {
             packet.truncate(cut.index(packet.len()));
         }
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
+        let reply = reply_to(&packet, &asker, shared_directory(), &mut StdRng::seed_from_u64(0));
         check(&packet, &asker, &reply)?;
     }
 
@@ -163,7 +163,7 @@ proptest! {
         directory.clients.insert((asker.network, asker.address), Arc::new(client));
 
         let seen = if attached.is_empty() { vec![at] } else { attached };
-        let reply = answer(&query(&name, rtype), &asker, &directory, TTL, &mut StdRng::seed_from_u64(0));
+        let reply = reply_to(&query(&name, rtype), &asker, &directory, &mut StdRng::seed_from_u64(0));
         let Reply::Answer { message, .. } = &reply else {
             return Ok(());
         };
@@ -187,7 +187,7 @@ proptest! {
         asker in any_asker(),
     ) {
         let packet = query(&name, rtype);
-        let reply = answer(&packet, &asker, shared_directory(), TTL, &mut StdRng::seed_from_u64(0));
+        let reply = reply_to(&packet, &asker, shared_directory(), &mut StdRng::seed_from_u64(0));
         if let Reply::Answer { message, .. } = reply {
             prop_assert_eq!(&message[12..packet.len()], &packet[12..]);
             prop_assert_eq!(Message::from_slice(&message).unwrap().header().opcode(), Opcode::QUERY);

@@ -266,6 +266,6 @@ fn large_srv_answer_is_truncated_over_udp() {
         transport: Transport::Tcp,
         falls_through: false,
     };
-    let reply = weft_dns::answer(&packet, &asker, &directory, TTL, &mut rand::rng());
+    let reply = reply_to(&packet, &asker, &directory, &mut rand::rng());
     assert_eq!(records(&bytes_of(reply)).len(), 40);
 }

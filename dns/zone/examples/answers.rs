@@ -5,7 +5,9 @@ use std::{hint::black_box, net::Ipv4Addr, sync::Arc, time::Duration};
 
 use rand::{SeedableRng, rngs::StdRng};
 use weft_model::NetworkId;
-use weft_zone::{Asker, Directory, Entry, NetworkNames, Reply, Transport, answer};
+use weft_zone::{
+    Asker, Directory, EngineView, Entry, NetworkNames, Reply, Transport, answer_with_collision,
+};
 
 const NAMES: u16 = 5000;
 const QUERIES: u16 = 20_000;
@@ -25,7 +27,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (ttl, mut random) = (Duration::from_secs(5), StdRng::seed_from_u64(1));
     for n in 0..QUERIES {
         let query = query(&format!("web-{}", n % NAMES));
-        match black_box(answer(&query, &asker, &directory, ttl, &mut random)) {
+        let engine = EngineView::default();
+        let (reply, _) =
+            answer_with_collision(&query, &asker, &directory, engine, ttl, &mut random);
+        match black_box(reply) {
             Reply::Answer { .. } => {}
             _ => return Err("a query was not answered locally".into()),
         }

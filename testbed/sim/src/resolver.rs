@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use weft_model::{EndpointId, Label};
-use weft_zone::{Asker, Outcome, Reply, Transport, answer};
+use weft_zone::{Asker, EngineView, Outcome, Reply, Transport, answer_with_collision};
 
 use crate::{
     audit::Running,
@@ -31,7 +31,10 @@ pub(crate) fn look_up(host: &Host, world: &mut World, own: &Running, name: &Labe
     let (transport, falls_through) = (Transport::Udp, false);
     let asker = Asker { network: own.network, address, transport, falls_through };
     let ttl = Duration::from_secs(1);
-    match answer(&query(name.as_str()), &asker, &directory, ttl, &mut world.random) {
+    let (packet, engine) = (query(name.as_str()), EngineView::default());
+    let (reply, _) =
+        answer_with_collision(&packet, &asker, &directory, engine, ttl, &mut world.random);
+    match reply {
         Reply::Answer { message, outcome: Outcome::Answered, .. } => {
             Found::Addresses(addresses(&message))
         }

@@ -198,6 +198,34 @@ struct Denial<'a> {
     ports: Vec<PolicyPort>,
 }
 
+/// Returns the destination's name for use in a message, and a `weft policy allow` command that lets
+/// the source containers reach that destination on all ports.
+fn destination_and_allow_command(
+    judge: &Judge<'_>,
+    me: NodeId,
+    from: &str,
+    to: &Destination,
+) -> (String, ShellCommand) {
+    let cluster = judge.cluster;
+    let network = &judge.network.name;
+    let supports_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
+
+    match to {
+        Destination::Domain(name) => (
+            name.to_string(),
+            command!("weft policy allow {} --from {} --to-domain {}", network, from, name),
+        ),
+        Destination::Address(ip, None) if supports_to_host && is_own(cluster, me, *ip) => (
+            "its own host".to_owned(),
+            command!("weft policy allow {} --from {} --to-host", network, from),
+        ),
+        Destination::Address(ip, name) => (
+            name.as_ref().map_or_else(|| ip.to_string(), |name| format!("{name} at {ip}")),
+            command!("weft policy allow {} --from {} --to-cidr {}", network, from, ip),
+        ),
+    }
+}
+
 /// Describes one denial, with the command that would allow the traffic.
 fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Note {
     let Denial { to, policy, ports } = denial;
@@ -237,34 +265,6 @@ fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Not
         ),
         remedy: format!("{condition}, run {quoted_command}{alternative}"),
         nodes: [].into(),
-    }
-}
-
-/// Returns the destination's name for use in a message, and a `weft policy allow` command that lets
-/// the source containers reach that destination on all ports.
-fn destination_and_allow_command(
-    judge: &Judge<'_>,
-    me: NodeId,
-    from: &str,
-    to: &Destination,
-) -> (String, ShellCommand) {
-    let cluster = judge.cluster;
-    let network = &judge.network.name;
-    let supports_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
-
-    match to {
-        Destination::Domain(name) => (
-            name.to_string(),
-            command!("weft policy allow {} --from {} --to-domain {}", network, from, name),
-        ),
-        Destination::Address(ip, None) if supports_to_host && is_own(cluster, me, *ip) => (
-            "its own host".to_owned(),
-            command!("weft policy allow {} --from {} --to-host", network, from),
-        ),
-        Destination::Address(ip, name) => (
-            name.as_ref().map_or_else(|| ip.to_string(), |name| format!("{name} at {ip}")),
-            command!("weft policy allow {} --from {} --to-cidr {}", network, from, ip),
-        ),
     }
 }
 

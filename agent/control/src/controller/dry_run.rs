@@ -129,7 +129,7 @@ impl DryRun {
     }
 
     /// Returns whether another host might delegate a VIP to the real controller. While the agent is
-    /// warming up after its start, it may have peers that it has not heard from yet.
+    /// warming up after its start, it may have peers that it has not reached yet.
     fn may_have_peers(&self) -> bool {
         self.core.is_warming_up() || self.cluster().running().count() > 1
     }

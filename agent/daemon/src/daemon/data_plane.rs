@@ -71,7 +71,7 @@ impl LocalHost {
     }
 }
 
-/// Creates the watcher of the host's addresses and routes. It is told how the underlay address was
+/// Creates the watcher of the host's addresses and routes. It records how the underlay address was
 /// selected, and which address the agent used in its last run.
 fn underlay_watcher(env: &Environment) -> Watcher {
     let Environment { config, identity, host, advertise, selection, .. } = env;

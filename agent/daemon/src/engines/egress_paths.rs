@@ -136,7 +136,7 @@ fn wider_paths<'a>(
     paths
 }
 
-/// Returns an address of `interface` if it is another way out of the sandbox. Returns `None` for
+/// Returns an address of `interface` if it is another egress of the sandbox. Returns `None` for
 /// the interface of `endpoint` itself, and for interfaces through which no traffic can leave.
 fn other_path_address(interface: &InterfaceState, endpoint: &Endpoint) -> Option<IpAddr> {
     // Skip loopback and tunnel devices, which have no MAC address. A tunnel's packets leave through

@@ -1,7 +1,7 @@
 //! Applies node removals, and undoes them when their signer is revoked: an issuer that is
 //! dismissed, or a CA that is retired.
 //!
-//! A revoked key may have been stolen, so its removals stay in force only if the CA has signed them
+//! A revoked key may have been stolen, so its removals remain valid only if the CA has signed them
 //! again. Every node remembers the removals that were undone, so that the operator can review them.
 //! It forgets one when an issuer removes the member again, or confirms that the member should stay.
 
@@ -44,7 +44,7 @@ impl Statements {
 
     /// Returns the statements to push for a new `statement`.
     ///
-    /// Before the CA revokes a signer, it signs again the removals that should stay in force. So if
+    /// Before the CA revokes a signer, it signs again the removals that should remain valid. So if
     /// `statement` is such a revocation, the CA's removals are sent ahead of it. A peer that had
     /// missed them would otherwise readmit the removed nodes.
     pub(crate) fn with_upheld_removals(&self, statement: Statement) -> Vec<Statement> {

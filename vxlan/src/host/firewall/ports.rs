@@ -437,7 +437,7 @@ impl Path {
     }
 }
 
-/// Where a packet can go after it has matched a rule.
+/// The possible next step of a packet that has matched a rule.
 enum Onward {
     /// It may continue with the next rule of the same chain.
     NextRule,

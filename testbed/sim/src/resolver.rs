@@ -31,7 +31,8 @@ pub(crate) fn look_up(host: &Host, world: &mut World, own: &Running, name: &Labe
     let (transport, falls_through) = (Transport::Udp, false);
     let asker = Asker { network: own.network, address, transport, falls_through };
     let ttl = Duration::from_secs(1);
-    let (packet, engine) = (query(name.as_str()), EngineView::default());
+    let packet = query(name.as_str());
+    let engine = EngineView::default();
     let (reply, _) =
         answer_with_collision(&packet, &asker, &directory, engine, ttl, &mut world.random);
     match reply {

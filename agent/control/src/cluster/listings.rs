@@ -146,7 +146,8 @@ mod tests {
         ] {
             let cluster = cluster.build();
             let standings = cluster.listed_containers(app.id).map(|(_, standing, _)| standing);
-            let ready = standings.filter(|it| it.state.is_ready() && !it.is_spare);
+            let ready =
+                standings.filter(|standing| standing.state.is_ready() && !standing.is_spare);
             assert_eq!(ready.count(), expected, "{case}");
         }
     }

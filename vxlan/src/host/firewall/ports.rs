@@ -481,7 +481,7 @@ impl<'a> Evaluation<'a> {
             };
 
             // Follow the case in which the packet matches the rule. If the match is uncertain, the
-            // loop goes on to follow the case in which it does not.
+            // loop continues with the case in which it does not.
             match self.follow_verdict(table, rule, packet, path.through(rule, is_certain)) {
                 Onward::NextRule => {}
                 Onward::Return if is_certain => return true,

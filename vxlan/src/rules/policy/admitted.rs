@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// Declares the maps, and returns the rules that look up a new connection in them. An admitted
-/// connection gets its policy's mark and goes on to [`DECIDE`]. Any other passes these rules.
+/// connection gets its policy's mark and continues in [`DECIDE`]. Any other passes these rules.
 pub(super) fn add(ruleset: &mut PolicyRules) -> Vec<String> {
     // Find the sender by its MAC address, and keep it in the packet's priority field. An unknown
     // MAC address leaves 0 there, which is never a sender.

@@ -307,7 +307,7 @@ fn access(field: &Field, value: Option<&String>) -> Option<BTreeSet<usize>> {
                 .flat_map(|port| {
                     let span = PortSpan { first: port, last: port };
                     [Protocol::Tcp, Protocol::Udp]
-                        .map(|it| PortRange::new(it, span).is_within(&allowed))
+                        .map(|protocol| PortRange::new(protocol, span).is_within(&allowed))
                 })
                 .collect()
         }

@@ -210,6 +210,20 @@ fn node_add_handles_sudo_banners_and_other_clusters() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs a systemd image: run `make test-systemd`"]
+fn up_before_install_creates_no_cluster() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let machine = boot(&lab)?.remove(0);
+
+    machine.exec(&["/root/weft", "up"])?.refused(1, &["`weft install`"])?;
+    machine.sh("test ! -e /var/lib/weft/identity")?;
+
+    machine.sh("./weft install; weft up; test -e /var/lib/weft/identity")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs a systemd image: run `make test-systemd`"]
 fn only_an_invalid_configuration_stops_the_restarts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let machine = boot(&lab)?.remove(0);

@@ -57,11 +57,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 impl Up {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let was_running = agent.status().await.is_ok();
-        anyhow::ensure!(
-            was_running || Path::new(SYSTEMD).is_dir(),
-            "cannot start the agent: this host does not run systemd; run `weft init` or \
-             `weft join TOKEN`, then start `weft agent` from your service manager"
-        );
+        if !was_running {
+            require_unit()?;
+        }
 
         let state_dir = self.node.state_dir.clone();
         let was_member = state_dir.join("identity").is_dir();
@@ -133,6 +131,26 @@ impl Up {
         }
         Ok(())
     }
+}
+
+/// Fails unless this host has a systemd unit that can start the agent.
+fn require_unit() -> anyhow::Result<()> {
+    anyhow::ensure!(
+        Path::new(SYSTEMD).is_dir(),
+        "cannot start the agent: this host does not run systemd; run `weft init` or \
+         `weft join TOKEN`, then start `weft agent` from your service manager"
+    );
+
+    // The exit status for an empty list varies between versions of systemd, so check the output.
+    // If systemctl has printed an error, `start_agent` shows it.
+    let mut list = Command::new("systemctl");
+    list.args(["list-unit-files", "--no-legend", "weft.service"]);
+    let output = list.output().context("cannot run systemctl")?;
+    anyhow::ensure!(
+        !output.stdout.is_empty() || !output.stderr.is_empty(),
+        "cannot start the agent: weft is not installed on this host; run `weft install` first"
+    );
+    Ok(())
 }
 
 fn start_agent() -> anyhow::Result<()> {

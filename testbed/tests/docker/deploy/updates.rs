@@ -121,6 +121,40 @@ fn quorum_forms_and_a_bad_update_stops() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn mistyped_network_is_refused_before_any_change() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    let services = format!("services:\n  db: {{{IDLE}}}\n  web: {{{IDLE}}}\n");
+    site.write_project(&format!("{services}networks: {{default: {{name: ap, external: true}}}}"))?;
+
+    site.deploy("--place web=h1,h2")?.refused(1, &["external network ap does not exist"])?;
+    assert_eq!(site.sh(1, "ls")?, "compose.yaml");
+
+    site.sh(1, "weft network create app --docker; sed -i 's/name: ap,/name: app,/' compose.yaml")?;
+    site.deploy("--place web=h1,h2")?.ok()?;
+    site.expect_running(&["db web", "web"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn external_network_may_appear_after_the_plan() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    let services = format!("services: {{web: {{{IDLE}, networks: [default, lan]}}}}\n");
+    site.write_project(&format!("{services}networks: {{lan: {{external: true}}}}"))?;
+    site.sh(1, "docker network create lan")?;
+    // The command logs in after it has asked the agents for the hosts' networks.
+    site.sh(2, "echo 'docker network create lan &>/dev/null' >>/var/lib/ssh-host/home/.bashrc")?;
+
+    site.deploy("--place web=h1,h2")?.ok()?;
+
+    site.expect_running(&["web", "web"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn data_beside_the_files_survives_updates() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['.:/app']}}}}"))?;

@@ -17,7 +17,7 @@ pub(super) fn foreign_network(project: &Project, key: &str, state: &HostState) -
     let network = &project.networks[key];
     let members = project.members(key);
     let Some(driver) = state.driver(network) else {
-        return Some(missing_network(&network.name, &members, state));
+        return Some(missing_network(project, key, state));
     };
     if share_weft_network(project, &members, state) {
         return None;
@@ -67,14 +67,17 @@ pub(super) fn invalid_settings(project: &Project, key: &str) -> Vec<Advice> {
     advice
 }
 
-fn missing_network(name: &str, members: &[&str], state: &HostState) -> Advice {
+/// Reports that this host's Docker lacks the external network `key`.
+pub(super) fn missing_network(project: &Project, key: &str, state: &HostState) -> Advice {
+    let name = &project.networks[key].name;
     let create =
         command!("weft network create {} --docker", name).flag("encrypted", state.has_public_paths);
     let update = command!("weft network update {} --docker", name);
 
     let problem = format!("the external network {name} does not exist in this host's Docker");
-    let remedy = format!("run `{create}`, or `{update}` if the cluster has it");
-    Advice::problem("network-missing", members, problem, remedy)
+    let remedy =
+        format!("correct the name, or run `{create}`, or `{update}` if the cluster has it");
+    Advice::problem("network-missing", &project.members(key), problem, remedy)
 }
 
 fn share_weft_network(project: &Project, services: &[&str], state: &HostState) -> bool {

@@ -141,7 +141,14 @@ fn create_externals(deployment: &Deployment<'_>, host: &mut Host<'_>) -> anyhow:
     for arguments in steps::externals(deployment.placement, host.member) {
         let [kind, .., name] = arguments[..] else { continue };
         let activity = format!("creating the external {kind} {name}");
-        step(host, &activity, |host| host.connection.docker(&arguments))?;
+        step(host, &activity, |host| {
+            // It may have appeared since the plan, because agents add new networks to Docker.
+            let created = host.connection.docker(&arguments);
+            if created.is_err() && host.connection.docker(&[kind, "inspect", name]).is_ok() {
+                return Ok(());
+            }
+            created.map(drop)
+        })?;
     }
     Ok(())
 }

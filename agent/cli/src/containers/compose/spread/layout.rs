@@ -85,6 +85,14 @@ impl<'a> Layout<'a> {
             || self.project.networks.get(key).is_some_and(|network| self.state.is_weft(network))
     }
 
+    /// Returns whether `key` is an external network that no host has, which is often a typo.
+    pub(crate) fn is_missing(&self, key: &str) -> bool {
+        let Some(network) = self.project.networks.get(key) else { return false };
+        let is_missing_here = self.state.drivers.is_some() && self.state.driver(network).is_none();
+        is_missing_here
+            && self.state.hosts.iter().all(|host| host.driver_of(&network.name).is_none())
+    }
+
     /// Returns whether the label `weft.links` can replace the service's links.
     pub(crate) fn replaces_links(&self, service: &Service) -> bool {
         let is_replaceable = |Link { target, alias }: Link<'_>| {

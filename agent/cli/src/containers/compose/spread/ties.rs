@@ -139,12 +139,12 @@ impl<'a> Layout<'a> {
     }
 
     /// Returns a host-local network that two services share. Returns `None` if they share no
-    /// network, or one that spans hosts.
+    /// network, or one that spans hosts. A missing network is reported as such, and ties nothing.
     fn only_local_network(&self, name: &str, other: &str) -> Option<&'a String> {
         let mut common = Vec::from_iter(self.project.services[name].networks.keys());
         common.retain(|key| self.project.services[other].networks.contains_key(*key));
 
-        if common.iter().any(|key| self.spans_hosts(key)) {
+        if common.iter().any(|key| self.spans_hosts(key) || self.is_missing(key)) {
             return None;
         }
         common.first().copied()

@@ -323,6 +323,17 @@ fn only_local_storage_and_sockets_tie_services() {
 }
 
 #[test]
+fn external_network_ties_services_only_if_it_exists() {
+    let mut project = project(json!({"db": {}, "web": {}}));
+    project.networks.get_mut("default").unwrap().external = true;
+
+    for (hosts, groups) in [(["bridge", "", ""], 1), (["", "bridge", ""], 1), (["", "", ""], 2)] {
+        let state = cluster(hosts);
+        assert_eq!(Layout::new(&project, &state, "").groups().len(), groups, "{hosts:?}");
+    }
+}
+
+#[test]
 fn duplicate_of_an_unnamed_service_is_reported() {
     let site = || Site::new(json!({"db": store(), "worker": store()}), ["weft db worker", "", ""]);
     site().expect("worker=h1,h2", &["you did not name db", "add --place db=h1,h2"]);

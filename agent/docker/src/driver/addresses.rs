@@ -69,7 +69,7 @@ async fn request_for_container(
     docker: &EngineId,
     family: Family,
 ) -> Result<IpNet, Refusal> {
-    let network = binding::bind(cx, docker).await?;
+    let network = binding::bind_after_rivals(cx, docker).await?;
     match reserve(cx, req, docker, &network, family).await {
         // Another host deleted the weft network as unused in the meantime, so recreate it.
         Err(_) if cx.snapshot().cluster.network(network.id).is_none() => {

@@ -14,6 +14,9 @@ use weft_model::{Chain, DockerMode, Label, Network, NetworkId, command};
 use super::{jobs::Context, operations::API_TIMEOUT, pools, state::Resource, store};
 use crate::{desired::DesiredNetwork, effect::Topic, protocol::EngineId, registry::DockerNetwork};
 
+/// The time for gossip to carry a new network to the other hosts, and a rival of it back.
+const RIVAL_WAIT: Duration = Duration::from_secs(1);
+
 /// Returns a snapshot that reflects every request already sent to the control task. The task
 /// handles requests in order, so waiting for the answer to any harmless request is enough.
 async fn latest_snapshot(cx: &Context) -> Result<Arc<Snapshot>, Refusal> {
@@ -52,6 +55,30 @@ pub(super) async fn bind(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Re
         }
     }
     bound
+}
+
+/// Like [`bind`], but waits briefly if the weft network is so new that a rival may still replace it.
+///
+/// If a project starts on several hosts at once, each creates a network with the same name, and one
+/// of them wins. A container cannot start with an address from one of the others.
+pub(super) async fn bind_after_rivals(
+    cx: &Context,
+    id: &EngineId,
+) -> Result<Arc<Network>, Refusal> {
+    let network = bind(cx, id).await?;
+
+    let snapshot = cx.snapshot();
+    let has_peers = snapshot.cluster.running().any(|member| member.id != snapshot.me);
+    // The creator's clock may be ahead of this host's.
+    let is_new = cx.now().unix.abs_diff(network.created) <= RIVAL_WAIT.as_secs();
+    // Docker does not create the weft network behind a synced network.
+    let is_synced = docker_network(cx, id)?.wanted.synced;
+    if !has_peers || !is_new || is_synced {
+        return Ok(network);
+    }
+
+    cx.sleep(RIVAL_WAIT).await;
+    bind(cx, id).await
 }
 
 /// Returns whether weft is the gateway of the containers that join `docker` from now on.

@@ -15,7 +15,7 @@ use weft_control::{
 };
 use weft_desired::{Attached, Status};
 use weft_findings::Found;
-use weft_model::{ClusterView, EndpointId, Member, NetworkId};
+use weft_model::{ClusterView, EndpointId, Member, Network, NetworkId};
 
 use super::daemon::Daemon;
 use crate::{
@@ -37,6 +37,8 @@ pub(super) struct Agent {
     pub(super) started: Duration,
     pub(super) driver: Driver,
     controller: Controller,
+    /// The records of the other hosts. Random runs have none.
+    pub(super) peers: Arc<ClusterView>,
     /// The snapshot that the driver has not received yet.
     pub(super) snapshot: Option<Arc<Snapshot>>,
     pub(super) is_watching: bool,
@@ -75,6 +77,7 @@ impl Agent {
             started,
             driver,
             controller,
+            peers: Arc::default(),
             snapshot: None,
             is_watching: false,
             containers: Arc::default(),
@@ -87,20 +90,24 @@ impl Agent {
         Now { uptime: now - self.started, unix: EPOCH + now.as_secs() }
     }
 
-    /// Returns the ID of the weft network `name`.
-    pub(super) fn network(&self, name: &str) -> Option<NetworkId> {
-        self.controller.snapshot().cluster.find_network(name).map(|network| network.id)
+    /// Returns the definition of the weft network `name`.
+    pub(super) fn definition(&self, name: &str) -> Option<Network> {
+        self.controller.snapshot().cluster.find_network(name).map(|network| Network::clone(network))
     }
 
-    /// Returns the event that delivers the node's own records back to its controller, as gossip
-    /// would.
+    /// Returns the ID of the weft network `name`.
+    pub(super) fn network(&self, name: &str) -> Option<NetworkId> {
+        self.definition(name).map(|network| network.id)
+    }
+
+    /// Returns the event that delivers the node's own records and those of its peers to its
+    /// controller, as gossip would.
     pub(super) fn view(&self) -> Event {
         let records = self.controller.records().iter().map(|(key, record)| (*key, record));
         let member = Arc::new(Member::with_records(node_id(1), true, records));
-        Event::View(Arc::new(ClusterView {
-            members: [(node_id(1), member)].into(),
-            ..ClusterView::default()
-        }))
+        let mut view = ClusterView::clone(&self.peers);
+        view.members.insert(node_id(1), member);
+        Event::View(Arc::new(view))
     }
 
     /// Applies an event and its consequences to the controller, and returns its answers.

@@ -2,9 +2,11 @@
 
 use std::{net::IpAddr, time::Duration};
 
+use weft_control::fixture::{Builder, network_id, node_id};
+
 use super::{
     daemon::{Container, Daemon, Endpoint, Phase, Release, Step, Subject},
-    network::{BACK, Network},
+    network::{APP, BACK, Network},
     scenario::{self, FIXED},
     world::{Checked, World},
 };
@@ -135,6 +137,36 @@ fn health_changes_while_a_new_name_waits_for_the_disk() {
         world.stalls_descriptions = false;
         Ok(())
     });
+}
+
+#[test]
+fn container_joins_the_winner_if_two_hosts_create_its_network() -> Checked {
+    let world = &mut World::new(0, None);
+    world.start_agent();
+    show_peers(world, Builder::default().node(2));
+    world.run_for(10_000)?;
+
+    world.daemon.networks = vec![Network::new(0, APP)];
+    world.run_until(Daemon::is_idle)?;
+    let web = start_until(world, container("web"), Step::RequestAddress)?;
+
+    // The other host's network has the lower ID, and arrives over a slow link.
+    world.run_for(700)?;
+    let mut rival = world.agent.as_ref().unwrap().definition(APP).unwrap();
+    rival.id = network_id(0);
+    rival.creator = node_id(2);
+    show_peers(world, Builder::default().node(2).network(2, &rival));
+
+    world.run_until(|daemon| daemon.containers[web].is_running)?;
+    assert_eq!(world.host.state.endpoints.of(rival.id).count(), 1);
+    Ok(())
+}
+
+fn show_peers(world: &mut World, peers: Builder) {
+    let agent = world.agent.as_mut().unwrap();
+    agent.peers = peers.view();
+    let view = agent.view();
+    world.control(view);
 }
 
 /// Runs `script` with each release and several timings, and checks the settled result.

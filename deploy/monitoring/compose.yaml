@@ -1,7 +1,7 @@
 # Prometheus, weft's alerts, Grafana and node-exporter. In a copy of this directory, run:
 #
 #   weft network create monitornet --docker --encrypted --metrics
-#   (umask 077; echo "GRAFANA_PASSWORD=$(openssl rand -hex 12)" > .env)
+#   (umask 077; echo "GRAFANA_PASSWORD=$(head -c 18 /dev/urandom | base64)" > .env)
 #   weft compose deploy --place node-exporter=h1,h2,h3
 #
 # To scrape the labelled containers of another network, add Prometheus to it. See

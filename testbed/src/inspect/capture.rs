@@ -12,7 +12,12 @@ use nix::sys::signal::{Signal, kill};
 use crate::{
     Recording, eventually,
     lab::{command::Ran, holder::pid_of},
+    poll_every,
 };
+
+/// The time for which tcpdump's counters must stay equal. It is short and fixed, because gossip and
+/// probes never leave a cluster's link quiet for long.
+const QUIET_TIME: Duration = Duration::from_millis(20);
 
 /// A running tcpdump that writes to a file.
 #[derive(Debug)]
@@ -125,7 +130,7 @@ impl Capture {
     /// Polls tcpdump's counters until two consecutive readings are equal.
     fn settled(&mut self) -> anyhow::Result<Counts> {
         let mut last = None;
-        eventually(Duration::from_secs(60), "tcpdump's counters stop changing", || {
+        poll_every(QUIET_TIME, Duration::from_secs(60), "tcpdump's counters stop changing", || {
             let counts = self.counts()?;
             anyhow::ensure!(last.replace(counts) == Some(counts), "{counts:?}");
             Ok(counts)

@@ -1,10 +1,10 @@
 //! Compares `weft policy suggest` with that of release 0.5.0, on the same journal and containers.
 
-use std::{collections::BTreeSet, fs, path::Path};
+use std::{collections::BTreeSet, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Docker, Engine as _, Host, Stop, eventually, release_binary};
+use weft_testbed::{Docker, Engine as _, Host, Stop, eventually, pace, release_binary};
 
 use super::{TIMEOUT, install};
 
@@ -78,10 +78,16 @@ fn allowed_by(host: &Host, binary: &Path) -> anyhow::Result<BTreeSet<String>> {
     install(host, binary)?;
     host.stop_agent(Stop::Gracefully)?;
     host.start_agent()?;
+    // A restarted agent inspects the containers one by one, and its clusters change meanwhile.
     let suggestion = eventually(TIMEOUT, "the agent knows the images", || {
+        let earlier = host.weft_json("policy suggest app")?["clusters"].to_string();
+        pace(Duration::from_secs(2));
         let suggestion = host.weft_json("policy suggest app")?;
         let clusters = suggestion["clusters"].to_string();
-        ensure!(clusters.contains("kv2") && !clusters.contains("unknown image"), "{clusters}");
+
+        let is_complete = clusters.contains("kv2") && clusters.contains("tool");
+        ensure!(is_complete && !clusters.contains("unknown image"), "{clusters}");
+        ensure!(clusters == earlier, "{earlier} became {clusters}");
         Ok(suggestion)
     })?;
     let mut all = BTreeSet::new();

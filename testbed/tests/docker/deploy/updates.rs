@@ -138,6 +138,46 @@ fn mistyped_network_is_refused_before_any_change() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn mistyped_volume_is_refused_before_any_change() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    let services = format!("services: {{db: {{{IDLE}, volumes: ['rows:/data']}}}}\n");
+    site.write_project(&format!("{services}volumes: {{rows: {{external: true}}}}"))?;
+
+    site.deploy("--place db=h2")?.refused(1, &["`docker volume create rows`"])?;
+    assert_eq!(site.sh(1, "ls")?, "compose.yaml");
+
+    site.sh(1, "docker volume create rows")?;
+    site.deploy("--place db=h2")?.ok()?;
+    site.expect_running(&["", "db"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn disabled_profile_needs_no_externals() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "
+services:
+  web: {{{IDLE}}}
+  backup: {{{IDLE}, profiles: [backup], networks: [default, nas], volumes: ['dumps:/dumps']}}
+networks: {{nas: {{external: true}}}}
+volumes: {{dumps: {{external: true}}}}
+"
+    ))?;
+
+    site.deploy("--place web=h1,h2")?.ok()?;
+    site.expect_running(&["web", "web"])?;
+
+    site.sh(1, "echo COMPOSE_PROFILES=backup >>.env")?;
+    site.deploy("")?.refused(1, &["external network nas does not exist"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn external_network_may_appear_after_the_plan() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
     let services = format!("services: {{web: {{{IDLE}, networks: [default, lan]}}}}\n");

@@ -15,6 +15,7 @@ mod attachment;
 mod moves;
 mod preparation;
 mod deployment;
+mod externals;
 mod overrides;
 mod progress;
 mod order;
@@ -47,7 +48,6 @@ use self::{
 };
 use super::{
     advice::{Advice, Level},
-    drivers,
     host_state::HostState,
     program::{Program, Sources},
     review,
@@ -139,7 +139,7 @@ impl Deploy {
 
         // Assign the services to hosts, starting from the placement in the existing override.
         let layout = Layout::new(&project, &state, files.earlier());
-        refuse_missing_networks(&layout)?;
+        externals::refuse_missing(&layout, &program)?;
         let earlier = Earlier::read(&files);
         let placement = place(&layout, &earlier, &self.requests(&layout, &fleet))?;
 
@@ -292,18 +292,6 @@ fn find_files(program: &mut Program) -> anyhow::Result<Files> {
     program.sources.file.clone_from(&files.originals);
     workspace::refuse_shell_variables(program)?;
     Ok(files)
-}
-
-/// Fails if a service needs an external network that no host has. Otherwise Compose would fail only
-/// after the services have stopped and their data has moved.
-fn refuse_missing_networks(layout: &Layout<'_>) -> anyhow::Result<()> {
-    let project = layout.project;
-    for key in project.networks.keys() {
-        if layout.is_missing(key) && !project.members(key).is_empty() {
-            return Err(advice_as_error(&drivers::missing_network(project, key, layout.state)));
-        }
-    }
-    Ok(())
 }
 
 /// Computes the placement for `requests`, and fails if it cannot be deployed.

@@ -167,7 +167,13 @@ volumes: {{dumps: {{external: true}}}}
 "
     ))?;
 
-    site.deploy("--place web=h1,h2")?.ok()?;
+    site.deploy("--place web=h1,h2 --place backup=h2")?.ok()?;
+    site.expect_running(&["web", "web"])?;
+
+    // A profile that only the other host enables fails before any service stops.
+    site.sh(2, "echo COMPOSE_PROFILES=backup >>.env")?;
+    site.deploy("--place web=h2")?
+        .refused(1, &["on h2 while checking the external network nas"])?;
     site.expect_running(&["web", "web"])?;
 
     site.sh(1, "echo COMPOSE_PROFILES=backup >>.env")?;

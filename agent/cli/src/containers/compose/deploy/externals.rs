@@ -1,17 +1,21 @@
-//! Refuses a deployment that needs an external network or volume that no host has.
+//! Refuses a deployment that needs an external network or volume that does not exist.
 //!
 //! The name is often a typo. Compose would report it only when it starts the services, which is
-//! after they have stopped and their data has moved.
+//! after they have stopped and their data has moved. [`refuse_missing`] finds most cases before
+//! anything changes. [`require_on`] finds the rest once each host has the project's files, because
+//! a host's own `.env` can enable other services.
 
-use anyhow::bail;
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, bail};
+use weft_host::container::engine::is_anonymous_volume;
 use weft_model::command;
 
-use super::advice_as_error;
+use super::{advice_as_error, host::Host, progress::failed};
 use crate::containers::compose::{
-    drivers,
-    hosts::Host,
+    drivers, hosts,
     program::Program,
-    project::{Service, Volume},
+    project::{Project, Service, Volume},
     spread::layout::Layout,
 };
 
@@ -28,26 +32,63 @@ pub(super) fn refuse_missing(layout: &Layout<'_>, program: &Program) -> anyhow::
     Ok(())
 }
 
+/// Fails unless the host has the external networks and volumes of `services`. `project` is the
+/// host's own configuration.
+pub(super) fn require_on(
+    host: &Host<'_>,
+    project: &Project,
+    services: &BTreeSet<String>,
+) -> anyhow::Result<()> {
+    let mut externals = BTreeSet::new();
+    for service in services.iter().filter_map(|name| project.services.get(name)) {
+        for network in project.networks_of(service).filter(|network| network.external) {
+            externals.insert(("network", &network.name));
+        }
+        for volume in external_volumes(project, service) {
+            externals.insert(("volume", &volume.name));
+        }
+    }
+
+    for (kind, name) in externals {
+        host.connection
+            .docker(&[kind, "inspect", name])
+            .with_context(|| failed(&host.name, &format!("checking the external {kind} {name}")))?;
+    }
+    Ok(())
+}
+
 fn check_service(layout: &Layout<'_>, service: &Service) -> anyhow::Result<()> {
     let project = layout.project;
     if let Some(key) = service.networks.keys().find(|key| layout.is_missing(key)) {
         return Err(advice_as_error(&drivers::missing_network(project, key, layout.state)));
     }
 
-    for volume in service.volumes.iter().filter_map(|mount| project.volume_of(mount)) {
-        if volume.external && !layout.state.hosts.iter().any(|host| may_have(host, volume)) {
+    for volume in external_volumes(project, service) {
+        if !layout.state.hosts.iter().any(|host| may_have(host, volume)) {
             let name = &volume.name;
             let create = command!("docker volume create {}", name);
-            bail!("no host has the external volume {name}; correct the name, or run `{create}`");
+            bail!(
+                "no host has the external volume {name}; correct the name, or run `{create}` with \
+                 any options that it needs"
+            );
         }
     }
     Ok(())
 }
 
-/// Returns whether the host has the volume, or could not list its volumes. In the second case, the
+fn external_volumes<'a>(
+    project: &'a Project,
+    service: &'a Service,
+) -> impl Iterator<Item = &'a Volume> {
+    let volumes = service.volumes.iter().filter_map(|mount| project.volume_of(mount));
+    volumes.filter(|volume| volume.external)
+}
+
+/// Returns whether the host has the volume, or would not have listed it. In the second case, the
 /// advice to create the volume could hide that host's data behind an empty copy.
-fn may_have(host: &Host, volume: &Volume) -> bool {
-    host.part.volumes.contains(&volume.name) || !host.part.docker
+fn may_have(host: &hosts::Host, volume: &Volume) -> bool {
+    let would_be_listed = host.part.docker && !is_anonymous_volume(&volume.name);
+    host.part.volumes.contains(&volume.name) || !would_be_listed
 }
 
 /// Returns whether the service has no profile, or an enabled one.
@@ -80,6 +121,13 @@ mod tests {
         state.hosts[2].part.docker = false;
 
         assert!(check_store(&state).is_ok());
+    }
+
+    #[test]
+    fn any_host_may_have_an_adopted_anonymous_volume() {
+        let volume = Volume { name: "0a".repeat(32), external: true, ..Volume::default() };
+
+        assert!(may_have(&cluster(["", "", ""]).hosts[0], &volume));
     }
 
     fn check_store(state: &HostState) -> anyhow::Result<()> {

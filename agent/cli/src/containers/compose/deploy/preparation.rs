@@ -8,6 +8,7 @@ use weft_model::CollectTree as _;
 
 use super::{
     deployment::Deployment,
+    externals,
     fleet::Fleet,
     host::Host,
     inventory::mounted_path,
@@ -107,14 +108,15 @@ pub(super) fn prepare(
         let mut services: BTreeSet<String> = project.services.keys().cloned().collect_tree();
         services.retain(|service| deployment.placement.record.places(service, id));
 
-        provide_for_services(deployment, host, project, &services, images)?;
         create_externals(deployment, host)?;
+        provide_for_services(deployment, host, project, &services, images)?;
         parts.push(Part { host: id, services });
     }
     Ok(parts)
 }
 
-/// Provides the images, and checks that the services will mount the data that arrives.
+/// Provides the images, and checks that the services will find their external resources and mount
+/// the data that arrives.
 fn provide_for_services(
     deployment: &Deployment<'_>,
     host: &mut Host<'_>,
@@ -132,6 +134,7 @@ fn provide_for_services(
     needed.retain(|service| deployment.placement.record.places(service, host.id));
     let project = if needed == *starting { project } else { configuration(host, &needed)? };
 
+    externals::require_on(host, &project, &needed)?;
     provide_images(host, &project, &needed, images)?;
     arriving.into_iter().try_for_each(|surveyed| check_mount(host, &project, surveyed))
 }
@@ -196,6 +199,7 @@ fn read_project(
     if !with_profiles.is_empty() {
         let more = configuration(host, &with_profiles)?;
         project.services.extend(more.services);
+        project.networks.extend(more.networks);
         project.volumes.extend(more.volumes);
     }
 

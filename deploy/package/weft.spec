@@ -20,7 +20,7 @@ One agent runs on each host; there is no manager and no database. The agents
 exchange container addresses by gossip and program VXLAN in the kernel. They
 also provide DNS, load balancing and optional encryption.
 
-It works with Docker, Podman, containerd, Nomad and plain processes, on 3 to
+It works with Docker, Podman, containerd, Nomad and plain processes, on 2 to
 500 hosts.
 
 %install

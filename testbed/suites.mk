@@ -46,6 +46,7 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	testbed/suite test-profiles
 
 test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
+	@deploy/deps.sh ssh
 	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0 0_4_0 0_5_0) testbed/suite test-upgrade
 	$(call WITH_RELEASES,0_5_0) WEFT_PROGRAMS=$(PROGRAMS) testbed/suite test-upgrade-docker
 
@@ -62,6 +63,7 @@ record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\
 record-release: deps engine-deps current-programs lab-build ## Add this version's surface and state to the compatibility snapshots
 	@[ ! -e agent/tests/state-$$WEFT_RECORD_RELEASE ] || \
 		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
+	@deploy/deps.sh ssh
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/suite record-release --run-ignored all
 	testbed/rust-api
 

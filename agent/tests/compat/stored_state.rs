@@ -22,7 +22,7 @@ fn recorded_state_opens_whole() -> anyhow::Result<()> {
             count += 1;
         }
     }
-    ensure!(count >= 7, "only {count} state directories are recorded");
+    ensure!(count >= 8, "only {count} state directories are recorded");
     Ok(())
 }
 

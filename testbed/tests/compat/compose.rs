@@ -1,5 +1,7 @@
 //! The exit statuses and JSON of `weft compose check`, and the files that it writes.
 
+mod deploy;
+
 use std::{fs, path::Path};
 
 use anyhow::{Context as _, ensure};

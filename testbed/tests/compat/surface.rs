@@ -32,6 +32,7 @@ const SETUP: &[&str] = &[
     "service create media --network app --port 80 -p 7000-7009:7000-7009/udp",
     "network update secret --docker",
     "network create locked --subnet 10.43.0.0/24",
+    "network create monitored --subnet 10.44.0.0/24 --metrics",
     "service create db.shop --network locked --port 5432",
     "policy deny locked",
     "policy allow locked --from api.shop --to db.shop --port 5432-5439",

@@ -7,7 +7,8 @@ RELEASE_0_3_0 = f68ab5d1
 RELEASE_0_4_0 = d50454f7
 RELEASE_0_5_0 = 2f98e5c7
 RELEASE_0_6_0 = e42f7429
-PREVIOUS_RELEASE ?= $(RELEASE_0_6_0)
+RELEASE_0_7_0 = 4d0e1a6c
+PREVIOUS_RELEASE ?= $(RELEASE_0_7_0)
 # Builds the previous release and the listed ones, and names their binaries to the next command.
 WITH_RELEASES = set -a && WEFT_PREVIOUS=$$(testbed/build-release $(PREVIOUS_RELEASE)) && \
 	$(foreach version,$(1),WEFT_$(version)=$$(testbed/build-release $(RELEASE_$(version))) &&)
@@ -47,7 +48,7 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 
 test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	@deploy/deps.sh ssh
-	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0 0_4_0 0_5_0) testbed/suite test-upgrade
+	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0 0_4_0 0_5_0 0_6_0) testbed/suite test-upgrade
 	$(call WITH_RELEASES,0_5_0) WEFT_PROGRAMS=$(PROGRAMS) testbed/suite test-upgrade-docker
 
 test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths

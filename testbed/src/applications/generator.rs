@@ -25,16 +25,13 @@ pub(super) fn optional_features() -> Vec<String> {
 /// release, and upgrade a host before each of their first events.
 pub(super) fn script(seed: u64, count: usize, without: &[String]) -> Script {
     let has = |feature: &str| !without.iter().any(|it| it == feature);
-    let mut setup = Setup {
+    let setup = Setup {
         traefik: has("traefik"),
         previous: seed.is_multiple_of(4) && has("previous"),
         live_restore: seed.is_multiple_of(3),
         site: if has("site") { SitePlan::draw(seed, HOSTS) } else { SitePlan::default() },
         ..Setup::default()
     };
-    if setup.previous {
-        setup.site.widen();
-    }
 
     let mut plan = Plan { model: Model::new(&setup), steps: Vec::new() };
     let mut rng = StdRng::seed_from_u64(seed);

@@ -230,12 +230,6 @@ impl Excuses<'_> {
             "encrypted-node-unreachable" if self.step.is_some_and(Step::stops_tunnel) => {
                 self.models[0].transport != Transport::Plain
             }
-            // The previous release reports this while it sets up a host's first container.
-            "encrypted-network-closed"
-                if !before.previous.is_empty() && error.problem.ends_with("created yet") =>
-            {
-                true
-            }
             // Any part of a host can be missing while it boots, or while its containers restart.
             _ => {
                 matches!(self.step, Some(Step::Reboot { .. } | Step::RestartDocker { .. }))

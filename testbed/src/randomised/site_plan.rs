@@ -50,14 +50,6 @@ impl SitePlan {
         Self { encrypted, relayed, seed, links }
     }
 
-    /// Removes the narrow and relayed paths, on which the previous release loses large packets.
-    pub(crate) fn widen(&mut self) {
-        self.relayed = None;
-        for link in &mut self.links {
-            link.mtu = FULL_MTU;
-        }
-    }
-
     /// Builds a lab of `hosts` hosts, which may include some outside the site.
     pub(crate) fn build_lab(&self, hosts: u8) -> anyhow::Result<Lab> {
         let lab = Lab::builder().hosts(hosts).link_seed(self.seed).build()?;

@@ -152,7 +152,7 @@ impl<'a> Checker<'a> {
             self.check_withdrawals()?;
             model = world.model().clone();
             self.check_traffic(&model)?;
-        } else if model.writes.is_empty() && !world.has_previous_release() {
+        } else if model.writes.is_empty() {
             model.stopped_agent = Some(node.number);
             self.check_traffic(&model)?;
         }

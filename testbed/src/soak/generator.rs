@@ -111,7 +111,7 @@ impl Generator {
         let mut rng = StdRng::seed_from_u64(seed);
         let has = |feature| !without.iter().any(|it| it == feature);
         let previous = rng.random_range(1..=hosts);
-        let mut setup = Setup {
+        let setup = Setup {
             hosts,
             docker: if seed.is_multiple_of(2) && has("docker") { vec![1, 2] } else { Vec::new() },
             previous: Vec::from_iter(
@@ -124,9 +124,6 @@ impl Generator {
             },
             site: if has("site") { SitePlan::draw(seed, hosts) } else { SitePlan::default() },
         };
-        if !setup.previous.is_empty() {
-            setup.site.widen();
-        }
 
         let faults = Slot::Among(MIXES[(seed % 5) as usize]);
         let mut plan = VecDeque::new();

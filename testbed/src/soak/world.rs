@@ -123,14 +123,8 @@ impl World {
         let start = Instant::now();
         let outcome = self.perform(step);
 
-        let mut model = self.model();
-        model.withdrawals.has_previous_release = self.has_previous_release();
-        model.track_successors(start);
+        self.model().track_successors(start);
         outcome
-    }
-
-    pub(super) fn has_previous_release(&self) -> bool {
-        self.nodes.iter().any(Node::is_previous)
     }
 
     fn perform(&self, step: &Step) -> Outcome {

@@ -59,8 +59,8 @@ use crate::{
 #[command(after_help = "Examples:
   ./weft node upgrade
   weft node upgrade --dry-run weft-linux-x86_64 weft-linux-aarch64
-  weft node upgrade --ssh 'ssh -l admin' weft_0.7.0_amd64.deb --previous weft_0.6.0_amd64.deb
-  weft node upgrade --rollback 0.6.0")]
+  weft node upgrade --ssh 'ssh -l admin' weft_0.8.0_amd64.deb --previous weft_0.7.0_amd64.deb
+  weft node upgrade --rollback 0.7.0")]
 pub(crate) struct Upgrade {
     /// A binary, .deb or .rpm for each architecture and installation method (default: this binary).
     /// A file must match its entry in a SHA256SUMS file in the same directory

@@ -31,7 +31,7 @@ use crate::{
 impl Checker<'_> {
     /// Runs an incident, which must directly follow a check. The next check heals the cluster.
     pub(in crate::soak) fn check_incident(&self, incident: &Incident, taken: &[Step]) -> Outcome {
-        need(taken.last() == Some(&Step::Check) && !self.world.has_previous_release())?;
+        need(taken.last() == Some(&Step::Check))?;
         match incident {
             Incident::LinkAway { host, seconds } => self.link_away(*host, *seconds),
             Incident::AgentDown { host, frozen: true } => {

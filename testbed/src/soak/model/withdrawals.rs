@@ -48,8 +48,6 @@ pub(in crate::soak) enum Withdrawal {
 pub(in crate::soak) struct Withdrawals {
     /// The time of each host's latest drain.
     pub(in crate::soak) drains: BTreeMap<u8, Instant>,
-    /// Whether a host runs the previous release, which accepts every successor at once.
-    pub(in crate::soak) has_previous_release: bool,
     /// The withdrawals that a check has confirmed.
     pub(in crate::soak) confirmed: BTreeSet<Backend>,
     /// The possible withdrawals of backends that were unusable or gone at the last check.
@@ -102,7 +100,7 @@ impl Model {
                 let prefer = self.preference(&backend.network, &backend.service, container);
                 let new = Candidate { ready_since: start, takes_over_at_once: false };
                 tracked.candidates.entry(backend).or_insert(new).takes_over_at_once |=
-                    prefer == Prefer::Standby || is_changing || tracked.has_previous_release;
+                    prefer == Prefer::Standby || is_changing;
             }
         }
         self.withdrawals = tracked;

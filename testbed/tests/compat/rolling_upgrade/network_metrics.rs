@@ -10,7 +10,7 @@ use super::{TIMEOUT, install};
 const SCRAPE: &str = "curl -fsS -m 10 --noproxy '*' 10.40.0.1:9480/metrics";
 
 #[test]
-#[ignore = "needs the previous release: run `make test-upgrade`"]
+#[ignore = "needs release 0.6.0: run `make test-upgrade`"]
 fn older_agent_serves_nothing_and_keeps_the_option() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(2);
@@ -20,7 +20,7 @@ fn older_agent_serves_nothing_and_keeps_the_option() -> anyhow::Result<()> {
     scraper.attach("monitornet", "")?;
     eventually(TIMEOUT, "the container reads the metrics", || scraper.sh(SCRAPE))?;
 
-    install(host, &release_binary("WEFT_PREVIOUS")?)?;
+    install(host, &release_binary("WEFT_0_6_0")?)?;
     host.stop_agent(Stop::Gracefully)?;
     host.start_agent()?;
     eventually(TIMEOUT, "h1 reports the older agent", || {

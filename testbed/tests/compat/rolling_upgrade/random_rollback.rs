@@ -48,6 +48,12 @@ fn rollback_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs release 0.6.0: run `make test-upgrade`"]
+fn rollback_to_0_6_0_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
+    run_seeds("WEFT_0_6_0")
+}
+
+#[test]
 #[ignore = "needs release 0.5.0: run `make test-upgrade`"]
 fn rollback_to_0_5_0_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
     run_seeds("WEFT_0_5_0")

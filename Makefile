@@ -10,11 +10,12 @@ demo: rust demo-deps build ## Run a three-host demo; KEEP=1 leaves it running
 check: check-code ## Check formatting, lints, links, dependencies and eBPF
 	$(AT_ONCE) check-links check-scripts check-rules
 
-test: deps application-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
-	testbed/tiers
+test: deps application-deps ## Run the unit and kernel tests, a short simulation, and each use and engine end to end
+	testbed/run-tests --quick
+
+test-all: deps application-deps ## Run those, and all other tests that CI runs
 	testbed/run-tests
-	$(AT_ONCE) doctests rust-api script-tests
-	$(MAKE) test-oldest-nft test-newest-nft
+	$(MAKE) other-tests
 
 bench-check: deps ## Compare instruction counts; KEEP=1 records new ones
 	testbed/bench-check $(if $(KEEP),--keep)
@@ -34,8 +35,11 @@ openapi: ## Regenerate docs/openapi.json after an API change
 site: ## Build the manual as a web site with mdBook, in target/site
 	deploy/site/build.sh target/site
 
-release-check: deps ## Run every slow test target that has not passed with the current files; TARGETS=... selects
+release-check: deps ## Build the release files, and run the scenarios that a release must pass; resumable, and TARGETS=... selects
 	@testbed/release-check $(TARGETS)
+
+nightly: deps ## Run every other slow target; resumable, and TARGETS=... selects
+	@testbed/release-check --nightly $(TARGETS)
 
 clean: ## Remove leftover labs and all build output
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; fi
@@ -56,7 +60,7 @@ ifdef SUDO_UID
 export PATH := $(CURDIR)/deploy/sudo:$(PATH)
 endif
 
-FIRST_TARGETS = build demo check test bench-check release install docs openapi site release-check clean
+FIRST_TARGETS = build demo check test test-all bench-check release install docs openapi site release-check nightly clean
 # Prints the name and description of each target.
 DESCRIBE = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
 
@@ -92,7 +96,7 @@ docker-plugin: release ## Write the Docker swarm plugin to target/docker-plugin
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-# The parts of `make check` and `make test`.
+# The parts of `make check` and `make test-all`.
 
 check-code: rust
 	@deploy/deps.sh lint
@@ -111,6 +115,18 @@ check-rules:
 	target/tools/bin/cargo-machete --with-metadata --skip-target-dir
 	target/tools/bin/cargo-deny --log-level error check bans licenses sources
 	.ci/bpf
+
+test-rest: deps application-deps ## Run the tests of test-all that make test leaves out
+	testbed/run-tests --rest
+	$(MAKE) other-tests
+
+# The tests that testbed/run-tests does not run.
+other-tests: check-monitoring
+	$(AT_ONCE) tiers doctests rust-api script-tests
+	$(MAKE) test-oldest-nft test-newest-nft
+
+tiers:
+	testbed/tiers
 
 check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml
@@ -165,4 +181,5 @@ name-deps:
 .PHONY: build demo check test bench-check release install docs openapi site release-check clean help
 .PHONY: help-all demo-ingress rustdoc bpf dist docker-plugin sweep check-code check-links check-scripts
 .PHONY: check-rules check-monitoring doctests rust-api script-tests lab-build rust deps demo-deps
+.PHONY: test-all test-rest other-tests tiers nightly
 .PHONY: engine-deps current-programs web-deps recipe-deps application-deps name-deps

@@ -1,5 +1,6 @@
-"""Tests `make release-check` in a scratch repository, whose targets only log their names."""
+"""Tests `make release-check` and `make nightly` in a scratch repository, whose targets only log their names."""
 
+import json
 import re
 import runpy
 import signal
@@ -11,7 +12,10 @@ from pathlib import Path
 
 from scratch import ROOT, Scratch
 
-TARGETS = {target.name: target for target in runpy.run_path(str(ROOT / "testbed/release-check"))["TARGETS"]}
+SCRIPT = runpy.run_path(str(ROOT / "testbed/release-check"))
+TARGETS = {target.name: target for target in SCRIPT["TARGETS"]}
+RELEASE = [target.name for target in SCRIPT["RELEASE"]]
+NIGHTLY = [target.name for target in SCRIPT["NIGHTLY"]]
 
 # A target fails while `fail-NAME` exists, and does not end while `hold-NAME` exists.
 MAKEFILE = f"""
@@ -22,6 +26,8 @@ MAKEFILE = f"""
 test-platforms: test-firewalls
 release-check:
 \t@testbed/release-check
+nightly:
+\t@testbed/release-check --nightly
 """
 
 
@@ -45,17 +51,19 @@ class Runs(Scratch):
         self.write("target/ran")
         self.commit()
 
-    def test_second_run_repeats_only_failures(self):
-        self.write("target/fail-soak")
-        status, table = self.check()
-        self.assertEqual((status, self.ran()), (1, list(TARGETS)))
-        self.assertRegex(table, r"soak +FAILED")
-        (self.root / "target/fail-soak").unlink()
-        self.assertEqual((self.check()[0], self.ran()), (0, ["soak"]))
-        self.assertEqual((self.check()[0], self.ran()), (0, []))
+    def test_second_run_repeats_only_failures(self) -> None:
+        for options, tier, failing in [([], RELEASE, "test-deploy"), (["--nightly"], NIGHTLY, "soak")]:
+            self.write(f"target/fail-{failing}")
+            status, table = self.check(*options)
+            self.assertEqual((status, self.ran()), (1, tier))
+            self.assertRegex(table, rf"{failing} +FAILED")
+
+            (self.root / f"target/fail-{failing}").unlink()
+            self.assertEqual((self.check(*options)[0], self.ran()), (0, [failing]))
+            self.assertEqual((self.check(*options)[0], self.ran()), (0, []))
 
     def test_change_repeats_only_the_targets_that_read_it(self):
-        self.check()
+        self.sh("make release-check nightly")
         self.ran()
         for name, readers in [
             ("docs/concepts.md", []),
@@ -72,41 +80,54 @@ class Runs(Scratch):
         ]:
             self.write(name, "changed")
             self.commit()
-            self.assertEqual((self.check()[0], self.ran()), (0, readers), name)
+            self.sh("make release-check nightly")
+            self.assertEqual(self.ran(), readers, name)
 
     def test_new_compiler_repeats_a_target(self) -> None:
-        self.check("sim")
+        self.check("--nightly", "sim")
         self.write("target/bin/rustc", "#!/bin/sh\necho 2")
-        self.check("sim")
+        self.check("--nightly", "sim")
         self.assertEqual(self.ran(), ["sim", "sim"])
 
     def test_uncommitted_change_cannot_pass_targets_that_build_the_commit(self):
         self.write("agent/src/main.rs", "changed")
-        status, table = self.check()
-        self.assertEqual(status, 1)
-        self.assertEqual(re.findall(r"(\S+) +not run\n(?!$)", table), ["dist", "test-install", "test-reproducible"])
+        for options, names in [([], ["dist", "test-install"]), (["--nightly"], ["test-reproducible"])]:
+            status, table = self.check(*options)
+            self.assertEqual(status, 1)
+            self.assertEqual(re.findall(r"(\S+) +not run\n(?!$)", table), names)
 
     def test_selection_fails_until_the_rest_has_run(self):
-        self.assertEqual((self.check("sim")[0], self.ran()), (1, ["sim"]))
-        self.assertEqual((self.check("sim", "simulate")[0], self.ran()), (2, []))
+        self.assertEqual((self.check("dist")[0], self.ran()), (1, ["dist"]))
+        self.assertEqual((self.check("dist", "distribute")[0], self.ran()), (2, []))
+
+    def test_nightly_judges_only_its_selection(self) -> None:
+        self.assertEqual(json.loads(self.check("--nightly", "--list")[1]), NIGHTLY)
+        self.write("target/fail-soak")
+        self.assertEqual((self.check("--nightly", "soak")[0], self.ran()), (1, ["soak"]))
+        self.assertEqual((self.check("--nightly", "sim")[0], self.ran()), (0, ["sim"]))
+
+    def test_target_of_the_other_tier_is_refused_with_its_command(self) -> None:
+        status, message = self.check("sim")
+        self.assertEqual((status, self.ran()), (2, []))
+        self.assertIn("make nightly TARGETS=sim", message)
 
     def test_variables_cannot_shorten_a_target(self):
-        self.sh("make release-check SEEDS=1")
+        self.sh("make release-check nightly SEEDS=1")
         self.assertEqual(self.ran(), list(TARGETS))
 
     def test_interrupted_run_continues_with_its_target(self):
-        first = self.start_and_hold("soak")
+        first = self.start_and_hold("test-deploy")
         first.send_signal(signal.SIGTERM)
-        self.assertRegex(first.communicate(timeout=60)[0], r"soak +not run")
+        self.assertRegex(first.communicate(timeout=60)[0], r"test-deploy +not run")
         self.ran()
-        (self.root / "target/hold-soak").unlink()
-        self.assertEqual((self.check()[0], self.ran()), (0, list(TARGETS)[list(TARGETS).index("soak") :]))
+        (self.root / "target/hold-test-deploy").unlink()
+        self.assertEqual((self.check()[0], self.ran()), (0, RELEASE[RELEASE.index("test-deploy") :]))
 
     def test_second_run_waits_for_the_first(self):
-        first, second = self.start_and_hold("soak"), self.start()
+        first, second = self.start_and_hold("test-deploy"), self.start()
         self.assertIn("waiting", second.stdout.readline())
-        (self.root / "target/hold-soak").unlink()
-        self.assertEqual((first.wait(60), second.wait(60), self.ran()), (0, 0, list(TARGETS)))
+        (self.root / "target/hold-test-deploy").unlink()
+        self.assertEqual((first.wait(60), second.wait(60), self.ran()), (0, 0, RELEASE))
 
     def test_change_during_a_target_discards_its_result(self):
         run = self.start_and_hold("test-recipes")
@@ -148,7 +169,19 @@ class Runs(Scratch):
 class Inputs(unittest.TestCase):
     def test_every_slow_target_is_listed(self):
         defined = set(re.findall(r"(?m)^(test-[a-z-]+):", (ROOT / "testbed/suites.mk").read_text()))
-        self.assertEqual(defined - set(TARGETS), {"test-oldest-nft", "test-newest-nft"}, "`make test` runs these two")
+        self.assertEqual(defined - set(TARGETS), {"test-oldest-nft", "test-newest-nft"}, "`make test-all` runs these two")
+
+    def test_release_check_has_only_the_scenarios_of_a_release(self) -> None:
+        scenarios = "upgrade deploy install systemd tutorial profiles recipes firewalls paths alerts dashboard clients"
+        self.assertCountEqual(RELEASE, ["dist", *(f"test-{name}" for name in scenarios.split())])
+
+    def test_ci_runs_each_part_of_test_all_once(self) -> None:
+        def commands(*targets: str) -> list[str]:
+            printed = subprocess.check_output(["make", "--dry-run", "--no-print-directory", *targets], cwd=ROOT, text=True)
+            return [line for line in printed.splitlines() if "run-tests" not in line]
+
+        self.assertIn("step make test\nstep make test-rest\n", (ROOT / ".ci/run").read_text())
+        self.assertCountEqual(commands("test", "test-rest"), commands("test-all"))
 
     def test_crates_are_those_of_the_makefile(self) -> None:
         for name in ("sim", "fuzz"):

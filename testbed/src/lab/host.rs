@@ -17,9 +17,10 @@ use crate::lab::{
     holder::{HOLD, Holder, in_network_namespace, network_namespace_of},
 };
 
-/// A simulated host: network, mount, UTS and PID namespaces with a private `/run` and `/var/lib`.
+/// A simulated host: network, mount, UTS and PID namespaces with a private `/run`, `/var/lib` and
+/// `/etc/docker`.
 ///
-/// The contents of `/var/lib` survive a power-off, like a disk.
+/// The contents of the last two survive a power-off, like a disk.
 #[derive(Debug)]
 pub struct Host {
     name: String,
@@ -387,5 +388,11 @@ mount -t tmpfs tmpfs /dev/shm
 if [ ! -e "$resolv" ]; then mkdir -p "$(dirname "$resolv")"; : >"$resolv"; fi
 mount --bind "$dir/resolv.conf" "$resolv"
 mount --bind "$dir/lib" /var/lib
+# Docker and the agent read daemon.json here, and Docker 20.10 writes its key here. The daemon
+# would create a missing directory, and all hosts would then share it.
+if [ -d /etc/docker ] || command -v dockerd >/dev/null; then
+  mkdir -p /etc/docker "$dir/etc-docker"
+  mount --bind "$dir/etc-docker" /etc/docker
+fi
 echo "ready $outer"
 "#;

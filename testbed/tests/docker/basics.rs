@@ -1,6 +1,6 @@
 //! Basic networking with Docker, using a real daemon and an agent on each host.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, time::Duration};
 
 use anyhow::ensure;
 use weft_testbed::{Docker, Engine as _, Lab, eventually};
@@ -84,6 +84,23 @@ fn run_isolation_scenario(lab: &Lab, placed: [&Docker; 4]) -> anyhow::Result<()>
         docker.run(&format!("rm -f {name}"))?;
     }
     placed.into_iter().try_for_each(|docker| docker.leaves_nothing())
+}
+
+#[test]
+fn lab_hosts_have_their_own_docker_configuration() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let identify = "stat -c %d:%i /etc/docker";
+
+    let machine = fs::metadata("/etc/docker")?;
+    let directories = BTreeSet::from([
+        format!("{}:{}", machine.dev(), machine.ino()),
+        lab.host(1).sh(identify)?,
+        lab.host(2).sh(identify)?,
+    ]);
+
+    ensure!(directories.len() == 3, "/etc/docker is shared: {directories:?}");
+    lab.finish();
+    Ok(())
 }
 
 #[test]

@@ -15,6 +15,7 @@
 #   profiles      the tools that build the server profiles
 #   recipes       the ACME test server, PostgreSQL, node-exporter, keepalived, WireGuard, fail2ban and gRPC
 #   ssh           the SSH server, sudo and rsync
+#   trees         debootstrap, which builds the root file systems of other Debian releases
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # No server that it installs is started or enabled.
 set -eu
@@ -131,13 +132,16 @@ for word in "$@"; do
       need sudo sudo
       need rsync rsync
       ;;
+    trees)
+      need debootstrap debootstrap
+      ;;
     web)
       need nginx nginx-light
       need wrk wrk
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes, ssh or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes, ssh, trees or web" >&2; exit 2 ;;
   esac
 done
 

@@ -69,7 +69,7 @@ record-release: deps engine-deps current-programs lab-build ## Add this version'
 	testbed/rust-api
 
 test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
-	@deploy/deps.sh ssh
+	@deploy/deps.sh ssh trees
 	WEFT_PROGRAMS=$(PROGRAMS) testbed/suite test-engines-next --run-ignored all
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree WEFT_PROJECTS=200 \

@@ -29,6 +29,8 @@ use crate::randomised::{
 pub(super) fn run(run: &Run, script: &Script) -> anyhow::Result<Report<Step>> {
     run.journal.note(&serde_json::to_string(&script.setup)?);
     let world = World::build(&script.setup, run.previous.as_deref())?;
+    run.count_obstacles(&script.setup.site, &world.nodes);
+
     let mut runner = Runner {
         run,
         world: &world,

@@ -214,6 +214,11 @@ impl Node {
         });
         Ok(())
     }
+
+    /// Returns whether the kernel has the chain of [`FIREWALL`], and drops input by default.
+    pub(super) fn has_firewall(&self) -> bool {
+        self.host.sh("nft list chain inet server input | grep 'policy drop'").is_ok()
+    }
 }
 
 /// Loads a server's firewall, which admits only replies, ICMP and the ports of `--open-firewall`.

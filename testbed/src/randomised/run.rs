@@ -14,6 +14,7 @@ use super::{
     journal::Journal,
     node::{Node, Power},
     outcome::{Failure, Outcome, Violation},
+    site_plan::SitePlan,
 };
 
 #[derive(Debug)]
@@ -37,6 +38,12 @@ pub(crate) struct Report<S: Replayable> {
 }
 
 impl Run {
+    /// Adds the site's narrow links and the hosts' loaded firewalls to the run's statistics.
+    pub(crate) fn count_obstacles(&self, site: &SitePlan, nodes: &[Node]) {
+        self.journal.count("narrow links", site.narrow_links());
+        self.journal.count("firewalls", nodes.iter().filter(|node| node.has_firewall()).count());
+    }
+
     /// Reports the `outcome` of `script`. If the run has failed, saves its evidence with one more
     /// file, which is a name and a text.
     pub(crate) fn conclude<S: Replayable>(

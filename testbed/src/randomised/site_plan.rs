@@ -72,7 +72,11 @@ impl SitePlan {
     }
 
     pub(crate) fn has_narrow_link(&self) -> bool {
-        self.links.iter().any(|link| link.mtu < FULL_MTU)
+        self.narrow_links() > 0
+    }
+
+    pub(super) fn narrow_links(&self) -> usize {
+        self.links.iter().filter(|link| link.mtu < FULL_MTU).count()
     }
 
     /// Returns a bound for a round trip over idle links, even through a relay.

@@ -18,6 +18,8 @@ pub(super) fn run(
 ) -> anyhow::Result<Report<Step>> {
     run.journal.note(&serde_json::to_string(setup)?);
     let world = World::build(setup, run.previous.as_deref())?;
+    run.count_obstacles(&setup.site, &world.nodes);
+
     let mut script = Script { setup: setup.clone(), steps: Vec::new() };
     let outcome = take_all(run, &world, next, &mut script.steps);
     let model = ("model.txt", format!("{:#?}\n", *world.model()));

@@ -11,7 +11,7 @@ fn fixed_seed_matches_the_bridge() -> anyhow::Result<()> {
             "applications",
             "2",
             "--events=1",
-            "--without=incidents,pause,previous,site,traefik",
+            "--without=incidents,pause,previous,traefik",
             "--verbose",
         ])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/applications")])
@@ -19,7 +19,8 @@ fn fixed_seed_matches_the_bridge() -> anyhow::Result<()> {
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     // A change to the generator changes the seed's steps.
-    for feature in [r#""step":"crash-loop""#, "compared one by one"] {
+    for feature in [r#""step":"crash-loop""#, "compared one by one", "4 firewalls", "narrow links"]
+    {
         ensure!(
             text.contains(feature),
             "the run has no {feature}, so choose another seed:\n{text}"

@@ -12,7 +12,7 @@ fn fixed_seed_matches_the_model() -> anyhow::Result<()> {
             "10",
             "--hosts=3",
             "--rounds=1",
-            "--without=incidents,previous,site",
+            "--without=incidents,previous",
             "--verbose",
         ])
         .args(["--out", concat!(env!("CARGO_TARGET_TMPDIR"), "/soak")])
@@ -20,7 +20,14 @@ fn fixed_seed_matches_the_model() -> anyhow::Result<()> {
     let text = String::from_utf8_lossy(&output.stdout);
     ensure!(output.status.success(), "{text}{}", String::from_utf8_lossy(&output.stderr));
     // A change to the generator changes the seed's steps.
-    for feature in ["Compose containers", "labelled containers", "large requests", "streams"] {
+    for feature in [
+        "Compose containers",
+        "labelled containers",
+        "large requests",
+        "streams",
+        "3 firewalls",
+        "narrow links",
+    ] {
         ensure!(
             text.contains(feature),
             "the run has no {feature}, so choose another seed:\n{text}"

@@ -13,6 +13,9 @@ PREVIOUS_RELEASE ?= $(RELEASE_0_7_0)
 WITH_RELEASES = set -a && WEFT_PREVIOUS=$$(testbed/build-release $(PREVIOUS_RELEASE)) && \
 	$(foreach version,$(1),WEFT_$(version)=$$(testbed/build-release $(RELEASE_$(version))) &&)
 
+# Succeeds if `cargo install` has built the last commit.
+IS_INSTALLED = target/installed/bin/weft version 2>/dev/null | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"
+
 SIM = target/speed/weft-sim
 # With the same selection, the simulator and the tests with 500 hosts share one build.
 SIM_TESTS = -p weft-sim -p weft-ipam --test clusters --test machine
@@ -150,10 +153,10 @@ test-systemd: deps engine-deps current-programs lab-build ## Test the main featu
 test-install: deps engine-deps lab-build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
-	@# Cargo would reuse the crates that it built from an earlier commit.
-	rm -rf target/release/.fingerprint/weft*
-	$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target
-	target/installed/bin/weft version | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"
+	@# Install each commit once. Cargo would reuse the crates that it built from an earlier one.
+	$(IS_INSTALLED) || { rm -rf target/release/.fingerprint/weft* && \
+		$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target; }
+	$(IS_INSTALLED)
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd testbed/suite test-install

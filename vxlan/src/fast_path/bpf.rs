@@ -4,7 +4,7 @@
 
 use std::{
     io,
-    mem::zeroed,
+    mem::{MaybeUninit, zeroed},
     os::fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
 };
 
@@ -99,7 +99,7 @@ impl Program {
                     load.log_buf = log.as_mut_ptr() as u64;
                 }
             })?;
-            let id = describe(&fd, zeroed::<bpf_prog_info>())?.id;
+            let id = describe::<bpf_prog_info>(&fd, |_| {})?.id;
             Ok(Self { fd, id, name })
         }
     }
@@ -130,15 +130,17 @@ impl Map {
         // of both info structs.
         unsafe {
             // Ask the kernel to write the ids of the program's maps to `ids`.
-            let nr_map_ids = ids.len() as u32;
-            let map_ids = ids.as_mut_ptr() as u64;
             let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program).ok()?;
-            describe(&program, bpf_prog_info { nr_map_ids, map_ids, ..zeroed() }).ok()?;
+            describe::<bpf_prog_info>(&program, |info| {
+                info.nr_map_ids = ids.len() as u32;
+                info.map_ids = ids.as_mut_ptr() as u64;
+            })
+            .ok()?;
 
             // Open each of those maps, and keep the first whose parameters equal `spec`.
             ids.into_iter().find_map(|id| {
                 let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id).ok()?;
-                let map = describe(&fd, zeroed::<bpf_map_info>()).ok()?;
+                let map = describe::<bpf_map_info>(&fd, |_| {}).ok()?;
                 let found = MapSpec {
                     name: map.name,
                     kind: map.type_,
@@ -275,20 +277,27 @@ fn kernel_name(name: &str) -> Name {
     std::array::from_fn(|at| name.as_bytes().get(at).map_or(0, |byte| *byte as libc::c_char))
 }
 
+/// Reads an object's info struct. `fill` sets the fields that are inputs.
+///
 /// # Safety
 ///
-/// `T` must be the kernel's info struct for the object behind `fd`, and its pointers must be null
-/// or valid.
-unsafe fn describe<T>(fd: &OwnedFd, mut description: T) -> io::Result<T> {
-    // SAFETY: the kernel writes at most `info_len` bytes.
+/// `T` must be the kernel's info struct for the object behind `fd`, and the pointers that `fill`
+/// stores must be valid.
+unsafe fn describe<T>(fd: &OwnedFd, fill: impl FnOnce(&mut T)) -> io::Result<T> {
+    // Fill the struct in place. A moved `T` has undefined padding, and the kernel fails with E2BIG
+    // unless the bytes after the last field are zero.
+    let mut description = MaybeUninit::<T>::zeroed();
+
+    // SAFETY: all zeros is a valid info struct, and the kernel writes at most `info_len` bytes.
     unsafe {
+        fill(description.assume_init_mut());
         call(bpf_cmd::BPF_OBJ_GET_INFO_BY_FD, |attr| {
             attr.info.bpf_fd = fd.as_raw_fd().cast_unsigned();
             attr.info.info_len = size_of::<T>() as u32;
-            attr.info.info = &raw mut description as u64;
-        })
-    }?;
-    Ok(description)
+            attr.info.info = description.as_mut_ptr() as u64;
+        })?;
+        Ok(description.assume_init())
+    }
 }
 
 /// # Safety

@@ -17,6 +17,7 @@ mod monitoring;
 mod cluster;
 mod setup;
 mod networks;
+mod compose;
 mod containers;
 mod services;
 mod common;
@@ -43,7 +44,7 @@ use self::{
         findings,
         output::{self, Format, Output},
     },
-    containers::{attach, compose, detach, drain, inspect, port, ps, run},
+    containers::{attach, detach, drain, inspect, port, ps, run},
     monitoring::{dashboard, events, flows, status, top},
     networks::{apply, docker, expose, network, policy},
     services::{publish, service},

@@ -171,6 +171,19 @@ pub(crate) fn list<T: ToString>(values: impl IntoIterator<Item = T>) -> String {
     if texts.is_empty() { "-".into() } else { texts.join(", ") }
 }
 
+/// Lists `items` for a message, as in "a, b and c".
+pub(crate) fn join_with_and(items: impl IntoIterator<Item: AsRef<str>>) -> String {
+    let mut words = Vec::new();
+    for item in items {
+        words.push(item.as_ref().to_owned());
+    }
+
+    match words.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => words.concat(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,6 +1,5 @@
-//! The commands for containers and Compose projects.
+//! The commands for containers.
 
-pub(crate) mod compose;
 pub(crate) mod detach;
 pub(crate) mod inspect;
 pub(crate) mod port;

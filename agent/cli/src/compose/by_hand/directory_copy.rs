@@ -1,0 +1,123 @@
+//! The printed commands that copy the project's directory without its data. Performs no I/O.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+use weft_model::{command, shell::ShellCommand};
+
+use super::{holders::Group, steps::hosts_in_order};
+use crate::{
+    common::output::join_with_and,
+    compose::{
+        place::{placement::Placement, volumes},
+        read::hosts::{Host, join_names},
+    },
+};
+
+/// Returns the instructions for copying the project's directory to the other hosts, if there are
+/// any.
+pub(crate) fn instructions(placement: &Placement<'_>, directory: &Path) -> Vec<String> {
+    let mut hosts = hosts_in_order(placement);
+    hosts.retain(|host| host.id != placement.here().id);
+    hosts.sort_by_key(|host| &host.name);
+    if hosts.is_empty() {
+        return Vec::new();
+    }
+
+    let mut lines =
+        vec![format!("Copy this directory to the same path on {}.", join_names(&hosts))];
+    if is_writable(placement, directory) {
+        lines.push("A service can write anywhere in it, so copy only your own files.".into());
+        return lines;
+    }
+
+    let exclusions = volumes::exclusions(placement.layout, directory);
+    if !exclusions.is_empty() {
+        let paths = join_with_and(exclusions.iter().map(|path| format!("./{}", path.display())));
+        lines.push(format!(
+            "Do not overwrite their data in {paths}. Add :ro to a mount that only you edit."
+        ));
+    }
+
+    for host in hosts {
+        lines.push(format!("  {}", update(directory, host, &exclusions)));
+        for path in initial_files(placement, host, directory) {
+            lines.push(format!("  {}", seed(directory, host, &path)));
+        }
+    }
+    lines
+}
+
+/// Returns whether a service has a writable mount of the whole directory.
+fn is_writable(placement: &Placement<'_>, directory: &Path) -> bool {
+    let layout = placement.layout;
+    let data = layout.project.service_names().flat_map(|name| volumes::declared(layout, name));
+    data.filter_map(|item| item.path(layout.project))
+        .flat_map(|path| layout.state.names_of(path))
+        .any(|path| directory.starts_with(path))
+}
+
+/// Returns the command that copies the directory to `host`, without Git's files and `exclusions`.
+fn update(directory: &Path, host: &Host, exclusions: &BTreeSet<PathBuf>) -> String {
+    let patterns = Vec::from_iter(exclusions.iter().map(|path| exact_pattern(path)));
+    let rsync = command!("rsync -as --exclude .git").option("exclude", patterns);
+    format!("{rsync} {} {}", command!("{}/", directory.display()), remote(directory, host))
+}
+
+/// Returns the command that copies one of the paths that [`update`] excludes, but only if the path
+/// does not exist on `host` yet.
+fn seed(directory: &Path, host: &Host, path: &Path) -> String {
+    let is_missing = command!("test ! -e {}", directory.join(path).display()).to_string();
+    let copy = command!("rsync -asR {}/./{}", directory.display(), path.display());
+    format!(
+        "{} && {copy} {}",
+        command!("ssh {} {}", host.name, is_missing),
+        remote(directory, host)
+    )
+}
+
+fn remote(directory: &Path, host: &Host) -> ShellCommand {
+    command!("{}:{}/", host.name, directory.display())
+}
+
+/// Returns the writable paths that a new replica on `host` needs, and that no move brings there.
+fn initial_files(placement: &Placement<'_>, host: &Host, directory: &Path) -> BTreeSet<PathBuf> {
+    let layout = placement.layout;
+    let mut paths = BTreeSet::new();
+
+    for group in Group::all(placement) {
+        let gets_copy = group.routes().iter().any(|route| route.to.id == host.id);
+        let is_new_replica = group.is_placed_on(host) && !group.has_run(host);
+        if !is_new_replica || gets_copy {
+            continue;
+        }
+
+        for item in group.services.iter().flat_map(|name| volumes::declared(layout, name)) {
+            let Some(path) = item.path(layout.project) else { continue };
+
+            // Copy a service's data, as opposed to its settings or logs, only if the service also
+            // runs on this host. Otherwise this host's copy may be an old one, left by a move.
+            let is_current = !item.is_essential || group.is_placed_on(placement.here());
+            let is_available_here = is_current && layout.state.stored.contains(path);
+            let is_filled_there = volumes::is_path_filled(layout, host, path) == Some(true);
+            if is_available_here && !is_filled_there {
+                paths.extend(volumes::names_below(layout, path, directory));
+            }
+        }
+    }
+    paths
+}
+
+/// Returns the rsync pattern that matches only `path`. rsync treats a backslash as an escape only
+/// in a pattern that contains a wildcard, so other paths are not escaped.
+fn exact_pattern(path: &Path) -> String {
+    let mut pattern = format!("/{}", path.display());
+    if pattern.contains(['*', '?', '[']) {
+        for special in ['\\', '*', '?', '['] {
+            pattern = pattern.replace(special, &format!("\\{special}"));
+        }
+    }
+    pattern
+}

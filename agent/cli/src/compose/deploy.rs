@@ -1,0 +1,336 @@
+//! `weft compose deploy`, which carries out a placement over SSH.
+//!
+//! A placement assigns each service to hosts. It takes effect through a generated Compose override
+//! file, which lets each host start only its own services.
+//!
+//! The command locks and inspects the hosts, plans, and asks for consent. It then prepares every
+//! host, moves the data, switches to the new override and starts the services. [`planner`] decides
+//! which data moves. Each host stores the progress in its [`records`], so the command can be
+//! interrupted at any point and repeated.
+
+mod summary;
+mod start;
+mod switch;
+mod attachment;
+mod moves;
+mod preparation;
+mod deployment;
+mod externals;
+mod overrides;
+mod progress;
+mod order;
+mod guards;
+mod choices;
+mod survey;
+mod settings;
+mod directory;
+mod inventory;
+mod fleet;
+mod host;
+mod workspace;
+mod connection;
+mod container;
+mod planner;
+mod records;
+
+use std::{io::Write as _, time::Duration};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+
+use self::{
+    deployment::Deployment,
+    fleet::{Access, Fleet},
+    overrides::Proposal,
+    preparation::Images,
+    summary::Summary,
+    workspace::Workspace,
+};
+use super::{
+    legacy_profiles,
+    place::{
+        drift::not_loaded,
+        guards::check_hosts,
+        host_resources::Copier,
+        layout::Layout,
+        notes,
+        placement::{Earlier, Placement},
+        request::Request,
+    },
+    read::{
+        files::{Files, Method},
+        host_state::HostState,
+        program::{Program, Sources},
+    },
+    review::{
+        self,
+        advice::{Advice, Level},
+    },
+    write,
+};
+use crate::{
+    Client,
+    common::{
+        consent, duration,
+        output::{self, Output},
+        remote::{Destination, Ssh},
+    },
+};
+
+/// Run a project on its hosts over SSH, and move services with their data
+///
+/// Copies the project's directory to each host that has a part, pulls or builds missing images, and
+/// starts one host at a time. It moves only the services that you name, and deletes no data. If a step
+/// fails, repeat the command to continue.
+///
+/// The SSH user must be able to run docker, directly or through sudo without a password.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft compose deploy --place web=h2,h3
+  weft compose deploy --pull
+  weft compose deploy --ssh 'ssh -l admin' --place db=h3 --dry-run")]
+pub(super) struct Deploy {
+    #[command(flatten)]
+    sources: Sources,
+    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
+    /// and new ones run on this host
+    #[arg(long, value_name = "SERVICE=HOSTS")]
+    place: Vec<Request>,
+    /// Pull and build all images again, not only the missing ones
+    #[arg(long)]
+    pull: bool,
+    /// Do not ask. Without a terminal, moving data needs this option
+    #[arg(long)]
+    force: bool,
+    /// Check the hosts, and show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    /// SSH destination of a node (default: the name or address whose host key SSH knows).
+    /// Omit NODE= if HOST is its name
+    #[arg(long, value_name = "[NODE=][USER@]HOST")]
+    host: Vec<Destination>,
+    /// Time for each host's services to become healthy
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "5m")]
+    timeout: Duration,
+    #[command(flatten)]
+    ssh: Ssh,
+}
+
+impl Deploy {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        // Read the project, and what Docker and the agents report about it.
+        let mut program = Program::find(self.sources.clone())?;
+        let files = find_files(&mut program)?;
+        let mut project = program.project()?;
+
+        let mut state = HostState::read(agent, &program, &project).await;
+        state.complete(&mut project);
+        state.read_hosts(agent, &project).await?;
+
+        // Raise the limit on open files, because each host's connection stays open and uses two
+        // descriptors.
+        weft_vxlan::limits::raise();
+
+        // Lock and inspect this host. The other hosts are connected during planning.
+        let workspace = Workspace::new(&program, &files, &project.name)?;
+        let nodes = agent.nodes().await?;
+        let mut fleet = Fleet::new(
+            Access {
+                ssh: &self.ssh,
+                destinations: &self.host,
+                nodes,
+                members: &state.hosts,
+                is_dry_run: self.dry_run,
+            },
+            &workspace,
+        )?;
+
+        // Assign the services to hosts, starting from the placement in the existing override.
+        let layout = Layout::new(&project, &state, files.earlier());
+        externals::refuse_missing(&layout, &program)?;
+        let earlier = Earlier::read(&files);
+        let placement = place(&layout, &earlier, &self.requests(&layout, &fleet))?;
+
+        // Generate the new override in memory, and review the project as it will run with it.
+        let mut rendered =
+            write::render(agent, &program, &files, &placement, Copier::Deploy).await?;
+        rendered.files.extend(legacy_profiles::updated(
+            &program,
+            &files,
+            &rendered.layout,
+            &placement.record,
+        )?);
+        review::add_advice(&mut rendered.outcome, &state);
+        let is_same_placement = earlier
+            .record
+            .as_ref()
+            .is_some_and(|record| record.services == placement.record.services);
+        if is_same_placement {
+            // Show only the problems, because the operator has already seen this placement's notes.
+            rendered.outcome.advice.retain(|advice| advice.severity == Level::Problem);
+        }
+
+        let proposal = Proposal {
+            program: &program,
+            files: &files,
+            placement: &placement,
+            rendered: &rendered,
+        };
+        self.deploy(&proposal, &mut fleet, out).await
+    }
+
+    /// Plans the deployment, prints the plan, and applies it unless this is a dry run. If a host is
+    /// unreachable, the command fails after it has deployed on the others.
+    async fn deploy<'a>(
+        &self,
+        proposal: &Proposal<'a>,
+        fleet: &mut Fleet<'a>,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let deployment = Deployment::plan(proposal, fleet)?;
+        let mut summary = Summary::new(&deployment, fleet, proposal.rendered);
+        summary.dry_run = self.dry_run;
+        summary.print(out)?;
+
+        if !self.dry_run {
+            self.require_consent(&deployment)?;
+            let applied = self.apply(&deployment, fleet).await;
+            preparation::remove_temporary_files(fleet);
+            if applied.is_err() {
+                summary::report_running(fleet);
+                output::report(
+                    "the deployment is incomplete; fix the cause, and repeat this command",
+                );
+                return applied;
+            }
+            summary::print_missed_steps(&deployment, fleet, proposal.program, out)?;
+        }
+
+        if let Some(host) = fleet.unreachable.first() {
+            bail!(
+                "cannot deploy on every host, because {}",
+                choices::unreachable(&fleet.name(*host))
+            );
+        }
+        let result = if self.dry_run { "Checked" } else { "Deployed" };
+        Ok(out
+            .show(&summary, |out| writeln!(out, "{result} project {}.", fleet.workspace.project))?)
+    }
+
+    /// Prepares the hosts, moves the data, switches to the new override and starts the services.
+    async fn apply(
+        &self,
+        deployment: &Deployment<'_>,
+        fleet: &mut Fleet<'_>,
+    ) -> anyhow::Result<()> {
+        preparation::begin(deployment, fleet)?;
+        choices::remove_answers(fleet);
+        let parts = preparation::prepare(
+            deployment,
+            fleet,
+            if self.pull { Images::All } else { Images::Missing },
+        )?;
+
+        moves::transfer(deployment, fleet)?;
+        switch::switch(deployment, fleet)?;
+
+        // Record the new volumes even if a service fails to start, because the services that did
+        // start may already have written data.
+        let mut result = start::start(deployment, fleet, parts, self.timeout).await;
+        for host in fleet.hosts.values_mut() {
+            let recorded = attachment::record_new_volumes(deployment, host)
+                .with_context(|| progress::failed(&host.name, "recording the volumes"));
+            result = result.and(recorded);
+        }
+        result?;
+
+        if fleet.unreachable.is_empty() {
+            preparation::finish(deployment, fleet)?;
+        }
+        Ok(())
+    }
+
+    /// Asks the operator to confirm, unless `--force` is given. Without a terminal, only a
+    /// deployment that moves no data may continue.
+    fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
+        if self.force {
+            return Ok(());
+        }
+        if consent::is_interactive() {
+            ensure!(
+                consent::ask("Continue?")?,
+                "the deployment was declined, and nothing has changed"
+            );
+        } else {
+            ensure!(
+                !deployment.moves_data(),
+                "this command would move data; repeat it on a terminal, or with --force"
+            );
+        }
+        Ok(())
+    }
+
+    /// Returns this command's `--place` requests, followed by the requests of an unfinished
+    /// deployment that still apply.
+    fn requests(&self, layout: &Layout<'_>, fleet: &Fleet<'_>) -> Vec<Request> {
+        let mut requests = self.place.clone();
+        let Some(pending) = &fleet.local().deployment.pending else { return requests };
+
+        // The services of a group must run on the same hosts. A new request for one of them
+        // therefore replaces the pending requests of the whole group.
+        let mut unnamed_groups = layout.groups();
+        unnamed_groups.retain(|group| {
+            self.place.iter().all(|request| !group.contains(request.service.as_str()))
+        });
+
+        for (service, hosts) in &pending.requests {
+            let hosts_exist =
+                hosts.iter().all(|id| layout.state.hosts.iter().any(|host| host.id == *id));
+            let still_applies = unnamed_groups.iter().any(|group| group.contains(service.as_str()));
+            if hosts_exist && still_applies {
+                requests.extend(format!("{service}={}", output::list(hosts)).parse::<Request>());
+            }
+        }
+        requests
+    }
+}
+
+/// Finds the project's Compose files, and points `program` at the originals. Fails unless a plain
+/// Compose command would load the override, and see the same project on every host.
+fn find_files(program: &mut Program) -> anyhow::Result<Files> {
+    let files = Files::for_writing(program, None, Method::Placement)?;
+    if files.missing_line().is_some() {
+        return Err(advice_as_error(&not_loaded(program, &files)));
+    }
+
+    program.sources.file.clone_from(&files.originals);
+    workspace::refuse_shell_variables(program)?;
+    Ok(files)
+}
+
+/// Computes the placement for `requests`, and fails if it cannot be deployed.
+fn place<'a>(
+    layout: &'a Layout<'a>,
+    earlier: &'a Earlier,
+    requests: &[Request],
+) -> anyhow::Result<Placement<'a>> {
+    let requests = if requests.is_empty() { None } else { Some(requests) };
+    let placement = Placement::new(layout, earlier, requests)?;
+
+    check_hosts(&placement)?;
+    if let Some(advice) = notes::unnamed_duplicates(&placement).first() {
+        return Err(advice_as_error(advice));
+    }
+
+    for (service, hosts) in &placement.record.services {
+        ensure!(
+            hosts.iter().all(|id| placement.hosts.iter().any(|host| host.id == *id)),
+            "a host of {service} has left the cluster; name its hosts with --place {service}=HOST"
+        );
+    }
+    Ok(placement)
+}
+
+fn advice_as_error(advice: &Advice) -> anyhow::Error {
+    anyhow::anyhow!("{}; {}", advice.problem, advice.remedy)
+}

@@ -1,0 +1,291 @@
+//! The plan of a whole deployment. Planning changes nothing on the hosts.
+//!
+//! An item is a volume or a path with data. The survey reads each item's state on the hosts, and
+//! the planner then decides how its data reaches the hosts on which its services will run.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+};
+
+use anyhow::{Context as _, ensure};
+use time::{OffsetDateTime, macros::format_description};
+use weft_model::{CollectTree as _, NodeId};
+
+use super::{
+    choices,
+    connection::Probe,
+    container::Container,
+    directory::{Tree, Update},
+    fleet::Fleet,
+    guards, inventory,
+    overrides::{Overrides, Proposal},
+    planner::Action,
+    progress::size,
+    records::{Item, Slot},
+    settings,
+    survey::{Surveyed, survey},
+};
+use crate::compose::{
+    place::{placement::Placement, volumes},
+    read::record::Nodes,
+};
+
+pub(super) struct Deployment<'a> {
+    /// The deployment's unique ID: its start time in UTC, followed by a random suffix.
+    pub(super) id: String,
+    pub(super) placement: &'a Placement<'a>,
+    pub(super) items: Vec<Surveyed>,
+    pub(super) transfers: Vec<Transfer>,
+    pub(super) overrides: Overrides<'a>,
+    /// The relative paths of the services' data in the project's directory.
+    pub(super) data_paths: BTreeSet<PathBuf>,
+    pub(super) tree: Tree,
+    pub(super) updates: BTreeMap<NodeId, Update>,
+    /// The services that were running before this deployment, or before the interrupted deployment
+    /// that it resumes.
+    pub(super) running: BTreeSet<String>,
+}
+
+pub(super) struct Transfer {
+    /// The index in [`Deployment::items`].
+    pub(super) item: usize,
+    pub(super) from: NodeId,
+    pub(super) to: NodeId,
+    /// The path of the data on `from`.
+    pub(super) path: String,
+    pub(super) bytes: u64,
+}
+
+/// The disk space that must stay free after a transfer, for Docker and the deployment records.
+const RESERVE_BYTES: u64 = 16 << 20;
+
+impl<'a> Deployment<'a> {
+    /// Connects to the hosts, locates the data, and plans the transfers and file updates. Fails if
+    /// the deployment would be unsafe, or if a host lacks disk space.
+    pub(super) fn plan(proposal: &Proposal<'a>, fleet: &mut Fleet<'a>) -> anyhow::Result<Self> {
+        let placement = proposal.placement;
+        let known_hosts = &involved_hosts(placement) | &fleet.local().deployment.hosts;
+        fleet.connect(&known_hosts)?;
+        guards::check_unreachable(placement, fleet)?;
+
+        // If some data is not located yet, connect to the other hosts that may have it, and survey
+        // again.
+        let mut items = survey(placement, fleet)?;
+        let has_more_hosts = fleet.connect(&possible_holders(placement, &items))?;
+        if has_more_hosts {
+            items = survey(placement, fleet)?;
+        }
+
+        // Plan the steps for each item, and refuse those that would be unsafe. The check of the
+        // containers comes last, because it needs the planned steps.
+        guards::check_placements(placement, fleet)?;
+        items.iter().try_for_each(|surveyed| guards::check_directory(surveyed, fleet.local()))?;
+        choices::plan_all(&mut items, fleet)?;
+        items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
+
+        let time = OffsetDateTime::now_utc()
+            .format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
+        let mut deployment = Self {
+            id: format!("{time}-{:04x}", rand::random::<u16>()),
+            placement,
+            transfers: transfers(&items, fleet)?,
+            overrides: Overrides::new(proposal, &items, fleet.workspace)?,
+            data_paths: data_paths(placement, &items, fleet),
+            items,
+            tree: Tree::default(),
+            updates: BTreeMap::new(),
+            running: running_services(fleet),
+        };
+        deployment.plan_files(fleet)?;
+        deployment.check_space(fleet)?;
+        Ok(deployment)
+    }
+
+    /// Returns whether any step copies data to another host, rejects a copy, or restores an old
+    /// one.
+    pub(super) fn moves_data(&self) -> bool {
+        let mut steps = self.items.iter().flat_map(|surveyed| &surveyed.plan.steps);
+        steps.any(|step| {
+            matches!(
+                step.action,
+                Action::Receive { .. } | Action::Reject(_) | Action::Adopt(Slot::Retired)
+            )
+        })
+    }
+
+    /// Returns whether the plan of any item has an action on `host` that passes `test`.
+    pub(super) fn has(&self, host: NodeId, test: fn(Action) -> bool) -> bool {
+        self.items.iter().any(|surveyed| surveyed.plan.has(host, test))
+    }
+
+    pub(super) fn transfers_to(&self, host: NodeId) -> impl Iterator<Item = &Transfer> {
+        self.transfers.iter().filter(move |transfer| transfer.to == host)
+    }
+
+    /// Returns a unique path for storing a copy of the item at `index` on `host`. It is on the same
+    /// file system as the item's mounted path, so that the copy can be moved by renaming.
+    pub(super) fn store_path(&self, index: usize, host: NodeId, purpose: &str) -> String {
+        let surveyed = &self.items[index];
+        let name =
+            surveyed.item.to_string().replace(|letter: char| !letter.is_ascii_alphanumeric(), "_");
+        let store = &surveyed.places[&host].probe.store;
+        format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), self.id)
+    }
+
+    /// Decides which of the project's files to copy to each other host. Data and weft's own files
+    /// are excluded.
+    fn plan_files(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        if fleet.hosts.len() == 1 {
+            return Ok(());
+        }
+
+        let mut excluded = self.data_paths.clone();
+        excluded.extend(self.overrides.names().map(PathBuf::from));
+        self.tree = Tree::read(&fleet.workspace.directory, &excluded)?;
+
+        let written_on = inventory::hosts_that_write(self.placement, &fleet.workspace.directory);
+        for host in fleet.hosts.values().filter(|host| host.id != fleet.here) {
+            let update = self
+                .tree
+                .plan_update(host, fleet.workspace, &written_on)
+                .with_context(|| format!("cannot compare the files on {}", host.name))?;
+            self.updates.insert(host.id, update);
+        }
+        Ok(())
+    }
+
+    /// Fails if a host lacks the disk space for the data and files that it will receive.
+    fn check_space(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        for host in fleet.hosts.values() {
+            let mut space = Space { host: &host.name, needed_bytes: BTreeMap::new() };
+            for transfer in self.transfers_to(host.id) {
+                space.reserve(&self.items[transfer.item].places[&host.id].probe, transfer.bytes)?;
+            }
+            if let Some(update) = self.updates.get(&host.id).filter(|update| update.bytes > 0) {
+                let probes = host.connection.probe(&host.directory, &[&host.directory])?;
+                space.reserve(&probes[0], update.bytes)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The disk space that a deployment needs on one host.
+struct Space<'a> {
+    host: &'a str,
+    /// The bytes needed on each file system, keyed by the directory in which weft stores copies on
+    /// that file system.
+    needed_bytes: BTreeMap<String, u64>,
+}
+
+impl Space<'_> {
+    fn reserve(&mut self, probe: &Probe, bytes: u64) -> anyhow::Result<()> {
+        let needed = self.needed_bytes.entry(probe.store.clone()).or_insert(RESERVE_BYTES);
+        *needed += bytes;
+        ensure!(
+            *needed <= probe.free_bytes,
+            "{} needs at least {} on the file system of {}, but has only {} free; make room there",
+            self.host,
+            size(*needed),
+            probe.store,
+            size(probe.free_bytes)
+        );
+        Ok(())
+    }
+}
+
+/// Returns the hosts in the old or the new placement, and those with containers of the project.
+fn involved_hosts(placement: &Placement<'_>) -> Nodes {
+    let mut nodes: Nodes = placement
+        .record
+        .services
+        .values()
+        .chain(placement.before.values())
+        .flatten()
+        .copied()
+        .collect_tree();
+    nodes.extend(placement.hosts.iter().filter(|host| host.has_containers()).map(|host| host.id));
+    nodes
+}
+
+/// Returns the hosts to search for the items that no record or container has located: hosts with
+/// data in a matching volume of the project, and hosts of earlier placements.
+fn possible_holders(placement: &Placement<'_>, items: &[Surveyed]) -> Nodes {
+    let mut nodes = Nodes::new();
+    for Surveyed { usage, .. } in items.iter().filter(|surveyed| !surveyed.situation.is_located()) {
+        for host in &placement.hosts {
+            let has_own_volume =
+                usage.is_own && usage.aliases.iter().any(|name| volumes::has_content(host, name));
+            if has_own_volume || placement.earlier.has_host(host.id) {
+                nodes.insert(host.id);
+            }
+        }
+    }
+    nodes
+}
+
+/// Lists the transfers that the items' plans require, and measures each one on its source.
+fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transfer>> {
+    let mut transfers = Vec::new();
+    for (item, surveyed) in items.iter().enumerate() {
+        for step in &surveyed.plan.steps {
+            let Action::Receive { from, slot } = step.action else { continue };
+            let path = surveyed.situation.hosts[&from]
+                .copies
+                .path(slot)
+                .unwrap_or_else(|| &surveyed.places[&from].path)
+                .clone();
+
+            let source = &fleet.hosts[&from];
+            let bytes =
+                source.connection.root(&["size", &path]).and_then(|bytes| Ok(bytes.parse()?));
+            let bytes =
+                bytes.with_context(|| format!("cannot measure {path} on {}", source.name))?;
+            transfers.push(Transfer { item, from, to: step.host, path, bytes });
+        }
+    }
+    Ok(transfers)
+}
+
+/// Returns the relative paths in the project's directory that hold data, and so must not be copied
+/// with the project's files.
+///
+/// A path remains data after its service is removed, until a service mounts it read-only.
+fn data_paths(
+    placement: &Placement<'_>,
+    items: &[Surveyed],
+    fleet: &Fleet<'_>,
+) -> BTreeSet<PathBuf> {
+    let project = placement.layout.project;
+    let directory = &fleet.workspace.directory;
+
+    let mut paths = volumes::exclusions(placement.layout, directory);
+    paths.retain(|path| {
+        !fleet.workspace.is_compose_input(path)
+            && !settings::is_configuration(project, &directory.join(path))
+    });
+
+    // Add the paths that the hosts have recorded as data. Every surveyed item is in those records,
+    // so this also restores a path that was removed above as configuration, if the survey has found
+    // it to be data.
+    for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
+        let Item::ProjectPath(path) = item else { continue };
+        let mut mounts = project.services.values().flat_map(|service| &service.volumes);
+        let is_mounted = mounts.any(|mount| *directory.join(path).as_os_str() == *mount.source);
+        let is_surveyed = items.iter().any(|surveyed| surveyed.item == *item);
+        if is_surveyed || !is_mounted {
+            paths.insert(path.into());
+        }
+    }
+    paths
+}
+
+/// Returns the services that run now, or that ran before an unfinished deployment began.
+fn running_services(fleet: &Fleet<'_>) -> BTreeSet<String> {
+    let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
+    for host in fleet.hosts.values() {
+        running.extend(host.services_where(Container::is_running));
+    }
+    running
+}

@@ -1,0 +1,256 @@
+//! One host of a deployment: its containers, its records and its copy of the project's directory.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use weft_host::container::naming::PROJECT;
+use weft_model::{CollectTree as _, NodeId, command};
+
+use super::{
+    connection::{Connection, parse_lines},
+    container::{self, Container, DockerVolume},
+    records::{Copies, DataRecord, DeploymentRecord, FilesRecord, Item, ItemRecord},
+    workspace::{NEXT_OVERRIDE, Workspace},
+};
+use crate::compose::read::{hosts, program::release};
+
+const DEPLOYMENT_RECORD: &str = "deployment.json";
+const DATA_RECORD: &str = "data.json";
+const FILES_RECORD: &str = "files.json";
+/// The oldest Compose version that supports everything in the override.
+const MIN_COMPOSE: &str = "2.26";
+
+pub(super) struct Host<'a> {
+    pub(super) id: NodeId,
+    pub(super) name: String,
+    /// The host's state as its agent reports it.
+    pub(super) member: &'a hosts::Host,
+    pub(super) connection: Connection,
+    workspace: &'a Workspace,
+    pub(super) directory: String,
+    docker_root: String,
+    /// The containers of all projects, as of the last [`Self::refresh`].
+    pub(super) containers: Vec<Container>,
+    pub(super) volumes: BTreeMap<String, DockerVolume>,
+    pub(super) deployment: DeploymentRecord,
+    pub(super) copies: BTreeMap<Item, Copies>,
+    pub(super) files: FilesRecord,
+    /// The value of `copies` that is saved on the host, used to skip writes when nothing has
+    /// changed.
+    stored_copies: BTreeMap<Item, Copies>,
+}
+
+/// A text file on a host.
+pub(super) struct TextFile {
+    /// The Unix time of its last change.
+    pub(super) modified: i64,
+    pub(super) text: String,
+}
+
+impl<'a> Host<'a> {
+    /// Reads the host's records, volumes and containers. `directory` is the project's directory, or
+    /// `None` to search for it on the host.
+    pub(super) fn inspect(
+        member: &'a hosts::Host,
+        connection: Connection,
+        workspace: &'a Workspace,
+        directory: Option<&Path>,
+    ) -> anyhow::Result<Self> {
+        check_compose_version(&connection)?;
+
+        let records =
+            connection.root(&["read_records", DEPLOYMENT_RECORD, DATA_RECORD, FILES_RECORD])?;
+        let damaged =
+            || format!("cannot read the records in /var/lib/weft-deploy/{}", workspace.project);
+        let lines: Vec<&str> = records.lines().filter(|line| !line.is_empty()).collect();
+        let [deployment, data, files] = lines[..] else { bail!(damaged()) };
+        let data: DataRecord = serde_json::from_str(data).with_context(damaged)?;
+        let copies: BTreeMap<_, _> =
+            data.items.into_iter().map(|entry| (entry.item, entry.copies)).collect_tree();
+
+        let volumes: Vec<DockerVolume> = parse_lines(&connection.user(&["volumes"])?)?;
+        let mut host = Self {
+            id: member.id,
+            name: member.name.clone(),
+            member,
+            workspace,
+            directory: String::new(),
+            docker_root: connection.docker(&["info", "--format", "{{.DockerRootDir}}"])?,
+            containers: Vec::new(),
+            volumes: volumes.into_iter().map(|volume| (volume.name.clone(), volume)).collect_tree(),
+            deployment: serde_json::from_str(deployment).with_context(damaged)?,
+            files: serde_json::from_str(files).with_context(damaged)?,
+            stored_copies: copies.clone(),
+            copies,
+            connection,
+        };
+
+        host.refresh()?;
+        host.directory = match directory {
+            Some(directory) => directory.display().to_string(),
+            None => host.find_directory()?,
+        };
+        Ok(host)
+    }
+
+    /// Reads the containers again.
+    pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
+        self.containers = parse_lines(&self.connection.user(&["containers", container::FORMAT])?)?;
+
+        // Compose may have been run through a symbolic link to the project's directory. Replace
+        // that prefix of each mounted path with the real directory, so that paths can be compared.
+        let directories: BTreeSet<String> =
+            self.own_containers().map(|container| container.directory().to_owned()).collect_tree();
+        for directory in directories
+            .iter()
+            .filter(|directory| !directory.is_empty() && **directory != self.directory)
+        {
+            let real = self.connection.user(&["realpath", "-m", "--", directory])?;
+            for mount in self.containers.iter_mut().flat_map(|container| &mut container.mounts) {
+                if let Some(below) = mount.source.strip_prefix(&format!("{directory}/")) {
+                    mount.source = format!("{real}/{below}");
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the present state of the project's containers.
+    pub(super) fn poll(&self) -> anyhow::Result<Vec<Container>> {
+        let filter = format!("label={PROJECT}={}", self.workspace.project);
+        let mut containers: Vec<Container> =
+            parse_lines(&self.connection.user(&["containers", container::FORMAT, &filter])?)?;
+        containers.retain(|container| container.belongs_to(&self.workspace.project));
+        Ok(containers)
+    }
+
+    pub(super) fn own_containers(&self) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(|container| container.belongs_to(&self.workspace.project))
+    }
+
+    pub(super) fn services_where(&self, test: impl Fn(&Container) -> bool) -> BTreeSet<String> {
+        self.own_containers()
+            .filter(|container| test(container))
+            .map(|container| container.service().to_owned())
+            .collect_tree()
+    }
+
+    /// Runs `docker stop`, `start` or `rm` on those of the project's containers that pass `test`.
+    pub(super) fn control(
+        &mut self,
+        verb: &str,
+        test: &dyn Fn(&Container) -> bool,
+    ) -> anyhow::Result<()> {
+        let mut arguments = vec![verb];
+        arguments
+            .extend(self.own_containers().filter(|container| test(container)).map(Container::name));
+        if arguments.len() > 1 {
+            self.connection.docker(&arguments)?;
+            self.refresh()?;
+        }
+        Ok(())
+    }
+
+    /// Runs Compose as the operator would in the project's directory.
+    pub(super) fn compose(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut words = vec!["compose", &self.directory];
+        words.extend(self.workspace.options.iter().map(String::as_str));
+        words.extend(arguments);
+        self.connection.user(&words)
+    }
+
+    /// Runs Compose with a temporary copy of the new override file, which is not installed yet.
+    pub(super) fn compose_next(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        self.compose(&[&self.workspace.file_options(NEXT_OVERRIDE), arguments].concat())
+    }
+
+    /// Returns the path of a file of the project.
+    pub(super) fn path(&self, name: &str) -> String {
+        format!("{}/{name}", self.directory)
+    }
+
+    pub(super) fn volume_path(&self, name: &str) -> String {
+        format!("{}/volumes/{name}/_data", self.docker_root)
+    }
+
+    /// Reads a file in the project's directory. Returns `None` if it is missing or empty.
+    pub(super) fn read_file(&self, name: &str) -> anyhow::Result<Option<TextFile>> {
+        let output = self.connection.user(&["read_file", &self.path(name)])?;
+        let Some((modified, text)) = output.split_once('\n') else { return Ok(None) };
+        Ok(Some(TextFile { modified: modified.parse()?, text: format!("{text}\n") }))
+    }
+
+    pub(super) fn write_file(&self, name: &str, text: &str) -> anyhow::Result<()> {
+        let arguments = ["write_file", &self.path(name), &text.len().to_string()];
+        self.connection.user_with_input(&arguments, text.as_bytes()).map(drop)
+    }
+
+    pub(super) fn copies_mut(&mut self, item: &Item) -> &mut Copies {
+        self.copies.entry(item.clone()).or_default()
+    }
+
+    /// Writes the data record to the host if it has changed. Empty entries are omitted.
+    pub(super) fn save_copies(&mut self) -> anyhow::Result<()> {
+        let mut copies = self.copies.clone();
+        copies.retain(|_, copies| *copies != Copies::default());
+        if copies != self.stored_copies {
+            let items = copies
+                .clone()
+                .into_iter()
+                .map(|(item, copies)| ItemRecord { item, copies })
+                .collect();
+            self.connection.write_record(DATA_RECORD, &DataRecord { items })?;
+            self.stored_copies = copies;
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_deployment(&self) -> anyhow::Result<()> {
+        self.connection.write_record(DEPLOYMENT_RECORD, &self.deployment)
+    }
+
+    pub(super) fn save_files(&mut self, files: FilesRecord) -> anyhow::Result<()> {
+        if files != self.files {
+            self.connection.write_record(FILES_RECORD, &files)?;
+            self.files = files;
+        }
+        Ok(())
+    }
+
+    /// Chooses the project's directory on the host: the one that its containers use, or else the
+    /// recorded one, or else a default. Fails if the SSH user cannot write it.
+    fn find_directory(&self) -> anyhow::Result<String> {
+        let in_use = self.own_containers().map(|container| container.directory().to_owned()).next();
+        let candidates = match in_use.or_else(|| self.deployment.directory.clone()) {
+            Some(directory) => vec![directory],
+            None => self.workspace.remote_directories(),
+        };
+
+        let mut arguments = vec!["find_directory", &self.workspace.originals[0]];
+        arguments.extend(candidates.iter().map(String::as_str));
+        let directory = self.connection.user(&arguments)?;
+        if directory.is_empty() {
+            let user = self.connection.user(&["id", "-un"])?;
+            let remedy = command!("install -d -o {} {}", user, candidates[0]);
+            bail!("{user} cannot write {}; run `{remedy}` there as root", candidates[0]);
+        }
+        Ok(directory)
+    }
+}
+
+/// Fails if Compose is missing or too old. A version below 1.0 counts as unknown, and is accepted.
+fn check_compose_version(connection: &Connection) -> anyhow::Result<()> {
+    let version = connection
+        .user(&["compose", "/", "version", "--short"])
+        .context("cannot run Compose; install its plugin")?;
+
+    let too_old = [1, 0, 0]..release(MIN_COMPOSE);
+    ensure!(
+        !too_old.contains(&release(&version)),
+        "it has Compose {version}; install {MIN_COMPOSE} or later"
+    );
+    Ok(())
+}

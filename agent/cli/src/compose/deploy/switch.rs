@@ -1,0 +1,139 @@
+//! Takes the hosts from their old networks and override to the new ones, once the data has arrived.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_model::NodeId;
+
+use super::{
+    attachment, container::Container, deployment::Deployment, fleet::Fleet, host::Host,
+    inventory::is_storage, overrides::Stage, progress::step,
+};
+use crate::{
+    common::output::join_with_and,
+    compose::{place::placement::Placement, read::project::Service},
+};
+
+/// Removes the old bridges and conflicting containers, attaches the moved data, and installs the
+/// final override. Starts no service.
+pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    let placement = deployment.placement;
+    for id in fleet.ids() {
+        let host = fleet.host_mut(id);
+        leave_bridges(placement, host)?;
+
+        // Remove a leaving service now only if it writes data, or holds an address or port that may
+        // be needed. Any other leaving service keeps running until its replacement has started.
+        remove_leaving(placement, host, &|service| {
+            let has_storage = service.writable_mounts().any(is_storage);
+            has_storage || service.has_fixed_address() || blocks_port(placement, service, id)
+        })?;
+    }
+
+    let mut created = BTreeMap::new();
+    for id in fleet.ids() {
+        created.insert(id, attachment::attach_all(deployment, fleet.host_mut(id))?);
+    }
+
+    // Install the final override on this host last, in case the command is interrupted here. If
+    // this host had it first, the operator might copy it by hand to a host that still has the
+    // interim override. A plain `up` there may by then have removed the containers that hold the
+    // moved anonymous volumes, so the services would start with empty ones.
+    for id in fleet.ids().into_iter().rev() {
+        step(fleet.host_mut(id), "installing the override", |host| {
+            deployment.overrides.install(Stage::Final, host)
+        })?;
+    }
+
+    // Attaching created containers with a temporary override, so recreate them with the final one.
+    created
+        .into_iter()
+        .try_for_each(|(id, services)| recreate(placement, fleet.host_mut(id), services))
+}
+
+/// Removes the containers of the services that pass `test`, and are not placed on the host.
+pub(super) fn remove_leaving(
+    placement: &Placement<'_>,
+    host: &mut Host<'_>,
+    test: &dyn Fn(&Service) -> bool,
+) -> anyhow::Result<()> {
+    let mut services = host.services_where(|_| true);
+    services.retain(|name| {
+        !placement.record.places(name, host.id)
+            && placement.layout.project.services.get(name).is_some_and(test)
+    });
+    if services.is_empty() {
+        return Ok(());
+    }
+
+    let is_leaving = |container: &Container| services.contains(container.service());
+    step(host, &format!("removing {}", join_with_and(&services)), |host| {
+        host.refresh()?;
+        host.control("stop", &is_leaving)?;
+        host.control("rm", &is_leaving)
+    })
+}
+
+/// Returns whether the `leaving` service may hold a port that a service placed on `host` needs.
+fn blocks_port(placement: &Placement<'_>, leaving: &Service, host: NodeId) -> bool {
+    let staying =
+        placement.layout.project.services().filter(|(name, _)| placement.record.places(name, host));
+    let mut ports =
+        staying.flat_map(|(_, service)| &service.ports).filter(|port| port.published.is_some());
+    leaving.uses_host_network()
+        || ports.any(|port| leaving.ports.iter().any(|other| other.published == port.published))
+}
+
+/// Stops the project on the host and removes its bridge networks, if weft networks replace them.
+fn leave_bridges(placement: &Placement<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
+    let bridges = placement.layout.bridges(host.member);
+    if bridges.is_empty() {
+        return Ok(());
+    }
+
+    let activity =
+        format!("stopping the project to replace the bridge {}", join_with_and(&bridges));
+    step(host, &activity, |host| {
+        host.deployment.left_bridge = true;
+        host.save_deployment()?;
+
+        // Use Compose rather than Docker, because it stops each service before its dependencies.
+        let mut running = host.services_where(Container::is_running);
+        running.retain(|name| placement.layout.project.services.contains_key(name));
+        let mut arguments = vec!["stop"];
+        arguments.extend(running.iter().map(String::as_str));
+        host.compose_next(&arguments)?;
+        host.refresh()?;
+
+        for bridge in &bridges {
+            host.connection.docker(&["network", "rm", bridge])?;
+        }
+        Ok(())
+    })
+}
+
+/// Recreates the containers that refer to a removed network or lack a new one. Also recreates the
+/// containers of `services`, because their labels refer to the temporary override.
+fn recreate(
+    placement: &Placement<'_>,
+    host: &mut Host<'_>,
+    mut services: BTreeSet<String>,
+) -> anyhow::Result<()> {
+    services.extend(host.services_where(|container| {
+        host.deployment.left_bridge
+            || placement.layout.lacks_network(container.service(), host.member)
+    }));
+    services.retain(|service| placement.record.places(service, host.id));
+
+    if !services.is_empty() {
+        let mut arguments = vec!["up", "--no-start", "--no-deps", "--force-recreate"];
+        arguments.extend(services.iter().map(String::as_str));
+        step(host, &format!("connecting {}", join_with_and(&services)), |host| {
+            host.compose(&arguments)?;
+            host.refresh()
+        })?;
+    }
+    if std::mem::take(&mut host.deployment.left_bridge) {
+        host.save_deployment()?;
+    }
+    Ok(())
+}

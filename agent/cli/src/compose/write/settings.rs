@@ -1,0 +1,79 @@
+//! Writes the settings that the placement override and the file with profiles have in common.
+//! Performs no I/O.
+
+use serde_json::{Map, Value, json};
+use weft_dns::LINKS_LABEL;
+
+use super::networks;
+use crate::compose::{
+    place::layout::Layout,
+    read::{
+        project::{Dependency, Service},
+        yaml::{Entry, read_entry, section},
+    },
+    review::traefik::{self, PortLabel},
+};
+
+/// Renders the `services` and `networks` sections. `first_lines` returns further settings for a
+/// service. If the service's links are dropped, those settings must declare the dependencies that
+/// the links implied.
+pub(crate) fn text(layout: &Layout<'_>, first_lines: &dyn Fn(&str) -> Vec<String>) -> String {
+    let mut entries = Vec::new();
+    for (name, service) in layout.project.services() {
+        let mut lines = first_lines(name);
+        if drops_links(layout, service) {
+            lines.push("links: !reset []".into());
+        }
+
+        let labels = labels(layout, name);
+        if !labels.is_empty() {
+            lines.push(format!("labels: {}", json!(labels)));
+        }
+        entries.push(Entry { name, lines });
+    }
+    section("services", entries) + &networks::text(layout)
+}
+
+/// Returns a line of `depends_on`.
+pub(crate) fn dependency_line(name: &str, dependency: &Dependency) -> String {
+    let required = dependency.is_required();
+    let restart = if dependency.restart { ", restart: true" } else { "" };
+    format!(
+        "  {}: {{condition: {}, required: {required}{restart}}}",
+        json!(name),
+        dependency.condition
+    )
+}
+
+pub(crate) fn drops_links(layout: &Layout<'_>, service: &Service) -> bool {
+    !service.links.is_empty() && layout.replaces_links(service)
+}
+
+/// Returns the labels to add to a service: the aliases of its dropped links, and its port for
+/// Traefik.
+fn labels(layout: &Layout<'_>, name: &str) -> Map<String, Value> {
+    let service = &layout.project.services[name];
+    let mut labels = Map::new();
+
+    let renamed = service.links().filter(|link| link.alias != link.target);
+    let aliases = Vec::from_iter(renamed.map(|link| format!("{}={}", link.alias, link.target)));
+    if !aliases.is_empty() && drops_links(layout, service) {
+        labels.insert(LINKS_LABEL.into(), aliases.join(",").into());
+    }
+
+    if let Some(label) = traefik::missing_label(layout.project, name, layout.state)
+        && let Some(port) = traefik_port(layout, name, &label)
+    {
+        labels.insert(label.key, port);
+    }
+    labels
+}
+
+/// Returns the value of a service's Traefik port label. If the port is unknown, it comes from the
+/// previously generated file, because only the hosts that have the image know its ports.
+fn traefik_port(layout: &Layout<'_>, name: &str, label: &PortLabel) -> Option<Value> {
+    match label.port {
+        Some(port) => Some(port.to_string().into()),
+        None => read_entry(layout.earlier, "services", name)?["labels"].get(&label.key).cloned(),
+    }
+}

@@ -3,6 +3,6 @@
 mod data;
 mod guide;
 mod interruptions;
-mod site;
+pub(crate) mod site;
 mod store_guide;
 mod updates;

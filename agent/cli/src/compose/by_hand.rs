@@ -1,9 +1,10 @@
 //! The commands with which an operator applies a placement without `weft compose deploy`.
+//!
+//! None of them copies data. If [`data_moves`] finds data that must move, the only printed command
+//! is `weft compose deploy`.
 
 pub(super) mod directory_copy;
 pub(super) mod steps;
-pub(super) mod leftovers;
 pub(super) mod guards;
-mod copies;
-mod holders;
+pub(super) mod data_moves;
 pub(super) mod plan;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use serde_json::{Value, json};
 use weft_testbed::{Block, Ran, eventually};
 
@@ -209,9 +209,11 @@ fn check_leaves_a_move_to_deploy() -> anyhow::Result<()> {
     let report: Value = serde_json::from_str(&report)?;
     // A formatter changes the quotes around the included file, which a deployment must still replace.
     site.sh(1, r#"sed -i "/^include/s/\"/'/g; /^include/s/':/': /g" compose.override.yaml"#)?;
-    for step in report["plan"]["commands"].as_array().context("no commands")? {
-        site.sh(1, step["command"].as_str().context("no command")?)?;
-    }
+    let steps = report["plan"]["commands"].as_array().context("no commands")?;
+    let [step] = &steps[..] else { bail!("expected only a deployment, but got {steps:?}") };
+    let deploy = step["command"].as_str().context("no command")?;
+    site.sh(1, deploy).expect_err("a move without a terminal needs --force");
+    site.sh(1, &format!(r#"echo y | script -qec "{deploy}" /dev/null"#))?;
 
     site.expect_running(&["app db", ""])?;
     assert_eq!(read(&site, 1)?, "newer orders");

@@ -9,6 +9,10 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 /// The settings of a service that does nothing, and stops at once.
 pub(super) const IDLE: &str = "image: weft-test, command: sleep 1000000, stop_signal: KILL";
 
+/// Lets `weft compose deploy` log in to the servers of [`start_ssh`].
+pub(crate) const USE_SSH: &str =
+    "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config'; unset SUDO_UID";
+
 /// Runs a deployment, and kills it if `faults.sh` asks for that.
 const DISTURBED: &str = r#"
 shared=/usr/local/shared
@@ -21,6 +25,21 @@ while kill -0 $! 2>/dev/null; do
   sleep 0.3
 done
 wait $!"#;
+
+/// Gives each host an SSH server, and the user admin, who owns the directory `/var/lib/PROJECT`.
+pub(crate) fn start_ssh(lab: &Lab, dockers: &[Docker], project: &str) -> anyhow::Result<()> {
+    let shared = lab.dir().join("shared");
+    fs::create_dir(&shared)?;
+    fs::set_permissions(&shared, fs::Permissions::from_mode(0o777))?;
+    fs::write(shared.join("faults.sh"), include_str!("faults.sh"))?;
+
+    let setup =
+        format!("shared={} project={project}\n{}", shared.display(), include_str!("host.sh"));
+    for docker in dockers {
+        docker.script(&setup)?.ok()?;
+    }
+    Ok(())
+}
 
 /// The disturbance of one step of a deployment.
 #[derive(Clone, Copy)]
@@ -42,16 +61,7 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn start(hosts: u8, project: &'static str) -> anyhow::Result<Self> {
         let (lab, dockers) = Docker::on_cluster(hosts)?;
-        let shared = lab.dir().join("shared");
-        fs::create_dir(&shared)?;
-        fs::set_permissions(&shared, fs::Permissions::from_mode(0o777))?;
-        fs::write(shared.join("faults.sh"), include_str!("faults.sh"))?;
-
-        let setup =
-            format!("shared={} project={project}\n{}", shared.display(), include_str!("host.sh"));
-        for docker in &dockers {
-            docker.script(&setup)?.ok()?;
-        }
+        start_ssh(&lab, &dockers, project)?;
         Ok(Self { dockers, lab, project })
     }
 
@@ -66,8 +76,7 @@ impl Site {
 
     pub(super) fn try_sh(&self, host: usize, script: &str) -> anyhow::Result<Ran> {
         self.dockers[host - 1].script(&format!(
-            "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config' DOCKER_CONFIG=/var/lib/ssh-host/docker
-            unset SUDO_UID; cd /var/lib/{}\n{script}",
+            "{USE_SSH}; export DOCKER_CONFIG=/var/lib/ssh-host/docker; cd /var/lib/{}\n{script}",
             self.project
         ))
     }

@@ -1,10 +1,10 @@
-//! The printed steps that move a service's data, and the files that place it.
+//! The printed deployment that moves a service's data, and the files that place it.
 
 use std::fs;
 
 use anyhow::{Context as _, ensure};
 
-use super::site::Site;
+use super::site::{Site, is_deployment};
 
 /// Has each kind of mount. The image fills both volumes, and all hosts see the same `./shared`.
 const PROJECT: &str = r#"
@@ -62,22 +62,19 @@ fn data_is_found_after_down() -> anyhow::Result<()> {
     // The operator changes their mind before any step has run.
     for host in ["h2", "h1", "h2"] {
         let steps = site.sh(0, &format!("weft compose check --write --place db={host}"))?;
-        ensure!(steps.contains("tar -c") == (host == "h2"), "{steps}");
+        ensure!(steps.contains("  weft compose deploy --place") == (host == "h2"), "{steps}");
     }
+
+    // No container shows that h1's copy is the current one, so the deployment asks.
+    let refusal = site.deploy(0, "weft compose deploy --place db=h2")?.stdout;
+    let (_, choices) = refusal.split_once("To keep the data on h1").context(refusal.clone())?;
+    site.sh(0, choices.lines().nth(1).context("no command")?)?;
     apply(&site, "--place db=h2")?;
     in_db(&site, 1, "echo second >>/data/rows")?;
 
-    // Both hosts now have a copy, and no container shows which is current.
     site.sh(1, "docker compose down")?;
-    let refusal = site.try_sh(0, "weft compose check --write --place db=h1")?;
-    let (_, remedy) = refusal.stderr.split_once("On h1, that is `").context("no refusal")?;
-    site.sh(0, remedy.split('`').next().context("no command")?)?;
-
     apply(&site, "--place db=h1")?;
     assert_eq!(in_db(&site, 0, "cat /data/rows")?, "first\nsecond");
-    let kept =
-        site.sh(0, "docker run --rm -v shop_replaced:/old alpine sh -c 'cat /old/*/rows'")?;
-    assert_eq!(kept, "first");
     site.lab.finish();
     Ok(())
 }
@@ -108,17 +105,18 @@ fn reformatted_or_hidden_override_is_recognised() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes the override on h1, copies the directory with the printed command, and runs the steps.
+/// Writes the override on h1, and runs the printed commands.
 fn apply(site: &Site, options: &str) -> anyhow::Result<()> {
     let check = format!("weft compose check --write {options}");
+    let report = serde_json::from_str(&site.sh(0, &format!("{check} --format json"))?)?;
     let text = site.sh(0, &check)?;
+    ensure!(is_deployment(&report) != text.contains("rsync "), "{text}");
+
     for rsync in text.lines().map(str::trim).filter(|line| line.starts_with("rsync ")) {
         // Use the real program instead of the site's stand-in.
         site.sh(0, &format!("/usr/bin/{}", rsync.replace("h2:/var", "$LAB/h2")))?;
     }
-
-    let report = site.sh(0, &format!("{check} --format json"))?;
-    site.follow(&serde_json::from_str(&report)?)
+    site.follow(&report)
 }
 
 fn in_db(site: &Site, host: usize, script: &str) -> anyhow::Result<String> {

@@ -78,8 +78,8 @@ impl Habits<'_> {
         ensure!(ran.code == 1 || !STORES.contains(&name), "{ran}");
         if ran.code == 1 {
             ensure!(self.site.sh(host, "cat compose.*")? == files, "a refusal has written a file");
-            self.site.sh(old, ran.stderr.split('`').nth(1).with_context(|| ran.to_string())?)?;
-            self.site.sh(host, &format!("weft compose check --write {options}"))?;
+            let deploy = ran.stderr.split('`').nth(1).with_context(|| ran.to_string())?;
+            self.site.deploy(host, deploy)?.ok()?;
         }
         // A second run must print the steps that are still missing.
         let after = self.site.write(host, &options)?["hosts"].take();

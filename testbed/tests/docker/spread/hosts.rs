@@ -76,15 +76,13 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
     placed()?;
 
     site.sh(1, "docker compose exec -T db sh -c 'echo a | tee /data/a /rows/a /media/a'; docker compose stop db")?;
-    site.sh(0, "docker tag alpine only-on-h2; mkdir rows /var/lib/media; echo b >rows/b; echo c >/var/lib/media/c")?;
+    site.sh(0, "docker tag alpine only-on-h2")?;
     site.sh(0, "weft compose check --write --place db=h1")?;
     expect(0, "weft compose check", 5, "the data of db is still on h2")?;
-    let report =
-        site.sh(0, "weft compose check --write --format json; cp compose.* $LAB/h2/lib/shop")?;
-    site.follow(&serde_json::from_str(&report)?)?;
+    site.write(0, "")?;
     let data =
         site.sh(0, "docker compose exec -T db sh -c 'cat /data/* /rows/* /key /media/* | xargs'")?;
-    ensure!(data == "a a a a c", "{data}");
+    ensure!(data == "a a a a", "{data}");
     site.lab.finish();
     Ok(())
 }

@@ -6,12 +6,12 @@ use anyhow::Context as _;
 use serde_json::Value;
 use weft_testbed::{Docker, Engine as _, Lab, Ran};
 
-/// Stand-ins for the programs that reach other hosts, and for Docker's plugin.
-const PROGRAMS: [(&str, &str); 3] = [
-    ("ssh", r#"DOCKER_HOST=unix://$LAB/$1.sock exec sh -c "$2""#),
-    ("rsync", r#"exec cp -a "$2." "$LAB/${3%:*}/lib/${3#*:}""#),
-    ("cli-plugins/docker-compose", r#"exec docker-compose "$@""#),
-];
+use crate::deploy::site::{USE_SSH, start_ssh};
+
+/// A stand-in for rsync, which copies between the hosts' directories in the lab.
+const RSYNC: &str = r#"#!/bin/sh
+exec cp -a "$2." "$LAB/${3%:*}/lib/${3#*:}"
+"#;
 
 pub(super) struct Site {
     pub(super) dockers: Vec<Docker>,
@@ -25,23 +25,19 @@ impl Site {
     }
 
     pub(super) fn in_lab(lab: Lab, project: &'static str) -> anyhow::Result<Self> {
-        let hosts = u8::try_from(lab.hosts().len())?;
-        fs::create_dir_all(lab.dir().join("tools/cli-plugins"))?;
-        for (name, script) in PROGRAMS {
-            let path = lab.dir().join("tools").join(name);
-            fs::write(&path, format!("#!/bin/sh\n{script}\n"))?;
-            fs::set_permissions(path, fs::Permissions::from_mode(0o755))?;
+        let rsync = lab.dir().join("tools/rsync");
+        fs::create_dir(lab.dir().join("tools"))?;
+        fs::write(&rsync, RSYNC)?;
+        fs::set_permissions(rsync, fs::Permissions::from_mode(0o755))?;
+
+        let mut dockers = Vec::new();
+        for number in 1..=u8::try_from(lab.hosts().len())? {
+            let docker = Docker::start_with(&lab, number, &[])?;
+            docker.run("tag weft-test alpine")?;
+            dockers.push(docker);
         }
-        let start = |index| {
-            let socket = format!("unix://{}/h{index}.sock", lab.dir().display());
-            let docker =
-                Docker::start_with(&lab, index, &["-H", "unix:///run/docker.sock", "-H", &socket])?;
-            docker
-                .script(&format!("mkdir /var/lib/{project}; docker tag weft-test alpine"))?
-                .ok()?;
-            anyhow::Ok(docker)
-        };
-        Ok(Self { dockers: (1..=hosts).map(start).collect::<Result<_, _>>()?, lab, project })
+        start_ssh(&lab, &dockers, project)?;
+        Ok(Self { dockers, lab, project })
     }
 
     /// Returns the path of a project's file on a host, which is counted from 0.
@@ -52,7 +48,7 @@ impl Site {
     pub(super) fn try_sh(&self, host: usize, script: &str) -> anyhow::Result<Ran> {
         let (lab, project) = (self.lab.dir().display(), self.project);
         self.dockers[host].script(&format!(
-            "export LAB={lab} DOCKER_CONFIG={lab}/tools PATH={lab}/tools:$PATH; cd /var/lib/{project}\n{script}"
+            "{USE_SSH}; export LAB={lab} DOCKER_CONFIG=/var/lib/ssh-host/docker PATH={lab}/tools:$PATH; cd /var/lib/{project}\n{script}"
         ))
     }
 
@@ -79,16 +75,33 @@ impl Site {
         if let Some(line) = report["plan"]["env"].as_str() {
             self.sh(host, &format!("echo {line} >>.env"))?;
         }
-        self.copy_from(host)?;
-        self.follow(&report)?;
+        if is_deployment(&report) {
+            // The deployment skips the hosts without services, so give them the files afterwards.
+            self.follow(&report)?;
+            self.copy_from(host)?;
+        } else {
+            self.copy_from(host)?;
+            self.follow(&report)?;
+        }
         Ok(report)
     }
 
     pub(super) fn follow(&self, report: &Value) -> anyhow::Result<()> {
         for step in report["plan"]["commands"].as_array().context("no commands")? {
-            self.sh(self.index(&step["host"])?, step["command"].as_str().context("no command")?)?;
+            let host = self.index(&step["host"])?;
+            let command = step["command"].as_str().context("no command")?;
+            if is_deployment(report) {
+                self.deploy(host, command)?.ok()?;
+            } else {
+                self.sh(host, command)?;
+            }
         }
         Ok(())
+    }
+
+    /// Runs a printed `weft compose deploy` command on a terminal, and agrees to its plan.
+    pub(super) fn deploy(&self, host: usize, command: &str) -> anyhow::Result<Ran> {
+        self.try_sh(host, &format!(r#"echo y | script -qec "{command}" /dev/null"#))
     }
 
     pub(super) fn index(&self, name: &Value) -> anyhow::Result<usize> {
@@ -103,4 +116,10 @@ impl Site {
             self.project
         ))
     }
+}
+
+/// Returns whether the report of `weft compose check --write` leaves the work to a deployment.
+pub(super) fn is_deployment(report: &Value) -> bool {
+    let first = report["plan"]["commands"][0]["command"].as_str();
+    first.is_some_and(|command| command.starts_with("weft compose deploy"))
 }

@@ -5,9 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weft_model::{command, shell::ShellCommand};
+use weft_model::command;
 
-use super::{holders::Group, steps::hosts_in_order};
+use super::steps::hosts_in_order;
 use crate::{
     common::output::join_with_and,
     compose::{
@@ -43,9 +43,6 @@ pub(crate) fn instructions(placement: &Placement<'_>, directory: &Path) -> Vec<S
 
     for host in hosts {
         lines.push(format!("  {}", update(directory, host, &exclusions)));
-        for path in initial_files(placement, host, directory) {
-            lines.push(format!("  {}", seed(directory, host, &path)));
-        }
     }
     lines
 }
@@ -54,7 +51,7 @@ pub(crate) fn instructions(placement: &Placement<'_>, directory: &Path) -> Vec<S
 fn is_writable(placement: &Placement<'_>, directory: &Path) -> bool {
     let layout = placement.layout;
     let data = layout.project.service_names().flat_map(|name| volumes::declared(layout, name));
-    data.filter_map(|item| item.path(layout.project))
+    data.filter_map(|item| item.path)
         .flat_map(|path| layout.state.names_of(path))
         .any(|path| directory.starts_with(path))
 }
@@ -63,51 +60,8 @@ fn is_writable(placement: &Placement<'_>, directory: &Path) -> bool {
 fn update(directory: &Path, host: &Host, exclusions: &BTreeSet<PathBuf>) -> String {
     let patterns = Vec::from_iter(exclusions.iter().map(|path| exact_pattern(path)));
     let rsync = command!("rsync -as --exclude .git").option("exclude", patterns);
-    format!("{rsync} {} {}", command!("{}/", directory.display()), remote(directory, host))
-}
-
-/// Returns the command that copies one of the paths that [`update`] excludes, but only if the path
-/// does not exist on `host` yet.
-fn seed(directory: &Path, host: &Host, path: &Path) -> String {
-    let is_missing = command!("test ! -e {}", directory.join(path).display()).to_string();
-    let copy = command!("rsync -asR {}/./{}", directory.display(), path.display());
-    format!(
-        "{} && {copy} {}",
-        command!("ssh {} {}", host.name, is_missing),
-        remote(directory, host)
-    )
-}
-
-fn remote(directory: &Path, host: &Host) -> ShellCommand {
-    command!("{}:{}/", host.name, directory.display())
-}
-
-/// Returns the writable paths that a new replica on `host` needs, and that no move brings there.
-fn initial_files(placement: &Placement<'_>, host: &Host, directory: &Path) -> BTreeSet<PathBuf> {
-    let layout = placement.layout;
-    let mut paths = BTreeSet::new();
-
-    for group in Group::all(placement) {
-        let gets_copy = group.routes().iter().any(|route| route.to.id == host.id);
-        let is_new_replica = group.is_placed_on(host) && !group.has_run(host);
-        if !is_new_replica || gets_copy {
-            continue;
-        }
-
-        for item in group.services.iter().flat_map(|name| volumes::declared(layout, name)) {
-            let Some(path) = item.path(layout.project) else { continue };
-
-            // Copy a service's data, as opposed to its settings or logs, only if the service also
-            // runs on this host. Otherwise this host's copy may be an old one, left by a move.
-            let is_current = !item.is_essential || group.is_placed_on(placement.here());
-            let is_available_here = is_current && layout.state.stored.contains(path);
-            let is_filled_there = volumes::is_path_filled(layout, host, path) == Some(true);
-            if is_available_here && !is_filled_there {
-                paths.extend(volumes::names_below(layout, path, directory));
-            }
-        }
-    }
-    paths
+    let directory = directory.display();
+    format!("{rsync} {}", command!("{}/ {}:{}/", directory, host.name, directory))
 }
 
 /// Returns the rsync pattern that matches only `path`. rsync treats a backslash as an escape only

@@ -1,73 +1,34 @@
 //! Refuses a placement that would leave running data behind. Performs no I/O.
 
-use std::path::Path;
-
 use anyhow::{bail, ensure};
 use weft_model::{command, shell::ShellCommand};
 
-use super::{
-    copies::{self, Transfer},
-    holders::Group,
-};
 use crate::{
     common::output::join_with_and,
     compose::{
         place::{placement::Placement, volumes},
-        read::hosts::{Host, join_names},
+        read::hosts::Host,
     },
 };
 
-/// Fails if the printed steps could not copy the data safely.
-pub(crate) fn check_copies(
+/// Fails if a service would leave data that is still in use. `deploy` is the command that moves it.
+pub(crate) fn check_running_data(
     placement: &Placement<'_>,
-    compose: &ShellCommand,
-    directory: &Path,
+    deploy: &ShellCommand,
 ) -> anyhow::Result<()> {
     for host in &placement.hosts {
-        check_stopped(placement, host, compose)?;
+        check_stopped(placement, host, deploy)?;
+        check_orphans(placement, host)?;
     }
-
-    // Skip the remaining checks if `weft compose deploy` must move the data, because that command
-    // makes its own checks.
-    if Group::all(placement).any(Group::needs_deploy) {
-        return Ok(());
-    }
-
-    for transfer in copies::transfers(placement, directory) {
-        for item in &transfer.items {
-            check_transfer(placement, &transfer, item.stored.source)?;
-        }
-    }
-    Group::all(placement).try_for_each(check_one_source)
+    Ok(())
 }
 
-/// Fails if several hosts may have the group's current data. The error lists the command that sets
-/// each copy aside.
-fn check_one_source(group: Group<'_>) -> anyhow::Result<()> {
-    if !group.is_ambiguous() {
-        return Ok(());
-    }
-
-    let holders = group.holders();
-    let mut message = format!(
-        "the current data of {} may be on any of {}; use `weft compose deploy`, or move each \
-         outdated copy to the volume {} and repeat this command",
-        join_with_and(group.services),
-        join_names(&holders),
-        copies::aside_volume(group.placement.layout.project)
-    );
-    for host in holders {
-        message += &format!(". On {}, that is `{}`", host.name, copies::give_up(group, host));
-    }
-    bail!(message)
-}
-
-/// Fails unless the services with data that leave `host` are known to have stopped there. A copy of
-/// a running service's data would be inconsistent.
+/// Fails unless the services with data that leave `host` are known to have stopped there. With the
+/// new override, a plain `up` would start them a second time, without their data.
 fn check_stopped(
     placement: &Placement<'_>,
     host: &Host,
-    compose: &ShellCommand,
+    deploy: &ShellCommand,
 ) -> anyhow::Result<()> {
     let layout = placement.layout;
 
@@ -91,16 +52,15 @@ fn check_stopped(
     let Some(first) = running.first() else { return Ok(()) };
 
     let mut message = format!(
-        "cannot move the data of {} while it is in use on {}; run `{compose} {}` there, and repeat \
-         this command for the steps that copy it",
+        "cannot move the data of {} while it is in use on {}; run `{deploy}`, which stops and \
+         moves it",
         join_with_and(&running),
-        host.name,
-        command!("stop {}", running)
+        host.name
     );
     if !placement.is_named(first) {
         message += &format!(". To keep it there, add --place {first}={}", host.name);
     }
-    bail!("{message}. `weft compose deploy` stops and moves it for you")
+    bail!(message)
 }
 
 /// Returns whether the container of `service` on `host` is an accidental duplicate. That happens
@@ -116,31 +76,21 @@ fn is_stray_copy(placement: &Placement<'_>, service: &str, host: &Host) -> bool 
     runs_on_its_own_host && placement.layout.is_on_bridge(host)
 }
 
-/// Fails if an orphaned container uses `source` on the old host, or if the new host has a volume
-/// with that name which may belong to another installation.
-fn check_transfer(
-    placement: &Placement<'_>,
-    transfer: &Transfer<'_>,
-    source: &str,
-) -> anyhow::Result<()> {
-    let Transfer { from, to, .. } = transfer;
+/// Fails if data that leaves `host` is in use by a container that the project no longer has, such
+/// as that of a renamed service.
+fn check_orphans(placement: &Placement<'_>, host: &Host) -> anyhow::Result<()> {
+    let layout = placement.layout;
+    let leaving = layout.project.services_where(|name, _| placement.leaves(name, host));
 
-    // Look for the container of a renamed service, because `docker compose stop` misses it.
-    for container in from.users_of(source).filter(|container| container.is_running()) {
-        ensure!(
-            placement.layout.project.services.contains_key(&container.service),
-            "{source} is in use on {}; run `{}` there, and repeat this command",
-            from.name,
-            command!("docker stop {}", container.name)
-        );
+    for source in leaving.into_iter().flat_map(|name| volumes::sources(layout, name)) {
+        for container in host.users_of(source).filter(|container| container.is_running()) {
+            ensure!(
+                layout.project.services.contains_key(&container.service),
+                "{source} is in use on {}; run `{}` there, and repeat this command",
+                host.name,
+                command!("docker stop {}", container.name)
+            );
+        }
     }
-
-    let had_part = to.has_containers() || placement.earlier.has_host(to.id);
-    ensure!(
-        had_part || !volumes::has_content(to, source),
-        "{} already has the volume {source}, which may belong to another installation; remove it \
-         if you do not need it, or name another host",
-        to.name
-    );
     Ok(())
 }

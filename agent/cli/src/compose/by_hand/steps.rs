@@ -1,10 +1,10 @@
 //! The commands that bring each host to a placement. None of them deletes data. Performs no I/O.
 
-use std::{collections::BTreeSet, path::Path};
+use std::collections::BTreeSet;
 
 use weft_model::{command, shell::ShellCommand};
 
-use super::{copies, holders::Group, plan::Step};
+use super::plan::Step;
 use crate::{
     common::output::join_with_and,
     compose::{
@@ -13,34 +13,32 @@ use crate::{
     },
 };
 
-pub(crate) fn all(
-    placement: &Placement<'_>,
-    compose: &ShellCommand,
-    directory: &Path,
-) -> Vec<Step> {
+/// Returns the steps that apply a placement which moves no data.
+pub(crate) fn all(placement: &Placement<'_>, compose: &ShellCommand) -> Vec<Step> {
     let hosts = hosts_in_order(placement);
 
     let mut steps = Vec::new();
     steps.extend(hosts.iter().flat_map(|host| preparation(placement, host, compose)));
-    steps.extend(copies::steps(placement, compose, directory));
     steps.extend(hosts.iter().filter_map(|host| removal(placement, host, compose)));
     steps.extend(hosts.iter().flat_map(|host| start(placement, host, compose)));
     steps
 }
 
-/// Returns a `weft compose deploy` step that replaces all the others, or `None` if the placement
-/// can be applied by hand.
-pub(crate) fn by_deploy(placement: &Placement<'_>, deploy: ShellCommand) -> Option<Step> {
-    if !Group::all(placement).any(Group::needs_deploy) {
-        return None;
-    }
+/// Adds the `--place` options to a `weft compose deploy` command. It names the `moving` services
+/// too, because a deployment moves only the data of named services.
+pub(crate) fn with_places(
+    deploy: ShellCommand,
+    placement: &Placement<'_>,
+    moving: &[&str],
+) -> ShellCommand {
+    let requested = placement.requests.keys().map(String::as_str);
+    let unnamed = moving.iter().copied().filter(|service| !placement.is_named(service));
 
     let mut places = Vec::new();
-    for service in placement.requests.keys() {
+    for service in requested.chain(unnamed) {
         places.push(format!("{service}={}", placement.record.hosts_of(service).join(",")));
     }
-    let deploy = deploy.option("place", places);
-    Some(Step::new(&placement.here().name, "move the data and apply the placement", deploy))
+    deploy.option("place", places)
 }
 
 /// Returns the hosts that will run services, in the order of their dependencies, followed by the

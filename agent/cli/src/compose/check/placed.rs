@@ -6,7 +6,12 @@ use weft_model::command;
 use crate::{
     Client,
     compose::{
-        by_hand::{self, directory_copy, leftovers, plan::Plan, steps},
+        by_hand::{
+            data_moves, directory_copy,
+            guards::check_running_data,
+            plan::{Plan, Step},
+            steps,
+        },
         legacy_profiles,
         place::{
             drift::{self, not_loaded},
@@ -29,9 +34,9 @@ use crate::{
 };
 
 const RECOMMENDATION: &str = "`weft compose deploy` with the same --place options runs the steps \
-    below for you, and verifies each copy. By hand, stop at the first step that fails.";
-const ONLY_DEPLOY: &str = "`weft compose deploy` keeps track of this project's data. Copy no files \
-    and run no Compose command before the step below.";
+    below for you. By hand, stop at the first step that fails.";
+const ONLY_DEPLOY: &str =
+    "This placement moves data. Copy no files and run no Compose command before the step below.";
 
 /// Writes the files for a placement, and returns the advice and the steps that apply them.
 /// `requests` are the values of `--place`. Fails before writing if the placement is unsafe or
@@ -48,12 +53,16 @@ pub(super) async fn write(
     let earlier = Earlier::read(files);
     let placement = Placement::new(&layout, &earlier, requests)?;
 
-    let compose = program.plain_command();
     let directory = files.directory()?;
-    guards::check_hosts(&placement)?;
-    by_hand::guards::check_copies(&placement, &compose, &directory)?;
+    let moving = data_moves::moving(&placement, &directory);
+    let deploy = program.with_project_options(command!("weft compose deploy"));
+    let deploy = steps::with_places(deploy, &placement, &moving);
 
-    let mut rendered = write::render(agent, program, files, &placement, Copier::Operator).await?;
+    guards::check_hosts(&placement)?;
+    check_running_data(&placement, &deploy)?;
+
+    let copier = if moving.is_empty() { Copier::Operator } else { Copier::Deploy };
+    let mut rendered = write::render(agent, program, files, &placement, copier).await?;
     rendered.files.extend(legacy_profiles::updated(
         program,
         files,
@@ -62,9 +71,11 @@ pub(super) async fn write(
     )?);
     NewFile::write_all(&rendered.files)?;
 
+    let mut outcome = rendered.outcome;
+    outcome.advice.extend(data_moves::notes(&placement, &directory));
+
     // Report an override that Compose does not load. With `--place`, that is expected at this
     // point, and the printed instructions tell the user how to load it.
-    let mut outcome = rendered.outcome;
     if requests.is_none() && lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
     } else if files.hiding_file().is_some() {
@@ -78,17 +89,17 @@ pub(super) async fn write(
     plan.env = files.missing_line();
     plan.introduction = describe_files(program, files)?;
 
-    // If `weft compose deploy` has recorded where the data is, only that command may move it.
-    // Otherwise, list the commands that apply the placement by hand.
-    let deploy = program.with_project_options(command!("weft compose deploy --force"));
-    if let Some(step) = steps::by_deploy(&placement, deploy) {
-        plan.introduction.push(ONLY_DEPLOY.into());
-        plan.commands = vec![step];
-    } else {
-        outcome.advice.extend(leftovers::all(&placement, &directory));
-        plan.introduction.push(RECOMMENDATION.into());
-        plan.introduction.extend(directory_copy::instructions(&placement, &directory));
-        plan.commands = steps::all(&placement, &compose, &directory);
+    match copier {
+        Copier::Deploy => {
+            let purpose = "move the data and apply the placement";
+            plan.introduction.push(ONLY_DEPLOY.into());
+            plan.commands = vec![Step::new(&placement.here().name, purpose, deploy)];
+        }
+        Copier::Operator => {
+            plan.introduction.push(RECOMMENDATION.into());
+            plan.introduction.extend(directory_copy::instructions(&placement, &directory));
+            plan.commands = steps::all(&placement, &program.plain_command());
+        }
     }
     Ok((outcome, plan))
 }

@@ -4,7 +4,7 @@ use serde_json::{Value, json};
 use weft_model::command;
 
 use crate::compose::{
-    by_hand::{self, directory_copy, leftovers, steps},
+    by_hand::{data_moves, directory_copy, guards::check_running_data, steps},
     fixture::{cluster, project, store},
     place::{
         drift, guards,
@@ -17,6 +17,9 @@ use crate::compose::{
     read::{host_state::HostState, hosts::Readiness},
     review::advice::Advice,
 };
+
+/// Starts the line of a report whose only step is a deployment.
+const DEPLOY: &str = "\nonly deploy";
 
 #[test]
 fn only_named_services_move() {
@@ -79,51 +82,54 @@ fn group_moves_as_one() {
 
 #[test]
 fn data_moves_only_after_a_stop() {
-    for (name, copy) in [("db", "-i -v p_data:/data"), ("cache", " p-cache-1)\":/data")] {
+    for name in ["db", "cache"] {
         let mut site = Site::new(json!({"db": store(), "cache": {}}), ["weft db cache", "", ""]);
-        site.expect(&format!("{name}=h2"), &[&format!("run `compose stop {name}` there")]);
+        site.expect(&format!("{name}=h2"), &["in use on h1; run `deploy --place"]);
         site.state = cluster(["weft -db -cache", "", ""]);
         // Until the steps have run, the data is on the first host.
         for host in ["h2", "h2", "h3"] {
-            site.expect(
-                &format!("{name}={host}"),
-                &["h1: docker run", &format!("| ssh {host} "), copy],
-            );
+            site.expect(&format!("{name}={host}"), &[DEPLOY, &format!("--place {name}={host}")]);
         }
-        assert!(!site.expect(&format!("{name}=h1"), &["cache=h1 db=h1;"]).contains("tar "));
+        assert!(!site.expect(&format!("{name}=h1"), &["cache=h1 db=h1;"]).contains(DEPLOY));
     }
 }
 
 #[test]
-fn pending_copy_is_printed_until_the_new_host_has_run() {
+fn pending_move_is_printed_until_the_new_host_has_run() {
     let mut site = Site::shop(["weft -db web", "", ""]);
     for requests in ["db=h2", "web=h2", ""] {
-        site.expect(requests, &["| ssh h2 "]);
+        site.expect(requests, &[DEPLOY, "--place db=h2"]);
     }
     site.state.hosts[0].part.containers.clear();
-    site.expect("db=h2", &["| ssh h2 "]);
+    site.expect("db=h2", &[DEPLOY, "--place db=h2"]);
     site.state = cluster(["weft -db", "weft -db", ""]);
     for requests in ["db=h2", "db=h1"] {
-        assert!(!site.expect(requests, &["no step copies"]).contains("tar "));
+        assert!(!site.expect(requests, &["no step copies"]).contains(DEPLOY));
     }
 }
 
 #[test]
-fn volume_of_a_container_that_never_started_is_copied() {
+fn volume_of_a_container_that_never_started_moves() {
     let mut site = Site::new(json!({"cache": {}}), ["weft cache", "", ""]);
     site.expect("", &["cache=h1;"]);
     site.state.hosts[0].part.containers[0].state = "created".into();
-    site.expect("cache=h2", &["-v 0abc:/data:ro"]);
+    site.expect("cache=h2", &[DEPLOY]);
 }
 
 #[test]
 fn installation_that_is_down_or_on_a_former_host_is_left_alone() {
     let mut site = Site::shop(["weft -db web", "weft db", "weft web"]);
     site.state.hosts[1].part.containers.clear();
-    site.expect("db=h2", &["h2 already has the volume p_data"]);
     site.expect("web=h1", &["h3: "]);
     site.state = cluster(["weft db web", "", "bridge db web"]);
     assert!(!site.expect("", &["do not copy"]).contains("h3: "));
+}
+
+#[test]
+fn filled_volume_on_the_new_host_is_left_to_deploy() {
+    let mut site = Site::shop(["weft -db web", "weft db", ""]);
+    site.state.hosts[1].part.containers.clear();
+    site.expect("db=h2", &[DEPLOY]);
 }
 
 #[test]
@@ -148,7 +154,7 @@ fn data_stays_on_a_host_that_does_not_respond() {
 fn second_copy_of_data_is_named() {
     let text = Site::shop(["weft db web", "", ""])
         .expect("db=h1,h2", &["separate data on each of h1 and h2"]);
-    assert!(!text.contains("tar "), "{text}");
+    assert!(!text.contains(DEPLOY), "{text}");
 }
 
 #[test]
@@ -167,7 +173,7 @@ fn adoption_needs_the_host_of_uncertain_data() {
     let adopt = |hosts, requests, expected| {
         let mut site = Site::shop(hosts);
         site.earlier.proposed.insert("db".into(), vec!["h2".into()]);
-        assert!(!site.expect(requests, &[expected]).contains("tar "));
+        assert!(!site.expect(requests, &[expected]).contains(DEPLOY));
     };
     adopt(["weft web", "", "weft -db"], "", "db=h3 web=h1;");
     adopt(["weft web", "weft", ""], "", "cannot find its container");
@@ -238,38 +244,40 @@ fn move_names_what_stays_behind() {
 }
 
 #[test]
-fn data_without_containers_is_copied_from_the_host_that_has_it() {
+fn data_without_containers_moves() {
     let mut site = Site::with_path("/p/data", "/data", [true, false, false]);
     for host in ["h2", "h2", "h3"] {
-        let text = site.expect(&format!("db={host}"), &[&format!("./ | ssh {host} ")]);
-        assert!(!text.contains("rsync -asR"), "{text}");
+        let text = site.expect(&format!("db={host}"), &[DEPLOY]);
+        assert!(!text.contains("rsync"), "{text}");
     }
 
-    site.expect("", &["./ | ssh h3 "]);
-    assert!(!site.expect("db=h1", &["db=h1;"]).contains("tar "));
+    site.expect("", &[DEPLOY, "--place db=h3"]);
+    assert!(!site.expect("db=h1", &["db=h1;"]).contains(DEPLOY));
 }
 
 #[test]
-fn two_copies_without_containers_are_not_ranked() {
-    let mut site = Site::with_path("/p/data", "/data", [true, true, false]);
-    site.expect("db=h2", &["| ssh h2 "]);
+fn choice_between_copies_is_left_to_deploy() {
+    let placed_on_h2 = || {
+        let mut site = Site::with_path("/p/data", "/data", [true, true, false]);
+        site.expect("db=h2", &[DEPLOY]);
+        site
+    };
 
-    for request in ["db=h1", "db=h3"] {
-        site.expect(request, &["may be on any of h1 and h2", "On h1, that is `docker run"]);
-    }
-    assert!(!site.expect("", &["db=h2;"]).contains("tar "));
+    placed_on_h2().expect("db=h1", &[DEPLOY]);
+    placed_on_h2().expect("db=h3", &[DEPLOY]);
+    assert!(!placed_on_h2().expect("", &["db=h2;"]).contains(DEPLOY));
 
     // An older agent does not report its paths.
+    let mut site = placed_on_h2();
     site.state.hosts[1].part.filled_paths.clear();
-    site.expect("db=h1", &["may be on any of h1 and h2"]);
+    site.expect("db=h1", &[DEPLOY]);
 }
 
 #[test]
-fn deployed_data_moves_only_with_deploy() {
+fn data_moves_only_with_deploy() {
     let mut site = Site::shop(["weft -db web", "", ""]);
-    site.state.hosts[0].part.deployed = true;
     site.expect("web=h2", &["db=h1 web=h2;", "h2: compose up"]);
-    assert!(!site.expect("db=h2", &["h1: deploy --place "]).contains("tar "));
+    assert!(!site.expect("db=h2", &[DEPLOY]).contains("compose up"));
 }
 
 #[test]
@@ -282,36 +290,33 @@ fn return_from_a_lost_host_names_the_older_copy() {
 
 #[test]
 fn settings_and_logs_move_unless_they_are_the_hosts() {
-    for (source, is_taken, is_copied) in [
-        ("/p/log", true, true),
-        ("/opt/log", false, true),
-        ("/opt/log", true, false),
-        ("/var/log", false, false),
-        ("/run/app", false, false),
-    ] {
-        let mut site = Site::with_path(source, "/log", [true, is_taken, false]);
+    for (source, moves) in
+        [("/p/log", true), ("/opt/log", true), ("/var/log", false), ("/run/app", false)]
+    {
+        let mut site = Site::with_path(source, "/log", [true, false, false]);
         let mut containers = cluster(["weft db", "", ""]).hosts.remove(0).part.containers;
         containers[0].mounts = [("/log".into(), source.into())].into();
         site.state.hosts[0].part.containers = containers;
 
         let text = site.expect("db=h2", &["db=h2;"]);
-        assert_eq!(text.contains("tar "), is_copied, "{text}");
-        assert_eq!(text.contains("docker stop p-db-1"), is_copied, "{text}");
-        assert_eq!(text.contains("h2 may have its own"), is_taken && !is_copied, "{text}");
+        assert_eq!(text.contains(DEPLOY), moves, "{text}");
     }
 }
 
 #[test]
+fn new_replica_gets_its_writable_files_from_deploy() {
+    Site::with_path("/p/conf", "/etc/a", [true, false, false]).expect("db=h1,h2", &[DEPLOY]);
+}
+
+#[test]
 fn directory_copy_omits_every_writable_path() {
-    let filled = [true, false, false];
-    Site::with_path("/p/a[1]", "/etc/a", filled).expect(
-        "db=h1,h2",
-        &[r"--exclude '/a\[1]' /p/ h2:/p/", "&& rsync -asR '/p/./a[1]' h2:/p/"],
-    );
+    let filled = [true, true, false];
+    Site::with_path("/p/a[1]", "/etc/a", filled)
+        .expect("db=h1,h2", &[r"--exclude '/a\[1]' /p/ h2:/p/"]);
 
     let mut linked = Site::with_path("/link/data", "/data", filled);
     linked.state.resolved_paths.insert("/link/data".into(), ["/p/data".into()].into());
-    linked.expect("db=h2", &["--exclude /data "]);
+    linked.expect("db=h1,h2", &["--exclude /data "]);
 
     let text = Site::with_path("/p", "/app", filled).expect("db=h1,h2", &["only your own files"]);
     assert!(!text.contains("rsync"), "{text}");
@@ -352,14 +357,14 @@ fn duplicate_of_an_unnamed_service_is_reported() {
 }
 
 #[test]
-fn pending_copy_replaces_files_that_came_with_the_directory() {
+fn pending_move_ignores_files_that_came_with_the_directory() {
     let mut site = Site::with_path("/p/data", "/data", [true, true, false]);
     let mut containers = cluster(["weft -db", "", ""]).hosts.remove(0).part.containers;
     containers[0].mounts = [("/data".into(), "/p/data".into())].into();
     site.state.hosts[0].part.containers = containers;
 
     for requests in ["db=h2", ""] {
-        site.expect(requests, &["./ | ssh h2 "]);
+        site.expect(requests, &[DEPLOY, "--place db=h2"]);
     }
 }
 
@@ -410,15 +415,16 @@ impl Site {
         let layout = Layout::new(&project, &self.state, "");
         let placement = Placement::new(&layout, &self.earlier, requests)?;
 
-        let compose = command!("compose");
         let directory = Path::new("/p");
+        let moving = data_moves::moving(&placement, directory);
+        let deploy = steps::with_places(command!("deploy"), &placement, &moving);
         guards::check_hosts(&placement)?;
-        by_hand::guards::check_copies(&placement, &compose, directory)?;
+        check_running_data(&placement, &deploy)?;
 
         let mut advice = notes::all(&placement, directory, Copier::Operator);
-        advice.extend(leftovers::all(&placement, directory));
         advice.extend(notes::recreated(&placement, &[]));
         advice.extend(drift::of_record(&layout, &placement.record));
+        advice.extend(data_moves::notes(&placement, directory));
 
         let by_name = placement.record.by_name();
         let places = by_name.iter().map(|(name, hosts)| format!("{name}={}", hosts.join(",")));
@@ -426,15 +432,15 @@ impl Site {
         for Advice { problem, remedy, .. } in advice {
             text += &format!("\n{problem} → {remedy}");
         }
-        for line in directory_copy::instructions(&placement, directory) {
-            text += &format!("\n{line}");
-        }
-        let commands = match steps::by_deploy(&placement, command!("deploy")) {
-            Some(step) => vec![step],
-            None => steps::all(&placement, &compose, directory),
-        };
-        for step in commands {
-            text += &format!("\n{}: {}", step.host, step.command);
+        if moving.is_empty() {
+            for line in directory_copy::instructions(&placement, directory) {
+                text += &format!("\n{line}");
+            }
+            for step in steps::all(&placement, &command!("compose")) {
+                text += &format!("\n{}: {}", step.host, step.command);
+            }
+        } else {
+            text += &format!("\nonly {deploy}");
         }
 
         self.earlier.record = Some(placement.record);

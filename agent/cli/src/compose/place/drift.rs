@@ -184,7 +184,7 @@ fn unmoved_data(layout: &Layout<'_>, record: &Record, name: &str, host: &Host) -
 
     let problem = format!("the data of {name} is still on {}", host.name);
     let remedy = format!(
-        "run this command with --write --place {name}={} for the steps that copy it",
+        "to move it, pass --place {name}={} to `weft compose deploy`",
         record.names(nodes).join(",")
     );
     Some(Advice::problem("stateful-service", &[name], problem, remedy))

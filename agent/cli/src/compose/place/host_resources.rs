@@ -29,7 +29,7 @@ pub(super) fn describe(
     let mut resources = Vec::new();
     for path in paths(layout.project, service) {
         let in_project = relative(path, directory);
-        let is_data = data.iter().any(|item| item.path(layout.project) == Some(path));
+        let is_data = data.iter().any(|item| item.path == Some(path));
         if copier == Copier::Deploy && (in_project.is_some() || is_data) {
             continue;
         }

@@ -151,8 +151,8 @@ fn splits_data(placement: &Placement<'_>, name: &str) -> bool {
         && !is_replicated(&placement.layout.project.services[name].labels)
 }
 
-/// Reports a moved service that has a profile and was stopped on its old host. The printed steps do
-/// not start it on its new host, because it may be a job that has finished.
+/// Reports a moved service that has a profile and was stopped on its old host. It does not start
+/// on its new host, because it may be a job that has finished.
 fn own_profile(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let profile = placement.layout.project.services[name].profiles.first()?;
     if !placement.lost(name).iter().any(|host| host.has_run(name) && !host.runs(name)) {

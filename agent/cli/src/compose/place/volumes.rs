@@ -11,7 +11,7 @@ use super::layout::Layout;
 use crate::compose::read::{
     hosts::Host,
     mounts::{holds_data, is_on_one_host, stays_on_host},
-    project::{Mount, Project, Volume},
+    project::{Mount, Volume},
 };
 
 /// A volume, directory or file on a host.
@@ -19,57 +19,12 @@ use crate::compose::read::{
 pub(crate) struct Stored<'a> {
     /// The name of the volume, or the path.
     pub(crate) source: &'a str,
-    pub(crate) destination: Destination<'a>,
+    /// The path of a bind mount in this host's project, or of a volume that stands for one.
+    pub(crate) path: Option<&'a str>,
     /// Whether this holds real data. It is `false` for a path whose mount point suggests settings,
     /// logs or a cache. Such a path still moves with its service, but differing copies on several
     /// hosts do not make weft refuse a placement.
     pub(crate) is_essential: bool,
-}
-
-/// The place of data on a new host.
-#[derive(Clone, Copy)]
-pub(crate) enum Destination<'a> {
-    Volume(&'a str),
-    Directory(&'a str),
-    File(&'a str),
-    /// The volume that Docker creates at `target` in a replica, which is counted from 1.
-    Anonymous {
-        replica: usize,
-        target: &'a str,
-    },
-}
-
-impl<'a> Stored<'a> {
-    /// Returns whether only this project uses the data. That is true of an anonymous volume, a
-    /// named volume that is neither external nor on a device, and a path below the project's
-    /// `directory`.
-    pub(crate) fn is_own(&self, project: &Project, directory: &Path) -> bool {
-        match self.destination {
-            Destination::Volume(_) => self
-                .volume(project)
-                .is_some_and(|volume| !volume.external && volume.device().is_none()),
-            Destination::Directory(path) | Destination::File(path) => {
-                Path::new(path).parent().is_some_and(|parent| parent.starts_with(directory))
-            }
-            Destination::Anonymous { .. } => true,
-        }
-    }
-
-    /// Returns the definition of a named volume.
-    pub(crate) fn volume<'p>(&self, project: &'p Project) -> Option<&'p Volume> {
-        let Destination::Volume(name) = self.destination else { return None };
-        project.volumes.values().find(|volume| volume.name == name)
-    }
-
-    /// Returns the path of a bind mount, or of a volume that stands for one.
-    pub(crate) fn path(&self, project: &'a Project) -> Option<&'a str> {
-        match self.destination {
-            Destination::Directory(path) | Destination::File(path) => Some(path),
-            Destination::Volume(_) | Destination::Anonymous { .. } => {
-                self.volume(project)?.bound_path()
-            }
-        }
-    }
 }
 
 /// Returns whether a service has essential data.
@@ -129,17 +84,6 @@ fn stored_by<'a>(
             return None;
         }
     }
-
-    // `declared_by` has decided between a file and a directory by looking at the local path.
-    // Correct that if `host` reports a file, or has a container that mounts something other than a
-    // file.
-    if mount.is_bind() {
-        if host.part.files.contains(item.source) {
-            item.destination = Destination::File(&mount.source);
-        } else if mounted.is_some() {
-            item.destination = Destination::Directory(&mount.source);
-        }
-    }
     Some(item)
 }
 
@@ -185,31 +129,23 @@ fn declared_by<'a>(layout: &Layout<'a>, mount: &'a Mount) -> Option<Stored<'a>> 
 
     let volume = layout.project.volume_of(mount);
     let source = volume.map_or(&mount.source, |volume| &volume.name);
-    let destination = match volume {
-        Some(_) => Destination::Volume(source),
-        None if layout.state.files.contains(source) => Destination::File(source),
-        None => Destination::Directory(source),
-    };
-    Some(Stored { source, destination, is_essential: is_essential(mount) })
+    let path = volume.map_or(Some(source.as_str()), Volume::bound_path);
+    Some(Stored { source, path, is_essential: is_essential(mount) })
 }
 
 /// Returns the anonymous volumes of a service's containers on `host`, except those that the project
 /// has since replaced with a named volume or a path.
 fn anonymous<'a>(layout: &Layout<'_>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
     let mounts = &layout.project.services[name].volumes;
-    // Sort by length first, so that replica 10 follows replica 9.
-    let mut containers = Vec::from_iter(host.containers_of(name));
-    containers.sort_by(|a, b| a.name.len().cmp(&b.name.len()).then_with(|| a.name.cmp(&b.name)));
 
     let mut items = Vec::new();
-    for (replica, container) in (1..).zip(containers) {
+    for container in host.containers_of(name) {
         for (target, source) in &container.mounts {
             let is_anonymous = !source.starts_with('/') && !host.part.volumes.contains(source);
             let is_replaced =
                 mounts.iter().any(|mount| mount.target == *target && !mount.source.is_empty());
             if is_anonymous && !is_replaced {
-                let destination = Destination::Anonymous { replica, target };
-                items.push(Stored { source, destination, is_essential: true });
+                items.push(Stored { source, path: None, is_essential: true });
             }
         }
     }

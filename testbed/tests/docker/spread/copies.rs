@@ -22,7 +22,7 @@ services:
       - /var/lib/journal:/store/log/journal
 volumes: {data: {}}
 "#;
-const PREPARE: &str = "mkdir -p $LAB/shared; ln -s $LAB/shared shared
+const PREPARE: &str = "mkdir -p $LAB/storage; ln -s $LAB/storage shared
     docker run --name seed --network none alpine sh -c \
         'for volume in named anonymous; do mkdir -p /store/$volume; echo >/store/$volume/seed; done'
     docker commit seed seeded";

@@ -34,7 +34,8 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
         Ok(())
     };
     fs::write(site.file(0, "compose.yaml"), PROJECT)?;
-    site.sh(1, "docker tag alpine only-on-h2; echo a >key; echo FROM only-on-h2 >Dockerfile")?;
+    fs::write(site.file(0, "Dockerfile"), "FROM only-on-h2")?;
+    site.sh(1, "docker tag alpine only-on-h2; echo a >key")?;
     let report = site.write(0, "--place web=h1,h2 --place db=h2 --place worker=h2")?;
     ensure!(
         report["plan"]["file"] == "compose.override.yaml"
@@ -58,9 +59,12 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
 
     let two = site.lab.host(2);
     two.stop_agent(Stop::Gracefully)?;
-    site.sh(1, r#"cp "$(command -v docker-compose)" /run/compose
-        DOCKER_CONFIG=/run/none setpriv --reuid 65534 --regid docker --clear-groups /run/compose up -d
-        weft compose check"#)?;
+    site.sh(
+        1,
+        r#"cp "$(command -v docker-compose)" /run/compose
+        DOCKER_CONFIG=/run/none setpriv --reuid 65534 --regid 4321 --clear-groups /run/compose up -d
+        weft compose check"#,
+    )?;
     expect(0, "weft compose check --write --place db=h1", 1, "cannot check that db")?;
     placed()?;
 

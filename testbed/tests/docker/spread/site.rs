@@ -67,6 +67,18 @@ impl Site {
         Ok(())
     }
 
+    /// Gives the files to the hosts that a deployment has skipped, because they have no services.
+    fn copy_to_skipped_hosts(&self, host: usize, report: &Value) -> anyhow::Result<()> {
+        let name = report["plan"]["file"].as_str().context("no override")?;
+        let deployed = fs::read(self.file(host, name))?;
+        for other in 0..self.dockers.len() {
+            if !fs::read(self.file(other, name)).is_ok_and(|content| content == deployed) {
+                self.sh(host, &format!("rsync -a ./ h{}:{}/", other + 1, self.project))?;
+            }
+        }
+        Ok(())
+    }
+
     /// Runs `weft compose check --write` with `options`, follows its steps, and returns its report.
     pub(super) fn write(&self, host: usize, options: &str) -> anyhow::Result<Value> {
         let report =
@@ -76,9 +88,8 @@ impl Site {
             self.sh(host, &format!("echo {line} >>.env"))?;
         }
         if is_deployment(&report) {
-            // The deployment skips the hosts without services, so give them the files afterwards.
             self.follow(&report)?;
-            self.copy_from(host)?;
+            self.copy_to_skipped_hosts(host, &report)?;
         } else {
             self.copy_from(host)?;
             self.follow(&report)?;

@@ -5,7 +5,8 @@
 //!
 //! The command locks and inspects the hosts, plans, and asks for consent. It then prepares every
 //! host, moves the data, switches to the new override and starts the services. [`planner`] decides
-//! which data moves. Each host stores the progress in its [`records`], so the command can be
+//! which data moves, and [`release`] which files and images each host gets. Each host stores
+//! the progress in its [`records`], so the command can be
 //! interrupted at any point and repeated.
 
 mod summary;
@@ -15,6 +16,13 @@ mod attachment;
 mod moves;
 mod preparation;
 mod deployment;
+mod release;
+mod restarts;
+mod images;
+mod file_plan;
+mod file_checks;
+mod views;
+mod scope;
 mod externals;
 mod overrides;
 mod progress;
@@ -22,8 +30,7 @@ mod order;
 mod guards;
 mod choices;
 mod survey;
-mod settings;
-mod directory;
+mod files;
 mod inventory;
 mod fleet;
 mod host;
@@ -33,16 +40,18 @@ mod container;
 mod planner;
 mod records;
 
-use std::{io::Write as _, time::Duration};
+use std::{collections::BTreeSet, io::Write as _, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 
 use self::{
-    deployment::Deployment,
+    deployment::{Deployment, Wishes},
+    files::classes::BecameData,
     fleet::{Access, Fleet},
     overrides::Proposal,
-    preparation::Images,
+    records::Item,
+    scope::Scope,
     summary::Summary,
     workspace::Workspace,
 };
@@ -79,24 +88,27 @@ use crate::{
 
 /// Run a project on its hosts over SSH, and move services with their data
 ///
-/// Copies the project's directory to each host that has a part, pulls or builds missing images, and
-/// starts one host at a time. It moves only the services that you name, and deletes no data. If a step
-/// fails, repeat the command to continue.
+/// Builds the images whose sources have changed, gives each host the files and images that its services
+/// need, and starts one host at a time. It moves only the services that you name with --place, and
+/// deletes no data. If a step fails, repeat the command to continue.
 ///
 /// The SSH user must be able to run docker, directly or through sudo without a password.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose deploy --place web=h2,h3
-  weft compose deploy --pull
+  weft compose deploy --pull web
   weft compose deploy --ssh 'ssh -l admin' --place db=h3 --dry-run")]
 pub(super) struct Deploy {
+    /// Pull, build and update only these services (default: all)
+    #[arg(value_name = "SERVICE")]
+    services: Vec<String>,
     #[command(flatten)]
     sources: Sources,
     /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
     /// and new ones run on this host
     #[arg(long, value_name = "SERVICE=HOSTS")]
     place: Vec<Request>,
-    /// Pull and build all images again, not only the missing ones
+    /// Pull the latest images, and build on the latest base images
     #[arg(long)]
     pull: bool,
     /// Do not ask. Without a terminal, moving data needs this option
@@ -118,10 +130,31 @@ pub(super) struct Deploy {
 
 impl Deploy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        // A project file turns into data if its service writes to it while it stops. The service
+        // then runs on its old host again, and the move needs a new plan.
+        let mut written = BTreeSet::new();
+        loop {
+            let Err(error) = self.attempt(agent, &written, out).await else { return Ok(()) };
+            match error.downcast_ref::<BecameData>() {
+                Some(BecameData(item)) if written.insert(item.clone()) => output::report(&error),
+                _ => return Err(error),
+            }
+        }
+    }
+
+    /// Plans and applies one deployment. The paths in `written` count as data.
+    async fn attempt(
+        &self,
+        agent: &Client,
+        written: &BTreeSet<Item>,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
         // Read the project, and what Docker and the agents report about it.
         let mut program = Program::find(self.sources.clone())?;
         let files = find_files(&mut program)?;
         let mut project = program.project()?;
+        let wishes =
+            Wishes { scope: Scope::new(&project, &self.services)?, pulls_all: self.pull, written };
 
         let mut state = HostState::read(agent, &program, &project).await;
         state.complete(&mut project);
@@ -176,7 +209,7 @@ impl Deploy {
             placement: &placement,
             rendered: &rendered,
         };
-        self.deploy(&proposal, &mut fleet, out).await
+        self.deploy(&proposal, wishes, &mut fleet, out).await
     }
 
     /// Plans the deployment, prints the plan, and applies it unless this is a dry run. If a host is
@@ -184,11 +217,12 @@ impl Deploy {
     async fn deploy<'a>(
         &self,
         proposal: &Proposal<'a>,
+        wishes: Wishes<'_>,
         fleet: &mut Fleet<'a>,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let deployment = Deployment::plan(proposal, fleet)?;
-        let mut summary = Summary::new(&deployment, fleet, proposal.rendered);
+        let deployment = Deployment::plan(proposal, wishes, fleet)?;
+        let mut summary = Summary::new(&deployment, fleet, proposal.rendered, proposal.program);
         summary.dry_run = self.dry_run;
         summary.print(out)?;
 
@@ -196,13 +230,13 @@ impl Deploy {
             self.require_consent(&deployment)?;
             let applied = self.apply(&deployment, fleet).await;
             preparation::remove_temporary_files(fleet);
-            if applied.is_err() {
+            if applied.as_ref().is_err_and(|error| !error.is::<BecameData>()) {
                 summary::report_running(fleet);
                 output::report(
                     "the deployment is incomplete; fix the cause, and repeat this command",
                 );
-                return applied;
             }
+            applied?;
             summary::print_missed_steps(&deployment, fleet, proposal.program, out)?;
         }
 
@@ -225,11 +259,7 @@ impl Deploy {
     ) -> anyhow::Result<()> {
         preparation::begin(deployment, fleet)?;
         choices::remove_answers(fleet);
-        let parts = preparation::prepare(
-            deployment,
-            fleet,
-            if self.pull { Images::All } else { Images::Missing },
-        )?;
+        let parts = preparation::prepare(deployment, fleet)?;
 
         moves::transfer(deployment, fleet)?;
         switch::switch(deployment, fleet)?;
@@ -240,7 +270,9 @@ impl Deploy {
         for host in fleet.hosts.values_mut() {
             let recorded = attachment::record_new_volumes(deployment, host)
                 .with_context(|| progress::failed(&host.name, "recording the volumes"));
-            result = result.and(recorded);
+            let seen = start::record_mounts(&deployment.release, host)
+                .with_context(|| progress::failed(&host.name, "recording the mounted files"));
+            result = result.and(recorded).and(seen);
         }
         result?;
 
@@ -251,7 +283,7 @@ impl Deploy {
     }
 
     /// Asks the operator to confirm, unless `--force` is given. Without a terminal, only a
-    /// deployment that moves no data may continue.
+    /// deployment that neither moves data nor changes its version unasked may continue.
     fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
@@ -265,6 +297,11 @@ impl Deploy {
             ensure!(
                 !deployment.moves_data(),
                 "this command would move data; repeat it on a terminal, or with --force"
+            );
+            ensure!(
+                !deployment.release.images.endangers_data(),
+                "this command would give a service with data another image; repeat it on a terminal, \
+                 or with --force"
             );
         }
         Ok(())

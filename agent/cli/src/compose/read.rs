@@ -7,5 +7,7 @@ pub(super) mod yaml;
 pub(super) mod host_state;
 pub(super) mod hosts;
 pub(super) mod mounts;
+pub(super) mod git;
+pub(super) mod paths;
 pub(super) mod program;
 pub(super) mod project;

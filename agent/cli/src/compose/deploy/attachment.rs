@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use super::{
     container::Container,
     deployment::Deployment,
-    host::Host,
+    host::{Host, UP},
     progress::step,
     records::{Item, Slot},
     survey::{Surveyed, anonymous_volume, park_if_detached},
@@ -67,7 +67,7 @@ pub(super) fn attach_all(
 
 /// Creates the containers and volumes of `services` with the new override, without starting them.
 fn create_containers(host: &mut Host<'_>, services: &BTreeSet<String>) -> anyhow::Result<()> {
-    let mut arguments = vec!["up", "--no-start", "--no-deps"];
+    let mut arguments = [&UP[..], &["--no-start", "--no-deps"]].concat();
     arguments.extend(services.iter().map(String::as_str));
     step(host, &format!("creating the volumes of {}", join_with_and(services)), |host| {
         host.compose_next(&arguments)?;

@@ -1,8 +1,9 @@
 //! Runs shell functions on one host, through one login that holds the host's deployment lock.
 //!
-//! The functions are in two scripts. `user.sh` runs as the SSH user, and `data.sh` runs as root.
+//! The functions are in three scripts. `user.sh` runs as the SSH user, and `data.sh` and `files.sh`
+//! run as root.
 
-use std::cell::RefCell;
+use std::{cell::RefCell, io};
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Serialize, de::DeserializeOwned};
@@ -14,6 +15,7 @@ use crate::common::remote::{Channel, Reply, Shell};
 
 const LOGIN: &str = include_str!("scripts/login.sh");
 const USER: &str = include_str!("scripts/user.sh");
+const FILES: &str = include_str!("scripts/files.sh");
 const DATA: &str = include_str!("scripts/data.sh");
 
 const LOGIN_FAILURES: &[(i32, &str)] = &[
@@ -56,7 +58,12 @@ impl Connection {
     /// Logs in to a host and takes its deployment lock. Fails if the host does not run `node`, or
     /// if another deployment holds the lock.
     pub(super) fn open(shell: Shell, node: NodeId, project: &str) -> anyhow::Result<Self> {
-        let scripts = command!("export WEFT_USER_SCRIPT={} WEFT_DATA_SCRIPT={}", USER, DATA);
+        let scripts = command!(
+            "export WEFT_USER_SCRIPT={} WEFT_DATA_SCRIPT={} WEFT_FILES_SCRIPT={}",
+            USER,
+            DATA,
+            FILES
+        );
         let setup = format!("node_variable={}\n{LOGIN}\n{scripts}", node_variable(node));
         let connection =
             Self { channel: RefCell::default(), shell, setup, project: project.into() };
@@ -80,7 +87,7 @@ impl Connection {
         arguments: &[&str],
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
-        self.user_streaming(arguments, &mut |channel| Ok(channel.write(input)?))
+        self.user_streaming(arguments, &mut |writer| Ok(writer.write_all(input)?))
     }
 
     /// Runs a function of `user.sh`, whose input `write` produces.
@@ -89,7 +96,7 @@ impl Connection {
         arguments: &[&str],
         write: Producer<'_>,
     ) -> anyhow::Result<Vec<u8>> {
-        self.run(&format!("{RUN_USER} {}", quote_all(arguments)), write)
+        self.run(&user_command(arguments), write)
     }
 
     pub(super) fn docker(&self, arguments: &[&str]) -> anyhow::Result<String> {
@@ -101,10 +108,26 @@ impl Connection {
         Ok(text(&self.run(&self.root_command(arguments), &mut |_| Ok(()))?))
     }
 
+    /// Runs a function of `files.sh` on the project's `directory`.
+    pub(super) fn files(
+        &self,
+        directory: &str,
+        arguments: &[&str],
+        write: Producer<'_>,
+    ) -> anyhow::Result<Vec<u8>> {
+        let arguments = quote_all(&[&[directory], arguments].concat());
+        self.run(
+            &format!(
+                r#"{RUN_USER} as_writer bash --norc -c "$WEFT_FILES_SCRIPT" weft {arguments}"#
+            ),
+            write,
+        )
+    }
+
     pub(super) fn write_record(&self, name: &str, record: &impl Serialize) -> anyhow::Result<()> {
         let json = serde_json::to_vec(record)?;
         let command = self.root_command(&["write_record", name, &json.len().to_string()]);
-        self.run(&command, &mut |channel| Ok(channel.write(&json)?)).map(drop)
+        self.run(&command, &mut |writer| Ok(writer.write_all(&json)?)).map(drop)
     }
 
     /// Returns the state of each path. `directory` is the project's directory on the host.
@@ -124,17 +147,39 @@ impl Connection {
         store: &str,
         progress: &mut dyn FnMut(u64),
     ) -> anyhow::Result<()> {
+        let receive = to.root_command(&["receive", store]);
+        self.relay(&self.root_command(&["send", path]), to, &receive, progress).map(drop)
+    }
+
+    /// Like [`Self::send`], but connects two functions of `user.sh`. Returns the second's output.
+    pub(super) fn pipe(
+        &self,
+        producer: &[&str],
+        to: &Self,
+        consumer: &[&str],
+        progress: &mut dyn FnMut(u64),
+    ) -> anyhow::Result<String> {
+        Ok(text(&self.relay(&user_command(producer), to, &user_command(consumer), progress)?))
+    }
+
+    fn relay(
+        &self,
+        producer: &str,
+        to: &Self,
+        consumer: &str,
+        progress: &mut dyn FnMut(u64),
+    ) -> anyhow::Result<Vec<u8>> {
         // Take the channel, and put it back only on success. After a failure the sender may still
         // be writing, and dropping its channel terminates it.
         let mut source = self.channel.take().context(CLOSED)?;
-        source.start(&self.root_command(&["send", path]))?;
+        source.start(producer)?;
         source.close_input()?;
 
         let mut sent_bytes = 0;
-        to.run(&to.root_command(&["receive", store]), &mut |destination| loop {
+        let output = to.run(consumer, &mut |destination| loop {
             match source.read()? {
                 Reply::Output(bytes) => {
-                    destination.write(&bytes)?;
+                    destination.write_all(&bytes)?;
                     sent_bytes += bytes.len() as u64;
                     progress(sent_bytes);
                 }
@@ -144,7 +189,7 @@ impl Connection {
         })?;
 
         self.channel.replace(Some(source));
-        Ok(())
+        Ok(output)
     }
 
     fn reconnect(&self) -> anyhow::Result<()> {
@@ -165,13 +210,27 @@ impl Connection {
 
         // Finish the command even if writing its input fails, so that the channel is ready for the
         // next command.
-        let written = write(channel);
+        let written = write(&mut Input(channel));
         let output = channel.finish();
         written.and(output)
     }
 }
 
-type Producer<'a> = &'a mut dyn FnMut(&mut Channel) -> anyhow::Result<()>;
+/// Writes the standard input of a remote command.
+pub(super) type Producer<'a> = &'a mut dyn FnMut(&mut dyn io::Write) -> anyhow::Result<()>;
+
+struct Input<'a>(&'a mut Channel);
+
+impl io::Write for Input<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0.write(bytes).map_err(io::Error::other)?;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
 
 /// The command that runs `user.sh`. Without `--norc`, bash would read `.bashrc` under SSH, and its
 /// output would mix with the function's output.
@@ -206,6 +265,10 @@ pub(super) fn parse_lines<T: DeserializeOwned>(output: &str) -> anyhow::Result<V
         .lines()
         .map(|line| serde_json::from_str(line).context("cannot parse Docker's output"))
         .collect()
+}
+
+fn user_command(arguments: &[&str]) -> String {
+    format!("{RUN_USER} {}", quote_all(arguments))
 }
 
 fn quote_all(words: &[&str]) -> String {

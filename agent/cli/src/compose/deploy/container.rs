@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::Deserialize;
 use serde_json::Value;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_host::container::{
     engine::{ContainerInspect, ContainerState, Mount, Needs},
     naming::{PROJECT, SERVICE, is_compose_replica},
@@ -12,11 +13,14 @@ use weft_host::container::{
 use weft_model::Labels;
 
 /// The template for `docker inspect`. It omits the environment, which has other projects' secrets.
-pub(super) const FORMAT: &str = r#"{"Name":{{json .Name}},"State":{{json .State}},"Config":{"Labels":{{json .Config.Labels}}},"Mounts":{{json .Mounts}}}"#;
+pub(super) const FORMAT: &str = r#"{"Id":{{json .Id}},"Image":{{json .Image}},"Name":{{json .Name}},"State":{{json .State}},"Config":{"Image":{{json .Config.Image}},"Labels":{{json .Config.Labels}}},"Mounts":{{json .Mounts}}}"#;
 
 const NEEDS: Needs = Needs {
     present: &["Name", "State", "Mounts"],
     valid: &[
+        "Id",
+        "Image",
+        "Config.Image",
         "Name",
         "State.{Status,ExitCode,StartedAt}",
         "State.Health.Status",
@@ -28,7 +32,12 @@ const NEEDS: Needs = Needs {
 #[derive(Deserialize)]
 #[serde(try_from = "Value")]
 pub(super) struct Container {
+    pub(super) id: String,
     name: String,
+    /// The ID of its image.
+    pub(super) image: String,
+    /// The name by which it was given that image.
+    pub(super) tag: String,
     pub(super) state: ContainerState,
     labels: Labels,
     pub(super) mounts: Vec<Mount>,
@@ -61,6 +70,17 @@ impl Container {
 
     pub(super) fn directory(&self) -> &str {
         self.label("com.docker.compose.project.working_dir")
+    }
+
+    /// Returns Compose's hash of the settings with which it has created the container.
+    pub(super) fn settings_hash(&self) -> &str {
+        self.label("com.docker.compose.config-hash")
+    }
+
+    /// Returns the Unix time of its last start, in nanoseconds.
+    pub(super) fn started(&self) -> i64 {
+        let time = OffsetDateTime::parse(&self.state.started_at, &Rfc3339).ok();
+        time.and_then(|time| time.unix_timestamp_nanos().try_into().ok()).unwrap_or(0)
     }
 
     /// Returns whether `docker compose up` created this container for `project`.
@@ -102,9 +122,17 @@ impl TryFrom<Value> for Container {
     type Error = serde_json::Error;
 
     fn try_from(json: Value) -> serde_json::Result<Self> {
-        let ContainerInspect { name, state, config, mounts, .. } =
+        let ContainerInspect { id, image, name, state, config, mounts, .. } =
             ContainerInspect::decode(json, NEEDS)?;
-        Ok(Self { name, state, labels: config.labels.unwrap_or_default(), mounts })
+        Ok(Self {
+            id,
+            name,
+            image,
+            tag: config.image,
+            state,
+            labels: config.labels.unwrap_or_default(),
+            mounts,
+        })
     }
 }
 

@@ -3,10 +3,7 @@
 //! An item is a volume or a path with data. The survey reads each item's state on the hosts, and
 //! the planner then decides how its data reaches the hosts on which its services will run.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    path::PathBuf,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use time::{OffsetDateTime, macros::format_description};
@@ -16,19 +13,21 @@ use super::{
     choices,
     connection::Probe,
     container::Container,
-    directory::{Tree, Update},
     fleet::Fleet,
-    guards, inventory,
+    guards,
     overrides::{Overrides, Proposal},
     planner::Action,
     progress::size,
     records::{Item, Slot},
-    settings,
-    survey::{Surveyed, survey},
+    release::{Release, Request},
+    scope::Scope,
+    survey::{Survey, Surveyed, survey},
+    views::Views,
 };
 use crate::compose::{
     place::{placement::Placement, volumes},
-    read::record::Nodes,
+    read::{paths::dotted, record::Nodes},
+    write::text,
 };
 
 pub(super) struct Deployment<'a> {
@@ -38,13 +37,21 @@ pub(super) struct Deployment<'a> {
     pub(super) items: Vec<Surveyed>,
     pub(super) transfers: Vec<Transfer>,
     pub(super) overrides: Overrides<'a>,
-    /// The relative paths of the services' data in the project's directory.
-    pub(super) data_paths: BTreeSet<PathBuf>,
-    pub(super) tree: Tree,
-    pub(super) updates: BTreeMap<NodeId, Update>,
+    pub(super) release: Release<'a>,
+    /// The Unix time at which planning began, in nanoseconds.
+    pub(super) planned: i64,
     /// The services that were running before this deployment, or before the interrupted deployment
     /// that it resumes.
     pub(super) running: BTreeSet<String>,
+}
+
+/// The operator's options, apart from the placement.
+pub(super) struct Wishes<'a> {
+    pub(super) scope: Scope,
+    /// Whether the command has `--pull`.
+    pub(super) pulls_all: bool,
+    /// The paths that an earlier attempt has found to be data.
+    pub(super) written: &'a BTreeSet<Item>,
 }
 
 pub(super) struct Transfer {
@@ -61,9 +68,14 @@ pub(super) struct Transfer {
 const RESERVE_BYTES: u64 = 16 << 20;
 
 impl<'a> Deployment<'a> {
-    /// Connects to the hosts, locates the data, and plans the transfers and file updates. Fails if
+    /// Connects to the hosts, locates the data, and plans its transfers and the release. Fails if
     /// the deployment would be unsafe, or if a host lacks disk space.
-    pub(super) fn plan(proposal: &Proposal<'a>, fleet: &mut Fleet<'a>) -> anyhow::Result<Self> {
+    pub(super) fn plan(
+        proposal: &Proposal<'a>,
+        wishes: Wishes<'_>,
+        fleet: &mut Fleet<'a>,
+    ) -> anyhow::Result<Self> {
+        let now = OffsetDateTime::now_utc();
         let placement = proposal.placement;
         let known_hosts = &involved_hosts(placement) | &fleet.local().deployment.hosts;
         fleet.connect(&known_hosts)?;
@@ -71,11 +83,12 @@ impl<'a> Deployment<'a> {
 
         // If some data is not located yet, connect to the other hosts that may have it, and survey
         // again.
-        let mut items = survey(placement, fleet)?;
-        let has_more_hosts = fleet.connect(&possible_holders(placement, &items))?;
+        let mut found = survey(placement, fleet, wishes.written)?;
+        let has_more_hosts = fleet.connect(&possible_holders(placement, &found.items))?;
         if has_more_hosts {
-            items = survey(placement, fleet)?;
+            found = survey(placement, fleet, wishes.written)?;
         }
+        let Survey { mut items, project_files } = found;
 
         // Plan the steps for each item, and refuse those that would be unsafe. The check of the
         // containers comes last, because it needs the planned steps.
@@ -84,20 +97,31 @@ impl<'a> Deployment<'a> {
         choices::plan_all(&mut items, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
 
-        let time = OffsetDateTime::now_utc()
-            .format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
-        let mut deployment = Self {
+        let overrides = Overrides::new(proposal, &items, fleet.workspace)?;
+        let running = running_services(fleet);
+        let with_settings = proposal.program.merging(&text::settings(&proposal.rendered.layout));
+        let request = Request {
+            placement,
+            scope: wishes.scope,
+            views: Views::load(&with_settings, fleet)?,
+            items: &items,
+            project_files,
+            generated: overrides.names().map(dotted).collect(),
+            running: &running,
+            pulls_all: wishes.pulls_all,
+        };
+
+        let time = now.format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
+        let deployment = Self {
             id: format!("{time}-{:04x}", rand::random::<u16>()),
             placement,
+            release: Release::plan(request, fleet)?,
+            planned: now.unix_timestamp_nanos().try_into()?,
             transfers: transfers(&items, fleet)?,
-            overrides: Overrides::new(proposal, &items, fleet.workspace)?,
-            data_paths: data_paths(placement, &items, fleet),
+            overrides,
             items,
-            tree: Tree::default(),
-            updates: BTreeMap::new(),
-            running: running_services(fleet),
+            running,
         };
-        deployment.plan_files(fleet)?;
         deployment.check_space(fleet)?;
         Ok(deployment)
     }
@@ -133,28 +157,6 @@ impl<'a> Deployment<'a> {
         format!("{store}/{:.100}.{}-{index}.{purpose}", name.trim_matches('_'), self.id)
     }
 
-    /// Decides which of the project's files to copy to each other host. Data and weft's own files
-    /// are excluded.
-    fn plan_files(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
-        if fleet.hosts.len() == 1 {
-            return Ok(());
-        }
-
-        let mut excluded = self.data_paths.clone();
-        excluded.extend(self.overrides.names().map(PathBuf::from));
-        self.tree = Tree::read(&fleet.workspace.directory, &excluded)?;
-
-        let written_on = inventory::hosts_that_write(self.placement, &fleet.workspace.directory);
-        for host in fleet.hosts.values().filter(|host| host.id != fleet.here) {
-            let update = self
-                .tree
-                .plan_update(host, fleet.workspace, &written_on)
-                .with_context(|| format!("cannot compare the files on {}", host.name))?;
-            self.updates.insert(host.id, update);
-        }
-        Ok(())
-    }
-
     /// Fails if a host lacks the disk space for the data and files that it will receive.
     fn check_space(&self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
         for host in fleet.hosts.values() {
@@ -162,9 +164,11 @@ impl<'a> Deployment<'a> {
             for transfer in self.transfers_to(host.id) {
                 space.reserve(&self.items[transfer.item].places[&host.id].probe, transfer.bytes)?;
             }
-            if let Some(update) = self.updates.get(&host.id).filter(|update| update.bytes > 0) {
+            if let Some(update) =
+                self.release.files.updates.get(&host.id).filter(|update| update.bytes() > 0)
+            {
                 let probes = host.connection.probe(&host.directory, &[&host.directory])?;
-                space.reserve(&probes[0], update.bytes)?;
+                space.reserve(&probes[0], update.bytes())?;
             }
         }
         Ok(())
@@ -246,39 +250,6 @@ fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transf
         }
     }
     Ok(transfers)
-}
-
-/// Returns the relative paths in the project's directory that hold data, and so must not be copied
-/// with the project's files.
-///
-/// A path remains data after its service is removed, until a service mounts it read-only.
-fn data_paths(
-    placement: &Placement<'_>,
-    items: &[Surveyed],
-    fleet: &Fleet<'_>,
-) -> BTreeSet<PathBuf> {
-    let project = placement.layout.project;
-    let directory = &fleet.workspace.directory;
-
-    let mut paths = volumes::exclusions(placement.layout, directory);
-    paths.retain(|path| {
-        !fleet.workspace.is_compose_input(path)
-            && !settings::is_configuration(project, &directory.join(path))
-    });
-
-    // Add the paths that the hosts have recorded as data. Every surveyed item is in those records,
-    // so this also restores a path that was removed above as configuration, if the survey has found
-    // it to be data.
-    for item in fleet.hosts.values().flat_map(|host| host.copies.keys()) {
-        let Item::ProjectPath(path) = item else { continue };
-        let mut mounts = project.services.values().flat_map(|service| &service.volumes);
-        let is_mounted = mounts.any(|mount| *directory.join(path).as_os_str() == *mount.source);
-        let is_surveyed = items.iter().any(|surveyed| surveyed.item == *item);
-        if is_surveyed || !is_mounted {
-            paths.insert(path.into());
-        }
-    }
-    paths
 }
 
 /// Returns the services that run now, or that ran before an unfinished deployment began.

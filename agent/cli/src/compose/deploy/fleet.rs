@@ -85,6 +85,10 @@ impl<'a> Fleet<'a> {
         self.access.is_dry_run
     }
 
+    pub(super) fn is_member(&self, id: NodeId) -> bool {
+        self.access.members.iter().any(|member| member.id == id)
+    }
+
     pub(super) fn local(&self) -> &Host<'a> {
         &self.hosts[&self.here]
     }

@@ -10,9 +10,12 @@ use weft_host::container::naming::PROJECT;
 use weft_model::{CollectTree as _, NodeId, command};
 
 use super::{
-    connection::{Connection, parse_lines},
+    connection::{Connection, Producer, parse_lines},
     container::{self, Container, DockerVolume},
-    records::{Copies, DataRecord, DeploymentRecord, FilesRecord, Item, ItemRecord},
+    records::{
+        Built, Copies, DataRecord, DeploymentRecord, FilesRecord, ImagesRecord, Item, ItemRecord,
+        MountsRecord,
+    },
     workspace::{NEXT_OVERRIDE, Workspace},
 };
 use crate::compose::read::{hosts, program::release};
@@ -20,8 +23,14 @@ use crate::compose::read::{hosts, program::release};
 const DEPLOYMENT_RECORD: &str = "deployment.json";
 const DATA_RECORD: &str = "data.json";
 const FILES_RECORD: &str = "files.json";
+const IMAGES_RECORD: &str = "images.json";
+const MOUNTS_RECORD: &str = "mounts.json";
 /// The oldest Compose version that supports everything in the override.
 const MIN_COMPOSE: &str = "2.26";
+
+/// The start of every `up`. The deployment has provided the images, and a `pull_policy` must not
+/// replace them on each host.
+pub(super) const UP: [&str; 4] = ["up", "--no-build", "--pull", "never"];
 
 pub(super) struct Host<'a> {
     pub(super) id: NodeId,
@@ -32,12 +41,18 @@ pub(super) struct Host<'a> {
     workspace: &'a Workspace,
     pub(super) directory: String,
     docker_root: String,
+    /// The architecture of its Docker, such as `amd64`.
+    pub(super) architecture: String,
     /// The containers of all projects, as of the last [`Self::refresh`].
     pub(super) containers: Vec<Container>,
     pub(super) volumes: BTreeMap<String, DockerVolume>,
     pub(super) deployment: DeploymentRecord,
     pub(super) copies: BTreeMap<Item, Copies>,
     pub(super) files: FilesRecord,
+    pub(super) images: ImagesRecord,
+    pub(super) mounts: MountsRecord,
+    /// The start of each of the project's containers before this deployment, by name.
+    pub(super) started_before: BTreeMap<String, i64>,
     /// The value of `copies` that is saved on the host, used to skip writes when nothing has
     /// changed.
     stored_copies: BTreeMap<Item, Copies>,
@@ -61,12 +76,18 @@ impl<'a> Host<'a> {
     ) -> anyhow::Result<Self> {
         check_compose_version(&connection)?;
 
-        let records =
-            connection.root(&["read_records", DEPLOYMENT_RECORD, DATA_RECORD, FILES_RECORD])?;
+        let records = connection.root(&[
+            "read_records",
+            DEPLOYMENT_RECORD,
+            DATA_RECORD,
+            FILES_RECORD,
+            IMAGES_RECORD,
+            MOUNTS_RECORD,
+        ])?;
         let damaged =
             || format!("cannot read the records in /var/lib/weft-deploy/{}", workspace.project);
         let lines: Vec<&str> = records.lines().filter(|line| !line.is_empty()).collect();
-        let [deployment, data, files] = lines[..] else { bail!(damaged()) };
+        let [deployment, data, files, images, mounts] = lines[..] else { bail!(damaged()) };
         let data: DataRecord = serde_json::from_str(data).with_context(damaged)?;
         let copies: BTreeMap<_, _> =
             data.items.into_iter().map(|entry| (entry.item, entry.copies)).collect_tree();
@@ -79,16 +100,23 @@ impl<'a> Host<'a> {
             workspace,
             directory: String::new(),
             docker_root: connection.docker(&["info", "--format", "{{.DockerRootDir}}"])?,
+            architecture: connection.docker(&["version", "--format", "{{.Server.Arch}}"])?,
             containers: Vec::new(),
+            started_before: BTreeMap::new(),
             volumes: volumes.into_iter().map(|volume| (volume.name.clone(), volume)).collect_tree(),
             deployment: serde_json::from_str(deployment).with_context(damaged)?,
             files: serde_json::from_str(files).with_context(damaged)?,
+            images: serde_json::from_str(images).with_context(damaged)?,
+            mounts: serde_json::from_str(mounts).with_context(damaged)?,
             stored_copies: copies.clone(),
             copies,
             connection,
         };
 
         host.refresh()?;
+        let starts =
+            host.own_containers().map(|container| (container.name().into(), container.started()));
+        host.started_before = starts.collect_tree();
         host.directory = match directory {
             Some(directory) => directory.display().to_string(),
             None => host.find_directory()?,
@@ -167,6 +195,19 @@ impl<'a> Host<'a> {
         self.compose(&[&self.workspace.file_options(NEXT_OVERRIDE), arguments].concat())
     }
 
+    /// Runs a function of `files.sh`, and returns its output.
+    pub(super) fn files_script(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(String::from_utf8_lossy(&self.files_streaming(arguments, &mut |_| Ok(()))?).into())
+    }
+
+    pub(super) fn files_streaming(
+        &self,
+        arguments: &[&str],
+        write: Producer<'_>,
+    ) -> anyhow::Result<Vec<u8>> {
+        self.connection.files(&self.directory, arguments, write)
+    }
+
     /// Returns the path of a file of the project.
     pub(super) fn path(&self, name: &str) -> String {
         format!("{}/{name}", self.directory)
@@ -216,6 +257,21 @@ impl<'a> Host<'a> {
         if files != self.files {
             self.connection.write_record(FILES_RECORD, &files)?;
             self.files = files;
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_built(&mut self, tag: &str, built: Built) -> anyhow::Result<()> {
+        if self.images.built.insert(tag.into(), built.clone()) != Some(built) {
+            self.connection.write_record(IMAGES_RECORD, &self.images)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn save_mounts(&mut self, mounts: MountsRecord) -> anyhow::Result<()> {
+        if mounts != self.mounts {
+            self.connection.write_record(MOUNTS_RECORD, &mounts)?;
+            self.mounts = mounts;
         }
         Ok(())
     }

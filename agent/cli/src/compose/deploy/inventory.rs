@@ -16,7 +16,7 @@ use crate::compose::{
     place::placement::Placement,
     read::{
         mounts::{holds_data, is_on_one_host, stays_on_host},
-        project::{Mount, Project},
+        project::{Mount, Project, Service},
         record::Nodes,
     },
 };
@@ -120,13 +120,17 @@ pub(super) fn hosts_that_write(placement: &Placement<'_>, directory: &Path) -> N
     let project = placement.layout.project;
     let mut hosts = Nodes::new();
     for (name, service) in project.services() {
-        let mounts = service.writable_mounts().filter(|mount| is_storage(mount));
-        let mut paths = mounts.filter_map(|mount| mounted_path(project, mount));
-        if paths.any(|path| contains(path, directory)) {
+        if writes_directory(project, service, directory) {
             hosts.extend(placement.before.get(name).into_iter().flatten());
         }
     }
     hosts
+}
+
+/// Returns whether a service can write the project's whole `directory`.
+pub(super) fn writes_directory(project: &Project, service: &Service, directory: &Path) -> bool {
+    let mounts = service.writable_mounts().filter(|mount| is_storage(mount));
+    mounts.filter_map(|mount| mounted_path(project, mount)).any(|path| contains(path, directory))
 }
 
 /// Returns the host path behind a mount: the source of a bind mount, or the path to which a volume
@@ -189,7 +193,9 @@ fn item_of(
     }
 
     let item = match relative(path, directory) {
-        Some(inside) if fleet.workspace.is_compose_input(Path::new(&inside)) => return Ok(None),
+        Some(inside) if fleet.workspace.compose_inputs().any(|input| input == inside) => {
+            return Ok(None);
+        }
         Some(inside) => Item::ProjectPath(inside),
         None => Item::OutsidePath(path.components().as_path().display().to_string()),
     };

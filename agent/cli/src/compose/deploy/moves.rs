@@ -24,6 +24,7 @@ use super::{
     deployment::{Deployment, Transfer},
     fleet::Fleet,
     host::Host,
+    inventory::Use,
     overrides::Stage,
     planner::{Action, Content},
     progress::{self, failed, report, step},
@@ -40,7 +41,9 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
     let (copying, committing): (Vec<_>, Vec<_>) =
         tasks(deployment).into_iter().partition(|task| task.action < Action::HandOver(Slot::Place));
 
-    if let Err(error) = mover.run_all(&copying, fleet) {
+    let copied =
+        mover.run_all(&copying, fleet).and_then(|()| check_project_files(deployment, fleet));
+    if let Err(error) = copied {
         restart_sources(deployment, fleet);
         return Err(error);
     }
@@ -55,6 +58,18 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
         }
     }
     result
+}
+
+/// Stops the leaving services that can write a project file, and fails if one has changed it. A
+/// store may write its data only when it stops.
+fn check_project_files(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    for file in &deployment.release.project_files {
+        for host in fleet.hosts.values_mut().filter(|host| file.is_left_on(host)) {
+            stop(host, &file.usage)?;
+            file.check_unchanged(host)?;
+        }
+    }
+    Ok(())
 }
 
 /// Installs the fenced override, so that a plain `up` cannot start the moving services on any host.
@@ -138,7 +153,7 @@ impl Mover<'_> {
 
         match task.action {
             Action::Adopt(slot) => adopt(host, surveyed, slot),
-            Action::Stop => stop(host, surveyed)?,
+            Action::Stop => stop(host, &surveyed.usage)?,
             Action::Reject(slot) => step(host, &format!("marking {item} as old"), |host| {
                 self.give_up(host, task, slot)
             })?,
@@ -220,7 +235,7 @@ impl Mover<'_> {
     fn give_up(&mut self, host: &mut Host<'_>, task: Task, slot: Slot) -> anyhow::Result<()> {
         let surveyed = &self.deployment.items[task.item];
         if let Some(container) =
-            host.poll()?.iter().find(|container| is_running_member(surveyed, container))
+            host.poll()?.iter().find(|container| is_running_member(&surveyed.usage, container))
         {
             anyhow::bail!(
                 "something has started {} again; stop any unit or job that runs Compose there",
@@ -272,13 +287,13 @@ fn record_volume(host: &mut Host<'_>, surveyed: &Surveyed) {
     }
 }
 
-fn is_running_member(surveyed: &Surveyed, container: &Container) -> bool {
-    container.is_running() && surveyed.usage.group.contains(container.service())
+fn is_running_member(usage: &Use, container: &Container) -> bool {
+    container.is_running() && usage.group.contains(container.service())
 }
 
 /// Stops the host's running containers of the services in the item's group.
-fn stop(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
-    let is_affected = |container: &Container| is_running_member(surveyed, container);
+fn stop(host: &mut Host<'_>, usage: &Use) -> anyhow::Result<()> {
+    let is_affected = |container: &Container| is_running_member(usage, container);
     let services = host.services_where(is_affected);
     if services.is_empty() {
         return Ok(());
@@ -296,6 +311,9 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
             if plan.has(host.id, |action| action == Action::Stop) {
                 services.extend(usage.group.intersection(&deployment.running).map(String::as_str));
             }
+        }
+        for file in deployment.release.project_files.iter().filter(|file| file.is_left_on(host)) {
+            services.extend(file.usage.group.intersection(&deployment.running).map(String::as_str));
         }
         services.retain(|service| deployment.overrides.present[*service].contains(&host.id));
         if services.is_empty() {

@@ -58,7 +58,7 @@ pub(super) struct Observation {
     pub(super) content: Content,
     pub(super) usage: Usage,
     pub(super) copies: Copies,
-    /// Whether the data at the mounted path was marked as old, and has not been written since.
+    /// Whether the data at the mounted path is known to be old, and has not been written since.
     pub(super) is_outdated: bool,
     /// Whether weft may move the data aside: it belongs to the project, and no other container
     /// mounts it.

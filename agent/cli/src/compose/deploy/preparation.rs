@@ -4,34 +4,31 @@ use std::{collections::BTreeSet, path::Path};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_model::CollectTree as _;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     deployment::Deployment,
     externals,
+    files::install,
     fleet::Fleet,
     host::Host,
+    images,
     inventory::mounted_path,
     order::Part,
     overrides::Stage,
     progress::{failed, step},
-    records::{Item, Pending},
+    records::{Item, MountsRecord, Pending},
+    release::Release,
     survey::Surveyed,
     workspace::{NEXT_OVERRIDE, NEXT_SELECTION, Workspace},
 };
 use crate::{
-    common::output::join_with_and,
+    common::output::{self, join_with_and},
     compose::{
         by_hand::steps,
         read::{project::Project, record::Nodes},
     },
 };
-
-#[derive(Clone, Copy, Eq, PartialEq)]
-pub(super) enum Images {
-    Missing,
-    All,
-}
 
 const MAX_HISTORY: usize = 20;
 
@@ -42,6 +39,7 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
     let pending = Pending {
         requests: deployment.placement.requests.clone(),
         running: deployment.running.clone(),
+        images: deployment.release.images.kept.clone(),
     };
 
     for id in fleet.ids() {
@@ -59,7 +57,11 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
         }
         record.history.drain(..record.history.len().saturating_sub(MAX_HISTORY));
 
-        host.save_deployment().with_context(|| failed(&host.name, "recording the deployment"))?;
+        // Record the files that the containers have read, before the deployment touches any.
+        let mounts = host.mounts.updated(&deployment.release.replicas[&id], |_| false);
+        host.save_deployment()
+            .and_then(|()| host.save_mounts(mounts))
+            .with_context(|| failed(&host.name, "recording the deployment"))?;
     }
     Ok(())
 }
@@ -67,6 +69,10 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
 /// Records on each host that the deployment is complete. This host is last, because a repeated
 /// command resumes from this host's record.
 pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
+    let here = fleet.host_mut(fleet.here);
+    here.save_mounts(MountsRecord { checked: deployment.planned, ..here.mounts.clone() })
+        .with_context(|| failed(&here.name, "recording the deployment"))?;
+
     for id in fleet.ids().into_iter().rev() {
         let host = fleet.host_mut(id);
         host.deployment.pending = None;
@@ -89,56 +95,99 @@ pub(super) fn remove_temporary_files(fleet: &Fleet<'_>) {
     }
 }
 
-/// Installs the files, images and external resources on each host. Returns the services that each
-/// host will run.
+/// Installs the files, external resources and images on each host. Returns the services that each
+/// host will start.
 pub(super) fn prepare(
     deployment: &Deployment<'_>,
     fleet: &mut Fleet<'_>,
-    images: Images,
 ) -> anyhow::Result<Vec<Part>> {
     let workspace = fleet.workspace;
+    let release = &deployment.release;
     let mut parts = Vec::new();
+    let mut projects = Vec::new();
     for id in fleet.ids() {
         let host = fleet.host_mut(id);
         step(host, "updating the project's files", |host| {
             install_files(deployment, host, workspace)
         })?;
-        let project = step(host, "checking the configuration", |host| {
+        let mut project = step(host, "checking the configuration", |host| {
             read_project(deployment, host, workspace)
         })?;
 
         let mut services: BTreeSet<String> = project.services.keys().cloned().collect_tree();
-        services.retain(|service| deployment.placement.record.places(service, id));
+        services.retain(|service| {
+            deployment.placement.record.places(service, id) && release.scope.starts(service)
+        });
+
+        // Include the services whose data arrives, even if their profile is disabled. Compose
+        // creates a volume only together with a container.
+        let mut created = services.clone();
+        created
+            .extend(arriving(deployment, id).flat_map(|surveyed| surveyed.usage.services.clone()));
+        created.retain(|service| deployment.placement.record.places(service, id));
+        if created != services {
+            project = project.merged(&configuration(host, &created)?)?;
+        }
 
         create_externals(deployment, host)?;
-        provide_for_services(deployment, host, project, &services, images)?;
+        externals::require_on(host, &project, &created)?;
+        compare_with_plan(release, host, &project, &created)?;
         parts.push(Part { host: id, services });
+        projects.push((id, project));
+    }
+
+    for supply in &release.images.supplies {
+        images::supply::provide(supply, &release.recipes, &release.non_sources, fleet)?;
+    }
+    for (id, project) in projects {
+        arriving(deployment, id)
+            .try_for_each(|surveyed| check_mount(&fleet.hosts[&id], &project, surveyed))?;
     }
     Ok(parts)
 }
 
-/// Provides the images, and checks that the services will find their external resources and mount
-/// the data that arrives.
-fn provide_for_services(
-    deployment: &Deployment<'_>,
+fn arriving<'a>(
+    deployment: &'a Deployment<'_>,
+    host: NodeId,
+) -> impl Iterator<Item = &'a Surveyed> {
+    deployment.transfers_to(host).map(|transfer| &deployment.items[transfer.item])
+}
+
+/// Warns of each service that the host's Compose reads differently than planned. That happens if
+/// the project uses the SSH user's variables, or a file that only one of the hosts has.
+///
+/// The plan has no image for a service that it did not expect, so the host then obtains its own.
+fn compare_with_plan(
+    release: &Release<'_>,
     host: &mut Host<'_>,
-    project: Project,
-    starting: &BTreeSet<String>,
-    images: Images,
+    project: &Project,
+    services: &BTreeSet<String>,
 ) -> anyhow::Result<()> {
-    let transfers = deployment.transfers_to(host.id);
-    let arriving = Vec::from_iter(transfers.map(|transfer| &deployment.items[transfer.item]));
+    let planned = &release.views.of(host.id).project;
+    let expected = planned.document_in(&release.workspace.directory, Path::new(&host.directory));
 
-    // Include the services whose data arrives, even if their profile is disabled. Compose creates a
-    // volume only together with a container, and the container needs its image.
-    let mut needed = starting.clone();
-    needed.extend(arriving.iter().flat_map(|surveyed| surveyed.usage.services.clone()));
-    needed.retain(|service| deployment.placement.record.places(service, host.id));
-    let project = if needed == *starting { project } else { configuration(host, &needed)? };
+    for name in services.iter().filter(|name| release.scope.updates(name)) {
+        let actual = &project.document["services"][name];
+        let mut differing = Vec::from(["image", "environment", "command", "entrypoint", "user"]);
+        differing.retain(|key| actual[key] != expected["services"][name][key]);
+        if !differing.is_empty() {
+            output::warn(format_args!(
+                "{name} has another {} on {} than here, because it depends on a variable or a file \
+                 outside the project; move that value to .env",
+                join_with_and(&differing),
+                host.name
+            ));
+        }
 
-    externals::require_on(host, &project, &needed)?;
-    provide_images(host, &project, &needed, images)?;
-    arriving.into_iter().try_for_each(|surveyed| check_mount(host, &project, surveyed))
+        let is_planned = release.services[&host.id].contains(name) && !differing.contains(&"image");
+        if !is_planned && image_config(host, project, name)?.is_none() {
+            let verb = if project.services[name].build.is_some() { "build" } else { "pull" };
+            step(host, &format!("fetching the image of {name}"), |host| {
+                host.compose_next(&[verb, name])
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Creates the external volumes and networks that the host lacks.
@@ -164,17 +213,32 @@ fn install_files(
     host: &mut Host<'_>,
     workspace: &Workspace,
 ) -> anyhow::Result<()> {
-    let update = deployment.updates.get(&host.id);
+    let release = &deployment.release;
+    let update = release.files.updates.get(&host.id);
 
     // Install the override first, or a plain `up` on a new host would start every service. This
     // host needs no interim override if the project is not spread yet.
     if update.is_some() || deployment.placement.earlier.record.is_some() {
         deployment.overrides.install(Stage::Present, host)?;
     }
-    if let Some(update) = update {
-        deployment.tree.apply(update, host, &workspace.directory)?;
+    for item in &release.former_data {
+        forget_data(host, item)?;
+    }
+    match update {
+        Some(update) => install::apply(update, host, &workspace.directory, &deployment.id)?,
+        None => host.save_files(release.files.local_record.clone())?,
     }
     deployment.overrides.install_next(host)
+}
+
+/// Removes the record and the placeholder of a path that is no longer data.
+fn forget_data(host: &mut Host<'_>, item: &Item) -> anyhow::Result<()> {
+    if let Item::ProjectPath(path) = item
+        && host.copies.remove(item).is_some()
+    {
+        host.connection.root(&["remove_placeholder", &host.path(path)])?;
+    }
+    host.save_copies()
 }
 
 /// Reads the project as Compose sees it on the host with the new override. The result has the
@@ -185,24 +249,21 @@ fn read_project(
     host: &Host<'_>,
     workspace: &Workspace,
 ) -> anyhow::Result<Project> {
-    if deployment.updates.contains_key(&host.id) {
+    if deployment.release.files.updates.contains_key(&host.id) {
         check_override_is_loaded(host, workspace)?;
     }
 
     let record = &deployment.placement.record;
     let mut project = configuration(host, &BTreeSet::new())?;
 
-    // Compose omits a service whose profile is disabled. Add those that were running before the
-    // deployment and belong on this host, by asking for them by name.
-    let mut with_profiles = deployment.running.clone();
+    // Compose omits a service whose profile is disabled. Add those that belong on this host, and
+    // were running or are named, by asking for them by name.
+    let mut with_profiles = &deployment.running | &deployment.release.scope.named;
     with_profiles.retain(|service| {
         record.places(service, host.id) && !project.services.contains_key(service)
     });
     if !with_profiles.is_empty() {
-        let more = configuration(host, &with_profiles)?;
-        project.services.extend(more.services);
-        project.networks.extend(more.networks);
-        project.volumes.extend(more.volumes);
+        project = project.merged(&configuration(host, &with_profiles)?)?;
     }
 
     ensure!(
@@ -250,82 +311,7 @@ fn configuration(host: &Host<'_>, services: &BTreeSet<String>) -> anyhow::Result
     let mut arguments = vec!["config", "--format", "json"];
     arguments.extend(services.iter().map(String::as_str));
 
-    let mut project: Project = serde_json::from_str(&host.compose_next(&arguments)?)
-        .context("cannot parse the output of `docker compose config`")?;
-    project.unescape_paths();
-    Ok(project)
-}
-
-/// The services whose images a host must obtain.
-struct NeededImages<'a> {
-    to_pull: Vec<&'a str>,
-    to_build: Vec<&'a str>,
-}
-
-/// Decides which images to pull and which to build. An image that any service builds is not pulled.
-fn needed_images<'a>(
-    host: &Host<'_>,
-    project: &Project,
-    services: &'a BTreeSet<String>,
-    images: Images,
-) -> anyhow::Result<NeededImages<'a>> {
-    let untagged = |service: &str| project.image_of(service).trim_end_matches(":latest").to_owned();
-    let built_images: Vec<String> = project
-        .services_where(|_, service| service.build.is_some())
-        .into_iter()
-        .map(untagged)
-        .collect();
-
-    let mut to_build = Vec::new();
-    let mut to_pull = Vec::new();
-    let mut images_on_host = BTreeSet::new();
-    for service in services {
-        if images == Images::Missing {
-            let image = project.image_of(service);
-            if images_on_host.contains(&image) || image_config(host, project, service)?.is_some() {
-                images_on_host.insert(image);
-                continue;
-            }
-        }
-
-        if project.services[service].build.is_some() {
-            to_build.push(service.as_str());
-        } else if !built_images.contains(&untagged(service)) {
-            to_pull.push(service.as_str());
-        }
-    }
-    Ok(NeededImages { to_pull, to_build })
-}
-
-/// Pulls or builds the images of `services` on the host.
-fn provide_images(
-    host: &mut Host<'_>,
-    project: &Project,
-    services: &BTreeSet<String>,
-    images: Images,
-) -> anyhow::Result<()> {
-    let NeededImages { to_pull, to_build } = needed_images(host, project, services, images)?;
-
-    if !to_pull.is_empty() {
-        let activity = format!("pulling the images of {}", join_with_and(&to_pull));
-        step(host, &activity, |host| host.compose_next(&[&["pull"], &to_pull[..]].concat()))?;
-    }
-    if !to_build.is_empty() {
-        let build: &[&str] = if images == Images::All { &["build", "--pull"] } else { &["build"] };
-        let activity = format!("building the images of {}", join_with_and(&to_build));
-        step(host, &activity, |host| host.compose_next(&[build, &to_build].concat()))?;
-    }
-
-    // Check that the images have arrived, because Compose skips those with `pull_policy: never`.
-    for service in to_pull {
-        ensure!(
-            image_config(host, project, service)?.is_some(),
-            "{} lacks the image {}; load it there",
-            host.name,
-            project.image_of(service)
-        );
-    }
-    Ok(())
+    Project::parse(&host.compose_next(&arguments)?)
 }
 
 /// Returns the configuration of a service's image, or `None` if the host lacks the image.

@@ -9,13 +9,13 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
 use weft_model::NodeId;
 
-use crate::compose::read::record::Nodes;
+use crate::compose::read::{paths::Paths, record::Nodes};
 
 /// The hosts of each service.
 pub(super) type Assignment = BTreeMap<String, Nodes>;
@@ -234,15 +234,121 @@ pub(super) struct Pending {
     pub(super) requests: Assignment,
     /// The services that ran before the deployment began.
     pub(super) running: BTreeSet<String>,
+    /// The fingerprint of the image that each service takes to a new host.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) images: BTreeMap<String, String>,
 }
 
 /// The content of `files.json`, which tracks the project files that deployments have installed.
-#[derive(Default, Deserialize, Eq, PartialEq, Serialize)]
+/// Release 0.7.0 keeps only `versions`.
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct FilesRecord {
     /// The versions that deployments have installed, by path. A file with any other version has
     /// been edited on this host.
-    pub(super) versions: BTreeMap<String, BTreeSet<String>>,
+    pub(super) versions: BTreeMap<PathBuf, BTreeSet<String>>,
+    /// The paths that have come from each directory, which is named as `NODE:PATH`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) sent: BTreeMap<String, Paths>,
+    /// The `UID:GID` that each path was given.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) owners: BTreeMap<PathBuf, String>,
+    /// The version of each single file that has come from the operator's directory as data.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) seeded: BTreeMap<PathBuf, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) origin: Option<Origin>,
+}
+
+impl FilesRecord {
+    pub(super) fn forget(&mut self, path: &Path) {
+        self.versions.remove(path);
+        self.owners.remove(path);
+        for paths in self.sent.values_mut() {
+            paths.remove(path);
+        }
+    }
+}
+
+/// The directory of which this host's is a copy, and what a deployment from the copy cannot find out
+/// by itself.
+#[derive(Clone, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Origin {
+    pub(super) node: NodeId,
+    pub(super) name: String,
+    pub(super) directory: String,
+    /// The writable paths that are project files, because Git tracks them.
+    #[serde(default)]
+    pub(super) tracked: Paths,
+    /// The paths that a host gets only if it needs them.
+    #[serde(default)]
+    pub(super) restricted: Paths,
+    /// The paths that this host needs.
+    #[serde(default)]
+    pub(super) needed: Paths,
+    /// The digest of each build's sources, by service.
+    #[serde(default)]
+    pub(super) sources: BTreeMap<String, String>,
+}
+
+impl Origin {
+    pub(super) fn new(node: NodeId, name: &str, directory: &Path) -> Self {
+        Self {
+            node,
+            name: name.into(),
+            directory: directory.display().to_string(),
+            tracked: Paths::default(),
+            restricted: Paths::default(),
+            needed: Paths::default(),
+            sources: BTreeMap::new(),
+        }
+    }
+}
+
+/// The content of `images.json`, which tracks the images that deployments have built.
+#[derive(Default, Deserialize, Serialize)]
+#[serde(default)]
+pub(super) struct ImagesRecord {
+    /// The images by tag.
+    pub(super) built: BTreeMap<String, Built>,
+}
+
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(super) struct Built {
+    /// The digest of the build's settings.
+    pub(super) settings: String,
+    /// The digest of its sources.
+    pub(super) sources: String,
+    pub(super) fingerprint: String,
+    /// Whether the image is older than this record, and may come from other sources.
+    #[serde(rename = "assumed")]
+    pub(super) is_assumed: bool,
+    /// Whether the build's context had the services' data.
+    pub(super) has_data: bool,
+}
+
+/// The content of `mounts.json`, which tracks the files that running containers have read. Times are
+/// Unix times in nanoseconds.
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(super) struct MountsRecord {
+    /// The start of the last complete deployment from this host.
+    pub(super) checked: i64,
+    /// The containers by name.
+    pub(super) containers: BTreeMap<String, Seen>,
+}
+
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub(super) struct Seen {
+    /// The container's start, to which the checksums apply.
+    pub(super) started: i64,
+    pub(super) files: BTreeMap<PathBuf, String>,
+    /// The container's ID, to which `contents` applies.
+    pub(super) id: String,
+    /// The checksums of the configs and secrets that Compose has copied into the container.
+    pub(super) contents: BTreeMap<String, String>,
 }
 
 #[cfg(test)]

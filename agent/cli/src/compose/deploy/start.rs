@@ -12,9 +12,11 @@ use super::{
     container::Container,
     deployment::Deployment,
     fleet::Fleet,
-    host::Host,
+    host::{Host, UP},
     order::{self, COMPLETED, HEALTHY, Part},
     progress::{failed, report, step},
+    release::Release,
+    restarts::Replica,
     switch::remove_leaving,
 };
 use crate::{common::output::join_with_and, compose::read::project::Project};
@@ -77,7 +79,7 @@ pub(super) async fn start(
                 .await?;
         }
 
-        compose_up(fleet.host_mut(part.host), part)?;
+        compose_up(&deployment.release, fleet.host_mut(part.host), part)?;
 
         // Let this host recover before the next one restarts its services, so that the replicas of
         // a service are not all down at once. Do not wait if a later part has a service that is
@@ -99,13 +101,41 @@ pub(super) async fn start(
     Ok(())
 }
 
-/// Runs `docker compose up -d` for the services of `part`.
-fn compose_up(host: &mut Host<'_>, part: &Part) -> anyhow::Result<()> {
-    let mut arguments = vec!["up", "-d"];
-    arguments.extend(part.services.iter().map(String::as_str));
+/// Starts the services of `part`, and replaces those of their containers that are outdated.
+fn compose_up(release: &Release<'_>, host: &mut Host<'_>, part: &Part) -> anyhow::Result<()> {
+    let services = Vec::from_iter(part.services.iter().map(String::as_str));
+    step(host, &format!("starting {}", join_with_and(&services)), |host| {
+        let up = |options: &[&str], services: &[&str]| match services {
+            [] => Ok(()),
+            _ => host.compose(&[&UP, options, services].concat()).map(drop),
+        };
 
-    let activity = format!("starting {}", join_with_and(&part.services));
-    step(host, &activity, |host| host.compose(&arguments)).map(drop)
+        // Compose does not notice a changed file.
+        let replicas = release.observer(host).observe()?;
+        let mut reloading = services.clone();
+        reloading.retain(|name| {
+            replicas
+                .iter()
+                .any(|replica| replica.service == *name && replica.must_reload(&host.mounts))
+        });
+        up(&["--no-start", "--no-deps", "--force-recreate"], &reloading)?;
+
+        if release.scope.is_whole() {
+            return up(&["-d"], &services);
+        }
+        let mut updated = services.clone();
+        updated.retain(|name| release.scope.updates(name));
+        up(&["--no-start", "--no-deps"], &updated)?;
+        up(&["-d", "--no-recreate"], &services)
+    })
+}
+
+/// Records the files with which the host's containers now run.
+pub(super) fn record_mounts(release: &Release<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
+    let replicas = release.observer(host).observe()?;
+    let is_new =
+        |replica: &Replica| host.started_before.get(&replica.name) != Some(&replica.started);
+    host.save_mounts(host.mounts.updated(&replicas, is_new))
 }
 
 /// Waits for the services of `part` that were healthy on `host` before the start to be ready again.

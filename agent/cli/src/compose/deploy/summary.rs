@@ -1,5 +1,9 @@
 //! Describes a deployment to the operator: its plan, and the state after a failure.
 
+mod files;
+mod images;
+mod restarts;
+
 use std::{
     collections::BTreeSet,
     io::{self, Write as _},
@@ -11,9 +15,7 @@ use weft_model::{CollectTree as _, NodeId, command};
 use super::{
     container::Container,
     deployment::Deployment,
-    directory::{BACKUP_SUFFIX, Update},
     fleet::Fleet,
-    host::Host,
     inventory,
     planner::{Action, Content, Observation, Usage},
     progress::{report, size},
@@ -61,6 +63,7 @@ impl<'a> Summary<'a> {
         deployment: &Deployment<'_>,
         fleet: &Fleet<'_>,
         rendered: &'a Rendered<'_>,
+        program: &Program,
     ) -> Self {
         let mut moves = Vec::new();
         for transfer in &deployment.transfers {
@@ -79,7 +82,16 @@ impl<'a> Summary<'a> {
             effects.extend(data_steps(surveyed, fleet));
             effects.extend(data_left(surveyed, fleet));
         }
+        let release = &deployment.release;
+        effects.extend(
+            release.divergences.iter().map(|divergence| files::divergence(divergence, fleet)),
+        );
         effects.extend(host_effects(deployment, fleet));
+        effects.extend(images::all(release, fleet));
+        effects.extend(restarts::all(release, fleet, &program.plain_command()));
+        if !release.scope.is_whole() {
+            effects.push(format!("Only {} will be updated.", join_with_and(&release.scope.named)));
+        }
         effects.extend(encryption(rendered));
 
         let outcome = &rendered.outcome;
@@ -208,9 +220,7 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
             ));
         }
 
-        if let Some(update) = deployment.updates.get(&id) {
-            lines.extend(file_effects(update, host));
-        }
+        lines.extend(files::on_host(&deployment.release, host));
     }
 
     if !fleet.unreachable.is_empty() {
@@ -218,36 +228,6 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
             "SSH cannot reach {}, where nothing will change.",
             fleet.names(&fleet.unreachable)
         ));
-    }
-    lines
-}
-
-fn file_effects(update: &Update, host: &Host<'_>) -> Vec<String> {
-    let name = &host.name;
-    let mut lines = Vec::new();
-    if !update.copied.is_empty() {
-        lines.push(format!(
-            "{name} will get {} of files in {}.",
-            size(update.bytes),
-            host.directory
-        ));
-    }
-
-    if !update.kept.is_empty() {
-        lines.push(format!(
-            "{name} keeps its edited {}. To replace a file, remove it there.",
-            join_with_and(&update.kept)
-        ));
-    }
-    if !update.withheld.is_empty() {
-        lines.push(format!(
-            "{name} will not get {}, because a service there can write the whole directory.",
-            join_with_and(&update.withheld)
-        ));
-    }
-
-    for path in &update.backed_up {
-        lines.push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
     }
     lines
 }
@@ -309,7 +289,8 @@ pub(super) fn print_missed_steps(
     Ok(())
 }
 
-/// Returns the command that packs the project's files, without any that may be data on `host`.
+/// Returns the command that packs the project's files, without any that may be data on `host`, or that
+/// it does not need.
 fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> String {
     let workspace = fleet.workspace;
     if inventory::hosts_that_write(deployment.placement, &workspace.directory).contains(&host) {
@@ -324,7 +305,9 @@ fn archive_for(host: NodeId, deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> 
         // variables can select its volumes and paths.
         excluded.push("./.env".into());
     }
-    excluded.extend(deployment.data_paths.iter().map(|path| format!("./{}", path.display())));
+    let release = &deployment.release;
+    let unneeded = release.data_paths.iter().chain(&release.files.unneeded[&host]);
+    excluded.extend(unneeded.map(|path| path.display().to_string()));
     let tar = command!("tar -c --anchored --no-wildcards").option("exclude", excluded);
     format!("{tar} .")
 }

@@ -5,7 +5,10 @@
 //! retires their data by moving it aside. It then blocks the place with a placeholder that Docker
 //! cannot mount.
 
-use std::{collections::BTreeMap, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+};
 
 use anyhow::Context as _;
 use weft_host::container::engine::Mount;
@@ -14,12 +17,12 @@ use weft_model::{CollectTree as _, NodeId};
 use super::{
     connection::Probe,
     container::{Container, DockerVolume},
+    files::classes::{self, ProjectFile},
     fleet::Fleet,
     host::Host,
     inventory::{self, Use},
     planner::{Content, Observation, Plan, Situation, Usage},
     records::Item,
-    settings,
 };
 use crate::compose::{place::placement::Placement, read::record::Nodes};
 
@@ -57,14 +60,27 @@ impl Place {
     }
 }
 
-/// Lists the items of data, and reads their state on every connected host.
+/// The storage that the project's services can write.
+pub(super) struct Survey {
+    pub(super) items: Vec<Surveyed>,
+    /// The writable paths that are not data.
+    pub(super) project_files: Vec<ProjectFile>,
+}
+
+/// Lists the items of data, and reads their state on every connected host. The items in `written`
+/// are data, even if they look like project files.
 pub(super) fn survey(
     placement: &Placement<'_>,
     fleet: &mut Fleet<'_>,
-) -> anyhow::Result<Vec<Surveyed>> {
+    written: &BTreeSet<Item>,
+) -> anyhow::Result<Survey> {
     let mut items = Vec::new();
+    let mut project_files = Vec::new();
     for (item, usage) in inventory::list(placement, fleet)? {
-        if settings::is_project_file(placement.layout.project, &item, &usage, fleet)? {
+        if !written.contains(&item)
+            && let Some(file) = classes::classify(placement.layout.project, &item, &usage, fleet)?
+        {
+            project_files.push(file);
             continue;
         }
         let situation = planned_situation(placement, &item, &usage, fleet);
@@ -87,8 +103,16 @@ pub(super) fn survey(
         surveyed
             .find_shared_storage(fleet)
             .with_context(|| format!("cannot test whether hosts share {}", surveyed.item))?;
+
+        for host in classes::hosts_with_original(&surveyed.item, &surveyed.usage, fleet)? {
+            surveyed
+                .situation
+                .hosts
+                .entry(host)
+                .and_modify(|observation| observation.is_outdated = true);
+        }
     }
-    Ok(items)
+    Ok(Survey { items, project_files })
 }
 
 /// Returns the facts that follow from the placement, without any host's observation.

@@ -5,8 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_model::NodeId;
 
 use super::{
-    attachment, container::Container, deployment::Deployment, fleet::Fleet, host::Host,
-    inventory::is_storage, overrides::Stage, progress::step,
+    attachment,
+    container::Container,
+    deployment::Deployment,
+    fleet::Fleet,
+    host::{Host, UP},
+    inventory::is_storage,
+    overrides::Stage,
+    progress::step,
 };
 use crate::{
     common::output::join_with_and,
@@ -125,7 +131,7 @@ fn recreate(
     services.retain(|service| placement.record.places(service, host.id));
 
     if !services.is_empty() {
-        let mut arguments = vec!["up", "--no-start", "--no-deps", "--force-recreate"];
+        let mut arguments = [&UP[..], &["--no-start", "--no-deps", "--force-recreate"]].concat();
         arguments.extend(services.iter().map(String::as_str));
         step(host, &format!("connecting {}", join_with_and(&services)), |host| {
             host.compose(&arguments)?;

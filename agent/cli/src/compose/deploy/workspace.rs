@@ -9,9 +9,11 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 
 use crate::{
-    common::output::join_with_and,
+    common::output::{self, join_with_and},
     compose::read::{
         files::Files,
+        git::Git,
+        paths::dotted,
         program::{Program, stdout},
     },
 };
@@ -35,6 +37,8 @@ pub(super) struct Workspace {
     pub(super) selection_name: String,
     /// The `-p` and `--env-file` options for every Compose command, each followed by its value.
     pub(super) options: Vec<String>,
+    /// `None` unless the directory is part of a checkout.
+    pub(super) git: Option<Git>,
 }
 
 impl Workspace {
@@ -61,7 +65,14 @@ impl Workspace {
             options.extend(["--env-file".into(), name]);
         }
 
+        let git = Git::open(&directory).unwrap_or_else(|error| {
+            output::warn(format_args!(
+                "tracked and ignored files count like any others: {error:#}"
+            ));
+            None
+        });
         Ok(Self {
+            git,
             project: project.into(),
             originals: files.originals.iter().map(inside).collect::<Result<_, _>>()?,
             override_name: inside(&files.override_file()?.path)?,
@@ -71,15 +82,21 @@ impl Workspace {
         })
     }
 
-    /// Returns whether Compose needs the relative `path` on every host, even if a service can write it.
-    pub(super) fn is_compose_input(&self, path: &Path) -> bool {
-        let env_files = self
-            .options
-            .chunks(2)
-            .filter(|option| option[0] == "--env-file")
-            .map(|option| &option[1]);
-        path == Path::new(".env")
-            || self.originals.iter().chain(env_files).any(|file| path == Path::new(file))
+    /// Returns the relative paths that Compose needs on every host, even if a service can write them.
+    pub(super) fn compose_inputs(&self) -> impl Iterator<Item = &str> {
+        let files = self.originals.iter().map(String::as_str).chain(self.env_files());
+        files.filter(|file| !file.starts_with('/'))
+    }
+
+    /// Returns `.env` and the values of `--env-file`.
+    pub(super) fn env_files(&self) -> impl Iterator<Item = &str> {
+        let given = self.options.chunks(2).filter(|option| option[0] == "--env-file");
+        given.map(|option| option[1].as_str()).chain([".env"])
+    }
+
+    /// Returns `path` in the form `./PATH`, or `None` if it is outside the project's directory.
+    pub(super) fn inside(&self, path: &Path) -> Option<PathBuf> {
+        relative(path, &self.directory).map(dotted)
     }
 
     /// Returns the options that load the project's files, followed by `last`.

@@ -1,6 +1,6 @@
 //! Finds the networks that move to weft, and the hosts that still lack them. Performs no I/O.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, path::Path};
 
 use weft_host::container::naming::is_one_off;
 use weft_model::{Label, project_labels};
@@ -11,6 +11,7 @@ use crate::compose::{
         hosts::Host,
         mounts::is_of_host,
         project::{Link, Mount, Network, Project, Service},
+        record::Record,
         yaml::read_entry,
     },
     review::conversion::obstacles,
@@ -25,14 +26,23 @@ pub(crate) struct Layout<'a> {
     pub(crate) earlier: &'a str,
     /// The keys of the networks whose driver changes.
     pub(crate) converted: BTreeSet<&'a str>,
+    /// The writable files that services share without needing the same host, such as a script.
+    pub(crate) untying_files: BTreeSet<&'a str>,
     /// Whether new networks are encrypted, unless the project says otherwise.
     pub(crate) encrypts_new: bool,
 }
 
 impl<'a> Layout<'a> {
     pub(crate) fn new(project: &'a Project, state: &'a HostState, earlier: &'a str) -> Self {
-        let mut layout =
-            Self { project, state, earlier, converted: BTreeSet::new(), encrypts_new: false };
+        let mut layout = Self {
+            project,
+            state,
+            earlier,
+            converted: BTreeSet::new(),
+            untying_files: BTreeSet::new(),
+            encrypts_new: false,
+        };
+        layout.untying_files = layout.project_files();
         for key in project.networks.keys() {
             if layout.should_convert(key) {
                 layout.converted.insert(key);
@@ -133,6 +143,26 @@ impl<'a> Layout<'a> {
         }
         names.extend(endpoints.into_iter().map(|endpoint| endpoint.name.as_str()));
         names
+    }
+
+    /// Returns the writable single files that Git has, or had when their services were separated.
+    fn project_files(&self) -> BTreeSet<&'a str> {
+        let separated =
+            Record::parse(self.earlier).map(|record| record.shared_files).unwrap_or_default();
+        let writable = self.project.writable_paths();
+
+        let mut files = BTreeSet::new();
+        for mount in self.project.services.values().flat_map(Service::writable_mounts) {
+            let source = &mount.source;
+            let is_project_file = self.state.committed_files.contains(source)
+                || (self.state.files.contains(source) && separated.contains(&mount.target));
+            let is_in_writable_directory =
+                writable.iter().any(|path| path != source && Path::new(source).starts_with(path));
+            if is_project_file && !is_in_writable_directory {
+                files.insert(source.as_str());
+            }
+        }
+        files
     }
 
     /// Returns whether the generated file switches the network `key` to weft's drivers.

@@ -130,6 +130,7 @@ impl<'a> Placement<'a> {
             placement.place(&group)?;
         }
         placement.list_hosts();
+        placement.list_shared_files();
         Ok(placement)
     }
 
@@ -417,6 +418,20 @@ impl<'a> Placement<'a> {
         self.record.hosts.retain(|id, _| used.contains(id));
     }
 
+    /// Records the files that would otherwise tie services which are on different hosts.
+    fn list_shared_files(&mut self) {
+        let project = self.layout.project;
+        for (name, nodes) in &self.record.services {
+            for other in
+                project.service_names().filter(|other| self.record.services[*other] != *nodes)
+            {
+                let mut shared = self.layout.shared_mounts(name, other);
+                shared.retain(|mount| self.layout.untying_files.contains(mount.source.as_str()));
+                self.record.shared_files.extend(shared.iter().map(|mount| mount.target.clone()));
+            }
+        }
+    }
+
     /// Returns whether the host with the node ID `id` may use the generated files.
     ///
     /// An ID that is not in the existing override is admitted only with `--place`. It may be the
@@ -446,5 +461,6 @@ fn empty_record(
         idle: Nodes::new(),
         foreign: ids(foreign.iter().copied()),
         undecided: BTreeSet::new(),
+        shared_files: BTreeSet::new(),
     })
 }

@@ -162,7 +162,11 @@ impl<'a> Layout<'a> {
     /// any storage.
     fn local_shared_mount(&self, name: &str, other: &str) -> Option<&'a Mount> {
         let mut mounts = self.shared_mounts(name, other).into_iter();
-        mounts.find(|mount| mount.is_socket() || !self.is_network_storage(mount))
+        mounts.find(|mount| {
+            let is_on_every_host = self.is_network_storage(mount)
+                || self.untying_files.contains(mount.source.as_str());
+            mount.is_socket() || !is_on_every_host
+        })
     }
 
     fn is_network_storage(&self, mount: &Mount) -> bool {

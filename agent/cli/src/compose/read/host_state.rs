@@ -19,6 +19,7 @@ use weft_host::container::{
 use weft_model::{ClusterId, CollectTree as _};
 
 use super::{
+    git,
     hosts::{self, Host},
     program::{Program, stdout},
     project::{Mount, Network, Project, Service, Volume},
@@ -52,6 +53,8 @@ pub(crate) struct HostState {
     pub(crate) directories: BTreeSet<String>,
     /// The mounted paths that are regular files.
     pub(crate) files: BTreeSet<String>,
+    /// Those of the files that are not empty, and have the content that Git has for them.
+    pub(crate) committed_files: BTreeSet<String>,
     /// The mounted paths that are on network storage.
     pub(crate) shared_paths: BTreeSet<String>,
     /// The other names of each writable path, which result from following its symbolic links.
@@ -259,6 +262,9 @@ impl HostState {
             }
             if path.is_file() && !self.shared_paths.contains(source) {
                 self.files.insert(source.into());
+                if self.stored.contains(source) && git::is_committed(path) {
+                    self.committed_files.insert(source.into());
+                }
             }
             self.resolved_paths.insert(source.into(), resolutions(path));
         }

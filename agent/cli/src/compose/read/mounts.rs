@@ -60,6 +60,12 @@ pub(crate) fn stays_on_host(mount: &Mount) -> bool {
         || SYSTEM_TREES.split(' ').any(|tree| source.starts_with(tree))
 }
 
+/// Returns whether every host has its own `path`, such as `/etc/localtime`.
+pub(crate) fn is_provided_by_host(path: &Path) -> bool {
+    let source = path.display().to_string();
+    stays_on_host(&Mount { kind: "bind".into(), target: source.clone(), source, read_only: true })
+}
+
 /// Returns whether a mount is a directory or volume on local storage, so that each host has a
 /// separate copy.
 pub(crate) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal<'_>) -> bool {

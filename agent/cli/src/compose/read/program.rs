@@ -1,6 +1,7 @@
 //! Runs Compose, which resolves a project's files, variables and defaults.
 
 use std::{
+    collections::BTreeMap,
     env,
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -10,7 +11,8 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use weft_model::{command, shell::ShellCommand};
+use serde_json::{Map, Value, json};
+use weft_model::{CollectTree as _, command, shell::ShellCommand};
 
 use super::project::Project;
 use crate::common::output;
@@ -159,6 +161,52 @@ impl Program {
         Self { version, sources, input: text.into(), has_warned: true.into(), ..*self }
     }
 
+    /// Returns a program that reads the project `name` from a mirror of the file system, whose root
+    /// directory is `root`.
+    pub(crate) fn in_mirror(&self, root: &Path, name: &str) -> io::Result<Self> {
+        let mut sources = self.sources.clone();
+        sources.project_name = Some(name.into());
+        for file in sources
+            .file
+            .iter_mut()
+            .chain(&mut sources.env_file)
+            .filter(|file| *file != Path::new("-"))
+        {
+            let directory = file.with_file_name(".").canonicalize()?;
+            let absolute = directory.join(file.file_name().unwrap_or_default());
+            *file = root.join(absolute.strip_prefix("/").unwrap_or(&absolute));
+        }
+
+        let version = self.version.clone();
+        Ok(Self { version, sources, input: self.input.clone(), has_warned: true.into(), ..*self })
+    }
+
+    /// Returns the values that the variables in `names` have for the project.
+    pub(crate) fn variables(&self, names: &[&str]) -> anyhow::Result<BTreeMap<String, String>> {
+        if names.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+
+        // Compose prints no secret, so let it interpolate the values into a dummy service.
+        let labels: Map<String, Value> =
+            names.iter().map(|name| ((*name).into(), format!("${{{name}:-}}").into())).collect();
+        let mut probe = self.merging(
+            &json!({"services": {"weft.probe": {"image": "probe", "labels": labels}}}).to_string(),
+        );
+        probe.sources.file.dedup();
+
+        let service = probe
+            .parse(&["config", "weft.probe"])?
+            .services
+            .remove("weft.probe")
+            .unwrap_or_default();
+        Ok(service
+            .labels
+            .into_iter()
+            .map(|(name, value)| (name, value.replace("$$", "$")))
+            .collect_tree())
+    }
+
     /// Returns the files that Compose reads without `--file`.
     pub(crate) fn defaults(&self) -> anyhow::Result<Defaults> {
         // Let Compose resolve the variables in a dummy project. That reads `.env` in the usual way,
@@ -244,12 +292,9 @@ impl Program {
         compose
     }
 
-    fn parse(&self, arguments: &[&str]) -> anyhow::Result<Project> {
-        let text = self.run(&[arguments, &["--format", "json"]].concat())?;
-        let mut project: Project = serde_json::from_str(&text)
-            .context("cannot parse the output of `docker compose config`")?;
-        project.unescape_paths();
-        Ok(project)
+    /// Runs a `config` command, and parses its output.
+    pub(crate) fn parse(&self, arguments: &[&str]) -> anyhow::Result<Project> {
+        Project::parse(&self.run(&[arguments, &["--format", "json"]].concat())?)
     }
 
     /// Adds the services of each profile to `project`. Skips a profile that does not load, with a
@@ -257,11 +302,7 @@ impl Program {
     fn add_each_profile(&self, mut project: Project) -> anyhow::Result<Project> {
         for profile in self.run(&["config", "--profiles"])?.lines() {
             match self.parse(&["--profile", profile, "config"]) {
-                Ok(part) => {
-                    project.services.extend(part.services);
-                    project.networks.extend(part.networks);
-                    project.volumes.extend(part.volumes);
-                }
+                Ok(part) => project = project.merged(&part)?,
                 Err(error) => {
                     output::warn(format_args!("profile {profile} is not checked: {error}"))
                 }

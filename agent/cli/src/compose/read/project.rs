@@ -3,8 +3,10 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    path::{Path, PathBuf},
 };
 
+use anyhow::Context as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -22,6 +24,9 @@ pub(crate) struct Project {
     pub(crate) volumes: BTreeMap<String, Volume>,
     pub(crate) secrets: Value,
     pub(crate) configs: Value,
+    /// Compose's whole output, in which each `$` is doubled.
+    #[serde(skip)]
+    pub(crate) document: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -41,6 +46,8 @@ pub(crate) struct Service {
     pub(crate) volumes_from: Vec<String>,
     pub(crate) labels: Labels,
     pub(crate) build: Option<Value>,
+    pub(crate) pull_policy: String,
+    pub(crate) platform: Option<String>,
     pub(crate) pid: Option<String>,
     pub(crate) ipc: Option<String>,
     pub(crate) external_links: Vec<String>,
@@ -153,6 +160,52 @@ pub(crate) struct Link<'a> {
 }
 
 impl Project {
+    /// Parses the output of `docker compose config --format json`.
+    pub(crate) fn parse(text: &str) -> anyhow::Result<Self> {
+        serde_json::from_str(text)
+            .and_then(Self::from_document)
+            .context("cannot parse the output of `docker compose config`")
+    }
+
+    pub(crate) fn from_document(document: Value) -> serde_json::Result<Self> {
+        let mut project = Self::deserialize(&document)?;
+        project.document = document;
+        project.unescape_paths();
+        Ok(project)
+    }
+
+    /// Returns the document with every path that is in the directory `from` moved to `to`.
+    pub(crate) fn document_in(&self, from: &Path, to: &Path) -> Value {
+        let mut document = self.document.clone();
+        let escaped = |path: &Path| path.to_string_lossy().trim_end_matches('/').replace('$', "$$");
+        replace_prefix(&mut document, &escaped(from), &escaped(to));
+        document
+    }
+
+    /// Adds the definitions that `other` has, such as the services of a profile.
+    pub(crate) fn merged(mut self, other: &Self) -> serde_json::Result<Self> {
+        for section in ["services", "networks", "volumes", "secrets", "configs"] {
+            for (name, definition) in other.document[section].as_object().into_iter().flatten() {
+                self.document[section][name] = definition.clone();
+            }
+        }
+        Self::from_document(self.document)
+    }
+
+    /// Returns the files of a service's secrets and configs.
+    pub(crate) fn attached_files(&self, service: &Service) -> impl Iterator<Item = PathBuf> {
+        let secrets = service.secrets.iter().map(|reference| (reference, &self.secrets));
+        let configs = service.configs.iter().map(|reference| (reference, &self.configs));
+        secrets.chain(configs).filter_map(|(reference, definitions)| {
+            file_of(&definitions[reference["source"].as_str()?])
+        })
+    }
+
+    /// Returns the files of all secrets.
+    pub(crate) fn secret_files(&self) -> impl Iterator<Item = PathBuf> {
+        self.secrets.as_object().into_iter().flatten().filter_map(|(_, secret)| file_of(secret))
+    }
+
     pub(crate) fn services(&self) -> impl Iterator<Item = (&str, &Service)> {
         self.services.iter().map(|(name, service)| (name.as_str(), service))
     }
@@ -197,7 +250,7 @@ impl Project {
     }
 
     /// Restores each `$` in a path. Compose prints it as `$$`, so that it can read its own output.
-    pub(crate) fn unescape_paths(&mut self) {
+    fn unescape_paths(&mut self) {
         let mounts = self.services.values_mut().flat_map(|service| &mut service.volumes);
         let mounted = mounts.flat_map(|mount| [&mut mount.source, &mut mount.target]);
         let devices =
@@ -255,6 +308,28 @@ impl Project {
     }
 }
 
+fn file_of(definition: &Value) -> Option<PathBuf> {
+    Some(definition["file"].as_str()?.replace("$$", "$").into())
+}
+
+/// Replaces the directory `from` at the start of each string in `value`.
+fn replace_prefix(value: &mut Value, from: &str, to: &str) {
+    match value {
+        Value::String(text) => {
+            if let Some(rest) =
+                text.strip_prefix(from).filter(|rest| rest.is_empty() || rest.starts_with('/'))
+            {
+                *text = format!("{to}{rest}");
+            }
+        }
+        Value::Array(items) => items.iter_mut().for_each(|item| replace_prefix(item, from, to)),
+        Value::Object(fields) => {
+            fields.values_mut().for_each(|field| replace_prefix(field, from, to))
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
 impl Service {
     /// Returns whether the service starts only on chosen hosts, because weft's override assigns it
     /// to hosts, or because it has a profile.
@@ -270,6 +345,11 @@ impl Service {
     /// `service:vpn`.
     pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
         [&self.network_mode, &self.pid, &self.ipc].into_iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the services whose namespaces this one uses.
+    pub(crate) fn namespace_owners(&self) -> impl Iterator<Item = &str> {
+        self.namespaces().filter_map(|mode| mode.strip_prefix("service:"))
     }
 
     pub(crate) fn uses_host_network(&self) -> bool {

@@ -44,7 +44,7 @@ pub(crate) fn body(layout: &Layout<'_>, record: &Record, selection: &str) -> Str
 }
 
 /// Returns the settings that are the same on all hosts.
-pub(super) fn settings(layout: &Layout<'_>) -> String {
+pub(crate) fn settings(layout: &Layout<'_>) -> String {
     settings::text(layout, &|name| reference_lines(layout, &layout.project.services[name]))
 }
 

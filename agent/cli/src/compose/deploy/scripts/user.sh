@@ -25,6 +25,15 @@ as_root() {
     --security-opt label=disable -v /:/host "$WEFT_TOOLS" chroot /host "$@"
 }
 
+# COMMAND...: runs files.sh, whose first argument is a directory. A file server can deny root access
+# to it, so the SSH user does the work there.
+as_writer() {
+  local existing=$6
+  until [[ -e $existing ]]; do existing=$(dirname -- "$existing"); done
+  [[ ! $(stat -fc %T "$existing") =~ ^(nfs|cifs|smb|fuse) ]] || exec "$@"
+  as_root "$@"
+}
+
 # KIND FORMAT OPTION...: prints each object that `docker KIND ls` lists with the options.
 inspect_all() {
   local ids list
@@ -55,6 +64,93 @@ image_config() {
   run_docker image inspect --format '{{json .Config}}' -- "$1" 2>/dev/null || true
 }
 
+# IMAGE...: prints a line with each image's inspection, or null if it is missing.
+images() {
+  local image inspection
+  for image; do
+    inspection=$(run_docker image inspect --format '{{json .}}' -- "$image" 2>/dev/null) || inspection=null
+    echo "$inspection"
+  done
+}
+
+# Prints the inspection of every complete image.
+all_images() {
+  local ids
+  ids=$(run_docker image ls -aq --no-trunc | sort -u)
+  # shellcheck disable=SC2086 # Each ID is an argument.
+  run_docker image inspect --format '{{json .}}' $ids 2>/dev/null | grep . || true
+}
+
+# IMAGE [PLATFORM]: prints Docker's error if it cannot pull the image.
+pull_image() {
+  local output
+  output=$(run_docker pull -q ${2:+--platform "$2"} -- "$1" 2>&1) || echo "${output:-the pull has failed}"
+}
+
+# DIRECTORY ID COUNT: prints an archive of the image without its first COUNT layers.
+save_image() {
+  local layers layer
+  if (($3 == 0)); then
+    run_docker save "$2"
+    return
+  fi
+
+  unpack_in "$1/.weft-image" < <(run_docker save "$2")
+  # The containerd store names a layer by its compressed form, so take the names from the manifest.
+  mapfile -t layers < <(grep -o '"Layers":\[[^]]*' manifest.json | head -n 1 | cut -d '[' -f 2 | tr -d '"' | tr , '\n')
+  for layer in "${layers[@]:0:$3}"; do
+    [[ " ${layers[*]:$3} " == *" $layer "* ]] || rm -f -- "$layer"
+  done
+  tar -c -- *
+}
+
+# Prints the ID of the image in the archive on standard input, or else Docker's error.
+load_image() {
+  run_docker load -q 2>&1 || true
+}
+
+# DIRECTORY ARGUMENT...: runs `compose build` on the archive on standard input.
+build_image() {
+  unpack_in "$1/.weft-build"
+  (compose "$1" -f .weft-build/compose.json build "${@:2}")
+}
+
+# DIRECTORY: unpacks standard input in a private directory, which lasts until the script exits.
+unpack_in() {
+  scratch=$1
+  remove_scratch
+  trap remove_scratch EXIT
+  mkdir -m 700 "$scratch"
+  cd "$scratch"
+  tar -xip --no-same-owner --no-overwrite-dir --warning=no-timestamp
+}
+
+remove_scratch() {
+  [[ -e $scratch ]] || return 0
+  chmod -R u+rwX "$scratch"
+  rm -rf "$scratch"
+}
+
+# REPOSITORY: removes its tags. The layers stay, as the cache of the next build.
+remove_images() {
+  local tag
+  for tag in $(run_docker image ls --format '{{.Repository}}:{{.Tag}}' "$1"); do
+    run_docker image rm --no-prune "$tag" >/dev/null 2>&1 || true
+  done
+}
+
+# Prints the hash of each service in the configuration on standard input.
+settings_hashes() {
+  compose / -f - --profile '*' config --hash '*' 2>/dev/null
+}
+
+# CONTAINER PATH: prints the checksum of a file in the container, or nothing if it is missing.
+container_checksum() {
+  local checksum
+  checksum=$(run_docker cp "$1:$2" - 2>/dev/null | tar -xO 2>/dev/null | sha256sum) || return 0
+  echo "${checksum%% *}"
+}
+
 # FILE CANDIDATE...: prints the first directory that has FILE, or else the first that can be written.
 # A relative candidate is in the user's home.
 find_directory() {
@@ -77,40 +173,13 @@ find_directory() {
   done
 }
 
-# DIRECTORY: describes those paths on standard input that exist, in fields that end with NUL.
-list_files() {
-  local paths
-  mapfile -d '' paths
-  cd "$1" 2>/dev/null || return 0
-  # shellcheck disable=SC2016 # The inner shell expands it.
-  printf '%s\0' "${paths[@]}" | xargs -0 sh -c 'find "$@" -maxdepth 0 -printf "%p\0%y\0%m\0%Ts\0%l\0"' sh 2>/dev/null || true
+own_ids() {
+  echo "$(id -u) $(id -g)"
 }
 
-# DIRECTORY PATH: prints the path and its entries, each followed by NUL, if it exists.
-list_entries() {
-  [[ -e $1/$2 ]] || return 0
-  cd "$1"
-  find "./$2" -maxdepth 1 -print0 2>/dev/null || printf 'unreadable\0'
-}
-
-# DIRECTORY: prints the checksums of the readable files on standard input.
-hash_files() {
-  local paths
-  mapfile -d '' paths
-  cd "$1" 2>/dev/null || return 0
-  printf '%s\0' "${paths[@]}" | xargs -0 sha256sum -z 2>/dev/null || true
-}
-
-# DIRECTORY: installs the files of an archive, unless it is incomplete.
-install_files() {
-  cd "$1"
-  rm -rf .weft-files
-  mkdir -m 700 .weft-files
-  trap 'rm -rf .weft-files' EXIT
-
-  tar -xpC .weft-files --no-same-owner --warning=no-timestamp
-  rm .weft-files/.weft-complete
-  cp -RPl --remove-destination .weft-files/. .
+# DATABASE NAME: prints the entry of a user or a group, if it exists.
+account() {
+  getent "$1" "$2" || true
 }
 
 # FILE: prints the time of its last change and its text, if it exists.

@@ -14,6 +14,7 @@
 #   peers         what benchmarks compare with
 #   profiles      the tools that build the server profiles
 #   recipes       the ACME test server, PostgreSQL, node-exporter, keepalived, WireGuard, fail2ban and gRPC
+#   registry      an image registry, and Git
 #   ssh           the SSH server, sudo and rsync
 #   trees         debootstrap, which builds the root file systems of other Debian releases
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
@@ -127,6 +128,10 @@ for word in "$@"; do
       need fail2ban-server fail2ban
       [ -e /usr/lib/python3/dist-packages/grpc ] || missing="$missing python3-grpcio"
       ;;
+    registry)
+      need docker-registry docker-registry
+      need git git
+      ;;
     ssh)
       need sshd openssh-server
       need sudo sudo
@@ -141,7 +146,7 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes, ssh, trees or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes, registry, ssh, trees or web" >&2; exit 2 ;;
   esac
 done
 

@@ -17,6 +17,10 @@ bench-changes: deps bench-build ## Compare the CPU time of a change in a small a
 bench-converge: deps bench-build ## Measure the time from an attach until another host reaches the container
 	$(BENCH) bench-converge
 
+bench-deploy: deps engine-deps current-programs lab-build ## Count the bytes with which weft compose deploy sends a change to one layer of an image
+	@deploy/deps.sh ssh
+	WEFT_PROGRAMS=$(PROGRAMS) testbed/suite test-deploy --no-capture one_changed_layer
+
 bench-dns: deps name-deps bench-build ## Compare the DNS server with unbound and dnsmasq
 	target/release/examples/bench
 
@@ -63,6 +67,6 @@ bench-build: rust
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) build --release -p weft-dns -p weft-replication --example bench --example scale
 
-.PHONY: bench bench-agent bench-changes bench-converge bench-dns bench-docker bench-docker-api bench-goodput
+.PHONY: bench bench-deploy bench-agent bench-changes bench-converge bench-dns bench-docker bench-docker-api bench-goodput
 .PHONY: bench-ingress bench-latency bench-outages bench-paths bench-plain bench-policy bench-sealed
 .PHONY: bench-deps bench-build

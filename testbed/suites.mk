@@ -83,9 +83,9 @@ test-engines-next: deps engine-deps current-programs lab-build ## Test with Dock
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree \
 	testbed/suite test-engines-next-quadlet
 
-test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, and interrupt every step of a move; SEED=... repeats a run
-	@deploy/deps.sh ssh
-	WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
+test-deploy: deps engine-deps application-deps current-programs lab-build ## Test weft compose deploy over SSH, with random edits and interruptions; SEED=... repeats a run
+	@deploy/deps.sh ssh registry
+	$(call WITH_RELEASES,0_7_0) WEFT_PROGRAMS=$(PROGRAMS) WEFT_DEPLOY_SEED=$(SEED) \
 	testbed/suite test-deploy
 
 test-tutorial: recipe-deps lab-build ## Run the tutorial and the monitoring and recovery guides as printed, on hosts with systemd, SSH and Docker

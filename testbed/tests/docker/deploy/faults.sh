@@ -9,7 +9,7 @@ export IN_STEP=1
 
 case $5/${12:-} in
   as_root/write_record | as_root/marker) step="${12} ${13}" ;;
-  as_root/*) step=${12} ;;
+  as_root/* | as_writer/*) step=${12} ;;
   run_docker/*) step="docker $6" ;;
   write_file/*) step="write_file ${6##*/}" ;;
   compose/*) case " $(shift 6 && echo "$*") " in *" up "*) step=up ;; *) step=query ;; esac ;;
@@ -23,6 +23,7 @@ case $step in
     if cmp -s "$input" "$6"; then exec /bin/bash "$@"; fi
     ;;
   write_record* | install_files | receive | verify | retire* | remove_placeholder | attach* | up | rm) ;;
+  build_image | load_image | 'docker tag') ;;
   'docker stop' | 'docker rm' | 'docker volume' | 'marker remove') ;;
   *) exec /bin/bash "$@" ;;
 esac
@@ -48,6 +49,6 @@ case $kind/$step in
     ;;
   corrupt/*) sed s/orders/ORDERS/ | /bin/bash "$@" ;;
   delay/*) sleep 6 && /bin/bash "$@" ;;
-  fail/receive | fail/write_* | fail/install_files) head -c 10 | /bin/bash "$@" ;;
+  fail/receive | fail/write_* | fail/install_files | fail/build_image | fail/load_image) head -c 10 | /bin/bash "$@" ;;
   *) exit 1 ;;
 esac

@@ -11,6 +11,7 @@ mount --bind "${shared:?}" $own/local/shared
 mount --rbind $own/local /usr/local
 ln -s /usr/local/programs/bin/docker /usr/local/bin/
 ln -s /usr/local/programs/bin/docker-compose /usr/local/lib/docker/cli-plugins/
+ln -s /usr/local/programs/buildx/plugin /usr/local/lib/docker/cli-plugins/docker-buildx
 install /usr/local/shared/faults.sh /usr/local/bin/bash
 
 printf '%s\n' 'root:*:0:0::/root:/bin/sh' 'sshd:*:100:65534::/run/sshd:/bin/false' \
@@ -40,4 +41,4 @@ KexAlgorithms curve25519-sha256
 BatchMode yes
 END
 /usr/sbin/sshd -f /dev/null -h $key -o AuthorizedKeysFile=$key.pub -o StrictModes=no \
-  -o PermitRootLogin=no -o PasswordAuthentication=no
+  -o PermitRootLogin=no -o PasswordAuthentication=no -o 'Subsystem sftp internal-sftp'

@@ -9,9 +9,16 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
 /// The settings of a service that does nothing, and stops at once.
 pub(super) const IDLE: &str = "image: weft-test, command: sleep 1000000, stop_signal: KILL";
 
+/// Commits every change in the working directory.
+pub(super) const COMMIT: &str = "git add -A; git -c user.name=operator -c user.email=operator@example.com commit -q --allow-empty -m edit";
+
 /// Lets `weft compose deploy` log in to the servers of [`start_ssh`].
 pub(crate) const USE_SSH: &str =
     "export WEFT_SSH='ssh -F /var/lib/ssh-host/ssh_config'; unset SUDO_UID";
+
+/// The operator is root, has a Docker login of its own, and uses Git in admin's directory.
+const OPERATOR: &str = "export DOCKER_CONFIG=/var/lib/ssh-host/docker \
+    GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0='*'";
 
 /// Runs a deployment, and kills it if `faults.sh` asks for that.
 const DISTURBED: &str = r#"
@@ -52,6 +59,13 @@ pub(super) struct Fault<'a> {
     pub(super) destination: usize,
 }
 
+/// The place in which a host's Docker keeps its images.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Store {
+    Classic,
+    Containerd,
+}
+
 pub(super) struct Site {
     pub(super) dockers: Vec<Docker>,
     pub(super) lab: Lab,
@@ -61,6 +75,21 @@ pub(super) struct Site {
 impl Site {
     pub(super) fn start(hosts: u8, project: &'static str) -> anyhow::Result<Self> {
         let (lab, dockers) = Docker::on_cluster(hosts)?;
+        start_ssh(&lab, &dockers, project)?;
+        Ok(Self { dockers, lab, project })
+    }
+
+    /// Starts one host for each of `stores`. All of them accept a registry on h1 without TLS.
+    pub(super) fn with_stores(stores: &[Store], project: &'static str) -> anyhow::Result<Self> {
+        let lab = Lab::cluster(stores.len().try_into()?)?;
+        let registry = format!("--insecure-registry={}:5000", lab.host(1).address());
+
+        let mut dockers = Vec::new();
+        for (number, store) in (1..).zip(stores) {
+            let feature =
+                format!("--feature=containerd-snapshotter={}", matches!(store, Store::Containerd));
+            dockers.push(Docker::start_with(&lab, number, &[&registry, &feature])?);
+        }
         start_ssh(&lab, &dockers, project)?;
         Ok(Self { dockers, lab, project })
     }
@@ -75,10 +104,8 @@ impl Site {
     }
 
     pub(super) fn try_sh(&self, host: usize, script: &str) -> anyhow::Result<Ran> {
-        self.dockers[host - 1].script(&format!(
-            "{USE_SSH}; export DOCKER_CONFIG=/var/lib/ssh-host/docker; cd /var/lib/{}\n{script}",
-            self.project
-        ))
+        self.dockers[host - 1]
+            .script(&format!("{USE_SSH}; {OPERATOR}; cd /var/lib/{}\n{script}", self.project))
     }
 
     pub(super) fn sh(&self, host: usize, script: &str) -> anyhow::Result<String> {

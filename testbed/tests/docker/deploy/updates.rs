@@ -58,7 +58,7 @@ fn update_respects_each_host() -> anyhow::Result<()> {
   web: {{{IDLE}, environment: [COLOUR], volumes: ['./.env:/app/.env']}}
   tool: {{build: ., command: sleep 1000000, stop_signal: KILL, profiles: [tools]}}"
     ))?;
-    site.sh(1, "echo FROM weft-test >Dockerfile; echo COLOUR=red >.env; mkdir .git conf; echo 1 >conf/a; touch old; docker compose --profile tools up -d")?;
+    site.sh(1, "echo FROM weft-test >Dockerfile; echo COLOUR=red >.env; git init -q; mkdir conf; echo 1 >conf/a; touch old; docker compose --profile tools up -d")?;
     site.sh(1, "weft compose deploy --place web=h1,h2 --place tool=h2")?;
     site.expect_running(&["web", "tool web"])?;
 
@@ -68,7 +68,7 @@ fn update_respects_each_host() -> anyhow::Result<()> {
     let plan = site.deploy("")?.ok()?;
     assert!(plan.contains("h2 keeps its edited ./.env."), "{plan}");
     assert_eq!(
-        site.sh(2, "test -e old; test ! -e .git; cat conf/a .env; stat -c %U conf/a")?,
+        site.sh(2, "test ! -e old; test ! -e .git; cat conf/a .env; stat -c %U conf/a")?,
         "2\nCOLOUR=blue\nadmin"
     );
 
@@ -256,14 +256,19 @@ fn only_pull_refreshes_images() -> anyhow::Result<()> {
   built: {build: ., command: sleep 1d, stop_signal: KILL}",
     )?;
     site.sh(1, "echo FROM 127.0.0.1:5000/base >Dockerfile")?;
-    let publish =
-        |release| site.sh(2, &format!("release={release}\n{}", include_str!("registry.sh")));
+    // h1 builds and h2 pulls, each with a registry on its own loopback interface.
+    let publish = |release| -> anyhow::Result<()> {
+        for host in [1, 2] {
+            site.sh(host, &format!("release={release}\n{}", include_str!("registry.sh")))?;
+            eventually(TIMEOUT, "the registry responds", || {
+                site.sh(host, "curl -f --noproxy '*' 127.0.0.1:5000/v2/")
+            })?;
+        }
+        Ok(())
+    };
     let releases = "for name in pulled built; do docker exec shop-$name-1 env | grep RELEASE; done";
 
     publish(1)?;
-    eventually(TIMEOUT, "the registry responds", || {
-        site.sh(2, "curl -f --noproxy '*' 127.0.0.1:5000/v2/")
-    })?;
     site.deploy("--place pulled=h2 --place built=h2")?.ok()?;
     publish(2)?;
     site.deploy("")?.ok()?;
@@ -272,7 +277,9 @@ fn only_pull_refreshes_images() -> anyhow::Result<()> {
     site.deploy("--pull")?.ok()?;
     assert_eq!(site.sh(2, releases)?, "RELEASE=2\nRELEASE=2");
 
-    site.sh(2, "rm -r /var/lib/registry/v2/app")?;
+    for host in [1, 2] {
+        site.sh(host, "rm -r /var/lib/registry/v2/app")?;
+    }
     site.deploy("--pull")?.refused(1, &["while pulling", "h2: runs built and pulled"])?;
     site.lab.finish();
     Ok(())

@@ -1,0 +1,167 @@
+//! The paths that are project files until a service writes them, and deployments from a copy.
+
+use anyhow::Context as _;
+
+use super::site::{COMMIT, IDLE, Site};
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn tracked_path_is_a_project_file_until_its_service_writes_it() -> anyhow::Result<()> {
+    let site = Site::start(3, "shop")?;
+    site.write_project(&format!(
+        r#"services:
+  proxy: {{{IDLE}, volumes: ['./acme.json:/acme.json', './html:/html']}}
+  cache:
+    image: weft-test
+    command: sh -c 'trap "echo saved >>/data/dump; exit" TERM; sleep 1d & wait'
+    volumes: ['./data:/data']"#
+    ))?;
+    site.sh(1, &format!("mkdir html data; echo 1 >html/page; echo {{}} >acme.json; touch data/.gitkeep; git init -q; {COMMIT}"))?;
+    site.deploy("")?.ok()?;
+
+    site.sh(1, "weft compose deploy --place proxy=h2")?;
+    assert_eq!(site.sh(1, "git status --short -uno")?, "");
+
+    // The proxy obtains a certificate, and the operator edits both files without a commit.
+    site.sh(2, "docker exec shop-proxy-1 sh -c 'echo certificate >/acme.json'")?;
+    site.sh(1, "echo 2 >html/page; echo edited >acme.json")?;
+    let plan = site.deploy("")?.ok()?;
+    assert!(plan.contains("./acme.json counts as data and differs on h2"), "{plan}");
+    site.sh(1, "git checkout acme.json")?;
+
+    for host in [3, 1] {
+        site.deploy(&format!("--place proxy=h{host}"))?.ok()?;
+        assert_eq!(
+            site.sh(host, "docker exec shop-proxy-1 cat /acme.json /html/page")?,
+            "certificate\n2"
+        );
+    }
+
+    // The cache writes only when it stops, so its move needs consent only then.
+    site.try_sh(1, "weft compose deploy --place cache=h2")?
+        .refused(1, &["written to ./data", "--force"])?;
+    site.expect_running(&["cache proxy", "", ""])?;
+    site.deploy("")?.ok()?;
+    assert_eq!(site.sh(2, "docker exec shop-cache-1 cat /data/dump")?, "saved\nsaved");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn untracked_writable_file_has_a_way_back_to_the_project() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  primary: {{{IDLE}, volumes: ['./start.sh:/start.sh', 'rows:/data']}}
+  replica: {{{IDLE}, volumes: ['./start.sh:/start.sh']}}
+  wiki: {{{IDLE}, volumes: ['./settings.php:/settings.php']}}
+volumes: {{rows: }}"
+    ))?;
+    site.sh(1, "echo 1 | tee start.sh settings.php; docker compose up -d")?;
+
+    site.deploy("--place replica=h2")?.refused(1, &["did not name primary", "start.sh", ":ro"])?;
+    site.deploy("--place replica=h2 --place primary=h2 --place wiki=h1,h2")?.ok()?;
+
+    site.sh(1, "echo 2 >settings.php")?;
+    let plan = site.deploy("")?.ok()?;
+    assert!(plan.contains("./settings.php counts as data and differs on h2"), "{plan}");
+
+    site.sh(1, r"sed -i -E 's,:/(start.sh|settings.php),:/\1:ro,' compose.yaml")?;
+    let refusal = site.deploy("")?.refused(1, &["./start.sh has left this directory"])?;
+    let fetch = refusal.split('`').nth(1).context("no command")?;
+    let options =
+        format!("scp -F /var/lib/ssh-host/ssh_config -o HostName={}", site.lab.host(2).address());
+    site.sh(1, &fetch.replace("scp", &options))?;
+
+    site.deploy("--place replica=h1")?.ok()?;
+    site.expect_running(&["replica wiki", "primary wiki"])?;
+    assert_eq!(site.sh(1, "docker exec shop-replica-1 cat /start.sh")?, "1");
+    assert_eq!(site.sh(2, "docker exec shop-wiki-1 cat /settings.php")?, "2");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn own_writes_restart_nothing() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services: {{dns: {{{IDLE}, volumes: ['./dns.conf:/etc/dns.conf'], configs: [zone]}}}}
+configs: {{zone: {{content: example}}}}"
+    ))?;
+    site.sh(1, "echo 1 >dns.conf")?;
+    site.deploy("--place dns=h1,h2")?.ok()?;
+    let starts = || {
+        [1, 2].map(|host| site.sh(host, "docker inspect -f '{{.State.StartedAt}}' shop-dns-1").ok())
+    };
+    let before = starts();
+
+    for host in [1, 2] {
+        site.sh(
+            host,
+            &format!("docker exec shop-dns-1 sh -c 'echo h{host} | tee -a /etc/dns.conf /zone'"),
+        )?;
+    }
+    let plan = site.deploy("")?.ok()?;
+
+    assert_eq!(starts(), before);
+    assert!(plan.contains("h2 keeps its edited ./dns.conf"), "{plan}");
+    assert_eq!(site.sh(2, "cat dns.conf")?, "1\nh2");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn uncommitted_edits_are_named_and_a_submodule_keeps_its_secrets() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  job: {{{IDLE}, volumes: ['./run.sh:/run.sh']}}
+  web: {{{IDLE}, volumes: ['./html:/html']}}"
+    ))?;
+    site.sh(1, "mkdir html library; echo 1 | tee run.sh html/page library/code library/key")?;
+    site.sh(1, &format!("cd library; echo key >.gitignore; git init -q; {COMMIT}"))?;
+    site.sh(1, &format!("git init -q; git submodule -q add ./library library; {COMMIT}"))?;
+    site.deploy("--place web=h2")?.ok()?;
+    site.sh(2, "test -e library/code; test ! -e library/key")?;
+
+    site.sh(1, "echo 2 | tee run.sh html/new")?;
+    let plan = site.deploy("")?.ok()?;
+
+    assert!(plan.contains("job may not use") && plan.contains("./run.sh"), "{plan}");
+    assert!(plan.contains("./html counts as data and differs on h2"), "{plan}");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn copy_uses_the_originals_records() -> anyhow::Result<()> {
+    let site = Site::start(3, "shop")?;
+    site.write_project(&format!(
+        "services:
+  web: {{build: ., command: sleep 1d, stop_signal: KILL, volumes: ['./start.sh:/start.sh']}}
+  worker: {{{IDLE}, volumes: ['./start.sh:/start.sh'], secrets: [key]}}
+secrets: {{key: {{file: ./key}}}}"
+    ))?;
+    site.sh(1, "printf 'FROM weft-test\\nCOPY . /app\\n' >Dockerfile; echo 1 | tee start.sh key built; echo built >.gitignore")?;
+    site.sh(1, &format!("echo .git >.dockerignore; git init -q; {COMMIT}"))?;
+    let plan = site.deploy("--place web=h2")?.ok()?;
+    assert!(plan.contains("includes ./key") && plan.contains(".dockerignore"), "{plan}");
+    site.sh(2, "test ! -e key; test ! -e built")?;
+
+    let from_copy = |options| site.try_sh(2, &format!("weft compose deploy {options}"));
+    let plan = from_copy("--place web=h2,h3")?.ok()?;
+    assert!(!plan.contains("will be built") && !plan.contains("will restart"), "{plan}");
+    assert_eq!(site.sh(3, "docker exec shop-web-1 cat /app/built /start.sh")?, "1\n1");
+
+    let original = "run this command in /var/lib/shop on h1";
+    from_copy("--place worker=h3")?.refused(1, &["lacks ./key", original])?;
+    site.sh(2, "echo ENV A=1 >>Dockerfile")?;
+    from_copy("")?.refused(1, &["sources from which web must be built", original])?;
+    site.expect_running(&["worker", "web", "web"])?;
+    site.lab.finish();
+    Ok(())
+}

@@ -127,9 +127,9 @@ fn restart_without_tunnel_keeps_local_ports() {
     });
 }
 
-/// Checks that the `wrong` VTEP device, created by `command`, is deleted from `net` while the
-/// `right` device stays.
-async fn check_wrong_device_deleted(lab: &Lab, net: Net, command: &str, wrong: &str, right: &str) {
+/// Checks that the `wrong` VTEP device is deleted from `net` while the `right` device stays. The
+/// command `create` adds it under the name `draft`.
+async fn check_wrong_device_deleted(lab: &Lab, net: Net, create: &str, wrong: &str, right: &str) {
     let (_wire, one, _two) = lab.two_sealed_hosts(Underlay::V4);
     one.carry(&net, Underlay::V4);
     one.settled(net.id()).await;
@@ -141,6 +141,9 @@ async fn check_wrong_device_deleted(lab: &Lab, net: Net, command: &str, wrong: &
         })
         .await;
     };
+    // The device gets its name last, because the agent deletes it as soon as it has that name.
+    let command = &format!("{create} && ip link set draft name {wrong} master br0 up");
+
     // Create the device once while the agent runs and once while it is down.
     run(&inside, command);
     gone().await;
@@ -154,17 +157,16 @@ async fn check_wrong_device_deleted(lab: &Lab, net: Net, command: &str, wrong: &
 #[test]
 fn vxlan_device_is_deleted_from_encrypted_network() {
     in_lab(async |lab| {
-        let link = "ip link add vx0 type vxlan id 77 remote 192.0.2.2 dstport 4789";
-        let command = format!("{link} && ip link set vx0 master br0 up");
-        check_wrong_device_deleted(lab, Net::sealed(1, &[(1, 1)]), &command, "vx0", "tap0").await;
+        let create = "ip link add draft type vxlan id 77 remote 192.0.2.2 dstport 4789";
+        check_wrong_device_deleted(lab, Net::sealed(1, &[(1, 1)]), create, "vx0", "tap0").await;
     });
 }
 
 #[test]
 fn tap_is_deleted_from_plain_network() {
     in_lab(async |lab| {
-        let command = "ip tuntap add tap0 mode tap multi_queue && ip link set tap0 master br0 up";
-        check_wrong_device_deleted(lab, Net::new(1, &[(1, 1)]), command, "tap0", "vx0").await;
+        let create = "ip tuntap add draft mode tap multi_queue";
+        check_wrong_device_deleted(lab, Net::new(1, &[(1, 1)]), create, "tap0", "vx0").await;
     });
 }
 

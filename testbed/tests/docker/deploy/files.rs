@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 
-use super::site::{COMMIT, IDLE, Site};
+use super::site::{COMMIT, Fault, IDLE, Site};
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
@@ -132,6 +132,26 @@ fn uncommitted_edits_are_named_and_a_submodule_keeps_its_secrets() -> anyhow::Re
 
     assert!(plan.contains("job may not use") && plan.contains("./run.sh"), "{plan}");
     assert!(plan.contains("./html counts as data and differs on h2"), "{plan}");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn changed_directory_is_named_until_a_deployment_succeeds() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['./html:/html:ro']}}}}"))?;
+    site.sh(1, "mkdir html; echo 1 >html/page")?;
+    site.deploy("--place web=h2")?.ok()?;
+
+    site.sh(1, "echo 2 >html/page")?;
+    site.deploy_with_fault("", Fault { kind: "fail", step: "up on", destination: 2 })?
+        .refused(1, &["incomplete"])?;
+    assert_eq!(site.sh(2, "cat html/page")?, "2");
+
+    let advice = "web may not use the changes to ./html";
+    assert!(site.deploy("")?.ok()?.contains(advice));
+    assert!(!site.deploy("")?.ok()?.contains(advice));
     site.lab.finish();
     Ok(())
 }

@@ -78,7 +78,9 @@ pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         host.deployment.pending = None;
         host.deployment.hosts =
             deployment.placement.record.services.values().flatten().copied().collect_tree();
-        host.save_deployment().with_context(|| failed(&host.name, "recording the deployment"))?;
+        host.save_mounts(host.mounts.finished())
+            .and_then(|()| host.save_deployment())
+            .with_context(|| failed(&host.name, "recording the deployment"))?;
     }
     Ok(())
 }

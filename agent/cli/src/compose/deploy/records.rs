@@ -345,6 +345,8 @@ pub(super) struct Seen {
     /// The container's start, to which the checksums apply.
     pub(super) started: i64,
     pub(super) files: BTreeMap<PathBuf, String>,
+    /// The mounted directories that an unfinished deployment changes.
+    pub(super) directories: Paths,
     /// The container's ID, to which `contents` applies.
     pub(super) id: String,
     /// The checksums of the configs and secrets that Compose has copied into the container.

@@ -127,7 +127,7 @@ impl Plan {
         for replica in replicas {
             let mut changed = replica.outdated(record);
             changed.extend(replica.doubtful(record));
-            changed.extend(&replica.changed_directories);
+            changed.extend(&replica.directories(record));
             if !changed.is_empty() && !plan.is_certain(&replica.service) {
                 let needs_new_container = replica.changed_contents().next().is_some();
                 let waiting = Waiting { changed: changed.describe(), needs_new_container };
@@ -158,11 +158,21 @@ impl MountsRecord {
     pub(super) fn updated(&self, replicas: &[Replica], is_new: impl Fn(&Replica) -> bool) -> Self {
         let mut containers = BTreeMap::new();
         for replica in replicas {
-            if !replica.files.is_empty() || !replica.contents.is_empty() {
-                containers.insert(replica.name.clone(), replica.seen(self, is_new(replica)));
+            let seen = replica.seen(self, is_new(replica));
+            if !seen.files.is_empty() || !seen.directories.is_empty() || !seen.contents.is_empty() {
+                containers.insert(replica.name.clone(), seen);
             }
         }
         Self { checked: self.checked, containers }
+    }
+
+    /// Returns the record after a complete deployment, whose plan has named the changed directories.
+    pub(super) fn finished(&self) -> Self {
+        let mut record = self.clone();
+        for seen in record.containers.values_mut() {
+            seen.directories = Paths::default();
+        }
+        record
     }
 }
 
@@ -195,6 +205,7 @@ impl Replica {
         Seen {
             started: self.started,
             files,
+            directories: self.directories(record),
             id: self.id.clone(),
             contents: contents.collect_tree(),
         }
@@ -223,6 +234,12 @@ impl Replica {
         let mut outdated: Paths = files.map(|file| &file.path).collect();
         outdated.extend(self.changed_contents());
         outdated
+    }
+
+    /// Returns the changed directories, with those whose files an unfinished deployment has copied.
+    fn directories(&self, record: &MountsRecord) -> Paths {
+        let earlier = self.record(record).into_iter().flat_map(|seen| &seen.directories);
+        earlier.chain(&self.changed_directories).collect()
     }
 
     fn changed_contents(&self) -> impl Iterator<Item = &String> {

@@ -8,6 +8,7 @@ pub(crate) mod flow_table;
 pub(crate) mod remote;
 pub(crate) mod parse;
 pub(crate) mod duration;
+pub(crate) mod interrupt;
 pub(crate) mod output;
 pub(crate) mod escape;
 pub(crate) mod underlay;

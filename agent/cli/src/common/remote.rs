@@ -22,11 +22,16 @@ use clap::{
 use weft_api::types::NodeStatus;
 use weft_model::shell::quote;
 
-use self::{account::Account, login::Login, session::Session};
+use self::{
+    account::Account,
+    login::{Login, Mode},
+    session::Session,
+};
 pub(crate) use self::{
-    channel::{Channel, Reply},
+    channel::{Channel, OnInterrupt, Reply},
     destinations::{Destination, Destinations},
 };
+use super::interrupt;
 
 #[derive(Args, Debug)]
 pub(crate) struct Ssh {
@@ -108,7 +113,9 @@ pub(crate) struct Shell {
 
 impl Shell {
     pub(crate) fn local() -> Self {
-        Self::new(Login::new("sh".into(), vec!["-c".into()]))
+        let mut login = Login::new("sh".into(), vec!["-c".into()]);
+        login.is_local = true;
+        Self::new(login)
     }
 
     fn new(login: Login) -> Self {
@@ -154,7 +161,31 @@ impl Shell {
     }
 
     fn start(&self, command: &str) -> anyhow::Result<Child> {
-        self.login.borrow_mut().start(command)
+        self.login.borrow_mut().start(command, Mode::Piped)
+    }
+
+    fn start_shielded(&self, command: &str) -> anyhow::Result<Child> {
+        self.login.borrow_mut().start(command, Mode::Shielded)
+    }
+}
+
+/// Waits for the first output of a login, or for its end. A signal ends the login, which may be
+/// asking for a password.
+fn await_login(child: &mut Child) -> anyhow::Result<()> {
+    while !channel::has_output(child) {
+        if let Err(interrupted) = interrupt::check() {
+            child.kill()?;
+            return Err(interrupted.into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns the error for a login that has ended with `code` before it was ready.
+fn login_failure(code: Option<i32>, failures: &[(i32, &'static str)]) -> anyhow::Error {
+    match failures.iter().find(|(known, _)| Some(*known) == code) {
+        Some((_, reason)) => anyhow::Error::msg(*reason),
+        None => Disconnected.into(),
     }
 }
 

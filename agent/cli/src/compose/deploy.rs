@@ -81,6 +81,7 @@ use crate::{
     Client,
     common::{
         consent, duration,
+        interrupt::{self, Shield},
         output::{self, Output},
         remote::{Destination, Ssh},
     },
@@ -130,6 +131,8 @@ pub(super) struct Deploy {
 
 impl Deploy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        interrupt::watch();
+
         // A project file turns into data if its service writes to it while it stops. The service
         // then runs on its old host again, and the move needs a new plan.
         let mut written = BTreeSet::new();
@@ -229,6 +232,7 @@ impl Deploy {
         if !self.dry_run {
             self.require_consent(&deployment)?;
             let applied = self.apply(&deployment, fleet).await;
+            let _shield = Shield::new();
             preparation::remove_temporary_files(fleet);
             if applied.as_ref().is_err_and(|error| !error.is::<BecameData>()) {
                 summary::report_running(fleet);
@@ -267,6 +271,7 @@ impl Deploy {
         // Record the new volumes even if a service fails to start, because the services that did
         // start may already have written data.
         let mut result = start::start(deployment, fleet, parts, self.timeout).await;
+        let _shield = Shield::new();
         for host in fleet.hosts.values_mut() {
             let recorded = attachment::record_new_volumes(deployment, host)
                 .with_context(|| progress::failed(&host.name, "recording the volumes"));
@@ -290,7 +295,7 @@ impl Deploy {
         }
         if consent::is_interactive() {
             ensure!(
-                consent::ask("Continue?")?,
+                interrupt::while_asking(|| consent::ask("Continue?"))?,
                 "the deployment was declined, and nothing has changed"
             );
         } else {

@@ -24,6 +24,8 @@ use crate::common::output;
 pub(super) struct Login {
     pub(super) program: String,
     pub(super) arguments: Vec<String>,
+    /// Whether the program is this host's own shell.
+    pub(super) is_local: bool,
     pub(super) is_under_sudo: bool,
     /// The account to retry with if the first login fails.
     pub(super) fallback: Option<Account>,
@@ -32,11 +34,21 @@ pub(super) struct Login {
     log: Option<Receiver<String>>,
 }
 
+/// The way in which a login is connected to this process.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum Mode {
+    Piped,
+    /// Like `Piped`, but the program ignores the signals that [interrupt](crate::common::interrupt)
+    /// this process. The login is then still there for the clean-up.
+    Shielded,
+}
+
 impl Login {
     pub(super) fn new(program: String, arguments: Vec<String>) -> Self {
         Self {
             program,
             arguments,
+            is_local: false,
             is_under_sudo: false,
             fallback: None,
             account: Account::Own,
@@ -50,14 +62,15 @@ impl Login {
 
     /// Starts `command` in `sh`, with pipes as its standard input and output. Under sudo, waits for
     /// the login, and tries the fallback account once if it fails.
-    pub(super) fn start(&mut self, command: &str) -> anyhow::Result<Child> {
+    pub(super) fn start(&mut self, command: &str, mode: Mode) -> anyhow::Result<Child> {
         if !self.is_under_sudo {
-            return self.spawn(command, Stdio::inherit());
+            return self.spawn(command, mode, Stdio::inherit());
         }
 
-        let mut child = self.spawn(&format!("printf {READY}; {command}"), Stdio::piped())?;
+        let mut child = self.spawn(&format!("printf {READY}; {command}"), mode, Stdio::piped())?;
         let fallback = self.fallback.take();
         self.log = child.stderr.take().map(forward);
+        super::await_login(&mut child)?;
         let Err(banner) = await_ready(&mut child) else { return Ok(child) };
 
         // The login has failed.
@@ -76,7 +89,7 @@ impl Login {
         if let Some(account) = fallback {
             output::report("SSH failed as root; trying again as the user who ran sudo");
             self.account = account;
-            return self.start(command);
+            return self.start(command, mode);
         }
         if log.contains("Permission denied") && env::var_os("SSH_AUTH_SOCK").is_none() {
             output::report(
@@ -93,8 +106,12 @@ impl Login {
         self.log.take()?.recv_timeout(LOG_TIMEOUT).ok()
     }
 
-    fn spawn(&self, command: &str, stderr: Stdio) -> anyhow::Result<Child> {
+    fn spawn(&self, command: &str, mode: Mode, stderr: Stdio) -> anyhow::Result<Child> {
         let mut process = self.account.command(&self.program);
+        if mode == Mode::Shielded && !self.is_local {
+            process = self.account.command("sh");
+            process.args(["-c", r#"trap '' HUP INT TERM; exec "$0" "$@""#, &self.program]);
+        }
         if self.fallback.is_some() && self.is_openssh() {
             // Set the log level. A quieter level in root's configuration could hide the warning
             // about a changed host key, which `start` looks for before it retries.
@@ -183,7 +200,8 @@ mod tests {
         let command = format!("printf %s {}", quote(text));
         let line = for_any_shell(&command);
         assert!(!["\n", "!", r"\\", r"\'"].iter().any(|it| line.contains(it)), "{line}");
-        let child = Login::new("sh".into(), vec!["-c".into()]).start(&command).unwrap();
+        let child =
+            Login::new("sh".into(), vec!["-c".into()]).start(&command, Mode::Piped).unwrap();
         assert_eq!(child.wait_with_output().unwrap().stdout, text.as_bytes());
     }
 
@@ -202,7 +220,7 @@ mod tests {
             let mut login = Login::new("sh".into(), arguments);
             (login.is_under_sudo, login.fallback) = (true, Some(Account::Own));
             for expected in [attempts, attempts + 1] {
-                if let Ok(child) = login.start("printf out") {
+                if let Ok(child) = login.start("printf out", Mode::Piped) {
                     assert_eq!(child.wait_with_output().unwrap().stdout, b"out");
                 }
                 assert_eq!(fs::read(count.path()).unwrap().len(), expected, "{first}");

@@ -3,15 +3,21 @@
 //! The functions are in three scripts. `user.sh` runs as the SSH user, and `data.sh` and `files.sh`
 //! run as root.
 
-use std::{cell::RefCell, io};
+use std::{
+    cell::{RefCell, RefMut},
+    io,
+};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use serde::{Serialize, de::DeserializeOwned};
 use weft_host::container::host_file::node_variable;
 use weft_model::{NodeId, command, shell::quote};
 
 use super::planner::Content;
-use crate::common::remote::{Channel, Reply, Shell};
+use crate::common::{
+    interrupt,
+    remote::{Channel, OnInterrupt, Reply, Shell},
+};
 
 const LOGIN: &str = include_str!("scripts/login.sh");
 const USER: &str = include_str!("scripts/user.sh");
@@ -23,7 +29,10 @@ const LOGIN_FAILURES: &[(i32, &str)] = &[
         80,
         "the host runs another node, or a release before 0.6.0; pass its SSH destination with --host NODE=USER@HOST",
     ),
-    (81, "another deployment is in progress there; wait until it has ended"),
+    (
+        81,
+        "another deployment is in progress there; wait until it has ended, or for two minutes if its host has failed",
+    ),
     (
         82,
         "the user cannot reach Docker; start it, add the user to the group docker, or allow `sudo docker` without a password",
@@ -31,9 +40,28 @@ const LOGIN_FAILURES: &[(i32, &str)] = &[
     (83, "Docker cannot import the image that reads volumes; see the output above"),
 ];
 
+/// The seconds for which a login waits for the lock.
+const LOCK_WAIT: u32 = 5;
+/// The same after a lost connection, whose own lease may have to expire first.
+const RECOVERY_LOCK_WAIT: u32 = 100;
+
+/// The functions that can take minutes, and that are safe to kill. After a signal, any other
+/// function finishes first.
+const CANCELLABLE: [&str; 9] = [
+    "build_image",
+    "digest",
+    "fingerprint",
+    "load_image",
+    "pull_image",
+    "save_image",
+    "send",
+    "size",
+    "verify",
+];
+
 /// A login to one host, which holds that host's deployment lock.
 pub(super) struct Connection {
-    /// The channel to the remote shell. `None` after a failed transfer or reconnection.
+    /// The channel to the remote shell. `None` once it is closed.
     channel: RefCell<Option<Channel>>,
     shell: Shell,
     setup: String,
@@ -67,14 +95,22 @@ impl Connection {
         let setup = format!("node_variable={}\n{LOGIN}\n{scripts}", node_variable(node));
         let connection =
             Self { channel: RefCell::default(), shell, setup, project: project.into() };
-        connection.reconnect()?;
+        connection.log_in(LOCK_WAIT)?;
         Ok(connection)
     }
 
-    /// Logs in again if the connection is lost. Use this only to clean up, because the deployment
-    /// lock was released with the lost connection.
-    pub(super) fn recover(&self) -> anyhow::Result<()> {
-        self.user(&["true"]).map(drop).or_else(|_| self.reconnect())
+    pub(super) fn is_lost(&self) -> bool {
+        self.user(&["true"]).is_err()
+    }
+
+    /// Replaces a lost login. Another deployment may have held the lock in between.
+    pub(super) fn reopen(&self) -> anyhow::Result<()> {
+        self.log_in(RECOVERY_LOCK_WAIT)
+    }
+
+    /// Releases the lock. Every later command fails.
+    pub(super) fn close(&self) {
+        self.channel.take();
     }
 
     /// Runs a function of `user.sh`, or a program.
@@ -96,7 +132,7 @@ impl Connection {
         arguments: &[&str],
         write: Producer<'_>,
     ) -> anyhow::Result<Vec<u8>> {
-        self.run(&user_command(arguments), write)
+        self.run(&Call::user(arguments), write)
     }
 
     pub(super) fn docker(&self, arguments: &[&str]) -> anyhow::Result<String> {
@@ -105,7 +141,16 @@ impl Connection {
 
     /// Runs a function of `data.sh`.
     pub(super) fn root(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        Ok(text(&self.run(&self.root_command(arguments), &mut |_| Ok(()))?))
+        self.root_streaming(arguments, &mut |_| Ok(()))
+    }
+
+    /// Runs a function of `data.sh`, whose input `write` produces.
+    pub(super) fn root_streaming(
+        &self,
+        arguments: &[&str],
+        write: Producer<'_>,
+    ) -> anyhow::Result<String> {
+        Ok(text(&self.run(&self.root_call(arguments), write)?))
     }
 
     /// Runs a function of `files.sh` on the project's `directory`.
@@ -116,18 +161,15 @@ impl Connection {
         write: Producer<'_>,
     ) -> anyhow::Result<Vec<u8>> {
         let arguments = quote_all(&[&[directory], arguments].concat());
-        self.run(
-            &format!(
-                r#"{RUN_USER} as_writer bash --norc -c "$WEFT_FILES_SCRIPT" weft {arguments}"#
-            ),
-            write,
-        )
+        let line =
+            format!(r#"{RUN_USER} as_writer bash --norc -c "$WEFT_FILES_SCRIPT" weft {arguments}"#);
+        self.run(&Call { line, on_interrupt: OnInterrupt::Finish }, write)
     }
 
     pub(super) fn write_record(&self, name: &str, record: &impl Serialize) -> anyhow::Result<()> {
         let json = serde_json::to_vec(record)?;
-        let command = self.root_command(&["write_record", name, &json.len().to_string()]);
-        self.run(&command, &mut |writer| Ok(writer.write_all(&json)?)).map(drop)
+        let arguments = ["write_record", name, &json.len().to_string()];
+        self.root_streaming(&arguments, &mut |writer| Ok(writer.write_all(&json)?)).map(drop)
     }
 
     /// Returns the state of each path. `directory` is the project's directory on the host.
@@ -139,16 +181,19 @@ impl Connection {
     }
 
     /// Streams `path` into the directory `store` on the host `to`, and reports the bytes sent so
-    /// far to `progress`. The data passes through this process.
+    /// far to `progress`. The data passes through this process. Returns tar's warnings about the
+    /// attributes that it could not restore.
     pub(super) fn send(
         &self,
         path: &str,
         to: &Self,
         store: &str,
         progress: &mut dyn FnMut(u64),
-    ) -> anyhow::Result<()> {
-        let receive = to.root_command(&["receive", store]);
-        self.relay(&self.root_command(&["send", path]), to, &receive, progress).map(drop)
+    ) -> anyhow::Result<String> {
+        // Do this first, because the sender's input must not stall for as long as a lease.
+        to.root(&["clear_partial", store])?;
+        let receive = to.root_call(&["receive", store]);
+        self.relay(&self.root_call(&["send", path]), to, &receive, progress)
     }
 
     /// Like [`Self::send`], but connects two functions of `user.sh`. Returns the second's output.
@@ -159,61 +204,94 @@ impl Connection {
         consumer: &[&str],
         progress: &mut dyn FnMut(u64),
     ) -> anyhow::Result<String> {
-        Ok(text(&self.relay(&user_command(producer), to, &user_command(consumer), progress)?))
+        self.relay(&Call::user(producer), to, &Call::user(consumer), progress)
     }
 
     fn relay(
         &self,
-        producer: &str,
+        producer: &Call,
         to: &Self,
-        consumer: &str,
+        consumer: &Call,
         progress: &mut dyn FnMut(u64),
-    ) -> anyhow::Result<Vec<u8>> {
-        // Take the channel, and put it back only on success. After a failure the sender may still
-        // be writing, and dropping its channel terminates it.
-        let mut source = self.channel.take().context(CLOSED)?;
-        source.start(producer)?;
+    ) -> anyhow::Result<String> {
+        let mut source = self.start(producer)?;
         source.close_input()?;
 
         let mut sent_bytes = 0;
-        let output = to.run(consumer, &mut |destination| loop {
-            match source.read()? {
-                Reply::Output(bytes) => {
-                    destination.write_all(&bytes)?;
-                    sent_bytes += bytes.len() as u64;
-                    progress(sent_bytes);
+        let mut exit_code = None;
+        let output = to.run(consumer, &mut |destination| {
+            while exit_code.is_none() {
+                match source.read()? {
+                    Reply::Output(bytes) => {
+                        destination.write_all(&bytes)?;
+                        sent_bytes += bytes.len() as u64;
+                        progress(sent_bytes);
+                    }
+                    Reply::Exit(code) => exit_code = Some(code),
                 }
-                Reply::Exit(0) => return Ok(()),
-                Reply::Exit(_) => bail!("cannot read the source; see the output above"),
             }
-        })?;
+            ensure!(exit_code == Some(0), "cannot read the source; see the output above");
+            Ok(())
+        });
 
-        self.channel.replace(Some(source));
-        Ok(output)
+        if exit_code.is_none() {
+            // The transfer has already failed, and its own error is the better one.
+            let _ = source.cancel();
+        }
+        Ok(text(&output?))
     }
 
-    fn reconnect(&self) -> anyhow::Result<()> {
-        self.channel.take();
-        self.channel.replace(Some(Channel::open(&self.shell, &self.setup, LOGIN_FAILURES)?));
+    fn log_in(&self, lock_wait: u32) -> anyhow::Result<()> {
+        self.close();
+        let setup = format!("lock_wait={lock_wait}\n{}", self.setup);
+        self.channel.replace(Some(Channel::open(&self.shell, &setup, LOGIN_FAILURES)?));
         Ok(())
     }
 
-    fn root_command(&self, arguments: &[&str]) -> String {
-        let arguments = quote_all(&[&[self.project.as_str()], arguments].concat());
-        format!(r#"{RUN_USER} as_root bash --norc -c "$WEFT_DATA_SCRIPT" weft {arguments}"#)
+    fn root_call(&self, arguments: &[&str]) -> Call {
+        let words = quote_all(&[&[self.project.as_str()], arguments].concat());
+        let line = format!(r#"{RUN_USER} as_root bash --norc -c "$WEFT_DATA_SCRIPT" weft {words}"#);
+        Call { line, on_interrupt: on_interrupt(arguments) }
     }
 
-    fn run(&self, command: &str, write: Producer<'_>) -> anyhow::Result<Vec<u8>> {
-        let mut channel = self.channel.borrow_mut();
-        let channel = channel.as_mut().context(CLOSED)?;
-        channel.start(command)?;
+    /// Starts a command, unless this process has been interrupted.
+    fn start(&self, call: &Call) -> anyhow::Result<RefMut<'_, Channel>> {
+        interrupt::check()?;
+        let channel = RefMut::filter_map(self.channel.borrow_mut(), Option::as_mut);
+        let mut channel = channel.ok().context(CLOSED)?;
+        channel.start(&call.line, call.on_interrupt)?;
+        Ok(channel)
+    }
+
+    fn run(&self, call: &Call, write: Producer<'_>) -> anyhow::Result<Vec<u8>> {
+        let mut channel = self.start(call)?;
 
         // Finish the command even if writing its input fails, so that the channel is ready for the
         // next command.
-        let written = write(&mut Input(channel));
-        let output = channel.finish();
-        written.and(output)
+        let written = write(&mut Input(&mut channel));
+        let output = written.and(channel.finish());
+        if output.is_err() {
+            interrupt::check()?;
+        }
+        output
     }
+}
+
+/// A command for the remote shell.
+struct Call {
+    line: String,
+    on_interrupt: OnInterrupt,
+}
+
+impl Call {
+    fn user(arguments: &[&str]) -> Self {
+        let line = format!("{RUN_USER} {}", quote_all(arguments));
+        Self { line, on_interrupt: on_interrupt(arguments) }
+    }
+}
+
+fn on_interrupt(arguments: &[&str]) -> OnInterrupt {
+    if CANCELLABLE.contains(&arguments[0]) { OnInterrupt::Cancel } else { OnInterrupt::Finish }
 }
 
 /// Writes the standard input of a remote command.
@@ -223,6 +301,7 @@ struct Input<'a>(&'a mut Channel);
 
 impl io::Write for Input<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        interrupt::check().map_err(io::Error::other)?;
         self.0.write(bytes).map_err(io::Error::other)?;
         Ok(bytes.len())
     }
@@ -265,10 +344,6 @@ pub(super) fn parse_lines<T: DeserializeOwned>(output: &str) -> anyhow::Result<V
         .lines()
         .map(|line| serde_json::from_str(line).context("cannot parse Docker's output"))
         .collect()
-}
-
-fn user_command(arguments: &[&str]) -> String {
-    format!("{RUN_USER} {}", quote_all(arguments))
 }
 
 fn quote_all(words: &[&str]) -> String {

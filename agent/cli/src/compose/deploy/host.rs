@@ -124,6 +124,23 @@ impl<'a> Host<'a> {
         Ok(host)
     }
 
+    /// Logs in again if the connection is lost, in order to clean up. Fails, and changes nothing on
+    /// the host from then on, if another deployment has begun while the lock was free.
+    pub(super) fn recover(&self) -> anyhow::Result<()> {
+        if !self.connection.is_lost() {
+            return Ok(());
+        }
+        self.connection.reopen()?;
+
+        let stored = self.connection.root(&["read_records", DEPLOYMENT_RECORD]);
+        let stored = stored.and_then(|text| Ok(serde_json::from_str::<DeploymentRecord>(&text)?));
+        if !stored.is_ok_and(|record| record.revision == self.deployment.revision) {
+            self.connection.close();
+            bail!("the lock was lost, and another deployment may have changed the host");
+        }
+        Ok(())
+    }
+
     /// Reads the containers again.
     pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
         self.containers = parse_lines(&self.connection.user(&["containers", container::FORMAT])?)?;

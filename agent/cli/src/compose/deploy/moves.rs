@@ -13,7 +13,10 @@
 //! Each kind of step runs for all items before the next kind, so the items of a service are all
 //! copied before any of them is handed over.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write,
+};
 
 use anyhow::{Context as _, ensure};
 use weft_host::container::{naming::PROJECT, volumes::PLACEHOLDER};
@@ -31,7 +34,10 @@ use super::{
     records::{Copies, Incoming, Item, Slot},
     survey::Surveyed,
 };
-use crate::common::output::{self, join_with_and};
+use crate::common::{
+    interrupt::{self, Shield},
+    output::{self, join_with_and},
+};
 
 /// Copies each volume's or path's current data to its new hosts, and clears the destination paths.
 /// If a step fails before any move may have been committed, restarts the stopped services on their
@@ -50,6 +56,7 @@ pub(super) fn transfer(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> an
 
     let result = fence(deployment, fleet).and_then(|()| mover.run_all(&committing, fleet));
     if result.is_err() && !mover.has_committed {
+        let _shield = Shield::new();
         restart_sources(deployment, fleet);
         for host in fleet.hosts.values() {
             // Let the services start on their old hosts again. Ignore errors, because leaving them
@@ -135,6 +142,9 @@ impl Mover<'_> {
                 self.run(*task, fleet)?;
             }
 
+            interrupt::check()?;
+            let _shield = Shield::new();
+
             // Set this before saving, because a write that reports an error may still have happened.
             self.has_committed |= batch[0].action >= Action::HandOver(Slot::Place);
             let host = fleet.host_mut(batch[0].host);
@@ -199,7 +209,8 @@ impl Mover<'_> {
         let activity = format!("copying {item} from {}", source.name);
         report(&destination.name, &activity);
         let mut meter = progress::meter(destination.name.clone(), transfer.bytes);
-        self.check_unchanged(source, transfer.item)
+        let omitted = self
+            .check_unchanged(source, transfer.item)
             .and_then(|_| {
                 source.connection.send(&transfer.path, &destination.connection, store, &mut meter)
             })
@@ -208,14 +219,23 @@ impl Mover<'_> {
         let activity = format!("verifying {item}");
         report(&destination.name, &activity);
         let path = self.deployment.store_path(transfer.item, transfer.to, "received");
-        let digest = source
-            .connection
-            .root(&["digest", &transfer.path])
-            .with_context(|| failed(&source.name, &activity))?;
+        // The destination reads the source's digest only after computing its own, so both hosts
+        // work at the same time.
+        let mut send_digest = |input: &mut dyn Write| {
+            let digest = source.connection.root(&["digest", &transfer.path]);
+            let digest = digest.with_context(|| failed(&source.name, &activity))?;
+            Ok(writeln!(input, "{digest}")?)
+        };
         destination
             .connection
-            .root(&["verify", store, &digest, &path])
+            .root_streaming(&["verify", store, &path], &mut send_digest)
             .with_context(|| failed(&destination.name, &activity))?;
+        if !omitted.is_empty() {
+            output::warn(format_args!(
+                "the copy of {item} on {} lacks attributes that its file system has rejected:\n{omitted}",
+                destination.name
+            ));
+        }
 
         // Record the copy on the destination. It becomes current only with the source's handover.
         let Copies { file, filled, .. } = source.copies[item];
@@ -305,6 +325,7 @@ fn stop(host: &mut Host<'_>, usage: &Use) -> anyhow::Result<()> {
 
 /// Starts the stopped services whose data is still current and in its place.
 fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
+    let _shield = Shield::new();
     for host in fleet.hosts.values_mut() {
         let mut services = BTreeSet::new();
         for Surveyed { usage, plan, .. } in &deployment.items {
@@ -324,7 +345,7 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
             |container: &Container| services.contains(container.service()) && container.has_run();
         let restarted =
             step(host, &format!("starting {} again", join_with_and(&services)), |host| {
-                host.connection.recover()?;
+                host.recover()?;
                 // Try twice. A container that joins another container's network namespace fails
                 // to start until that other container is running.
                 host.control("start", &is_stopped).or_else(|_| host.control("start", &is_stopped))

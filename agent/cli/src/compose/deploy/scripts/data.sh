@@ -77,7 +77,7 @@ has_mount_below() {
 
 # PATH ACTION...: applies the actions of find to everything that a copy includes.
 entries() {
-  find -H "$1" \( -name .weft-deploy -o -name '.weft-marker-*' -o -name lost+found -empty \) -prune -o -type d,f,l,p "${@:2}"
+  find -H "$1" \( -name .weft-deploy -o -name '.weft-marker-*' -o -name lost+found -empty \) -prune -o -type b,c,d,f,l,p "${@:2}"
 }
 
 # PATH: fails if the path cannot be read, because an empty volume may be removed.
@@ -123,18 +123,20 @@ size() {
   { du -sDB1 --exclude=.weft-deploy "$1" 2>/dev/null || true; } | cut -f 1
 }
 
-# PATH: prints a checksum that changes with every write, without reading the files.
+# PATH: prints a checksum that changes with every write, without reading the files. It is stored, so
+# it leaves out devices, as release 0.7.0 did.
 fingerprint() {
   [[ -e $1 ]] || return 0
-  entries "$1" \( -type d -printf '%P\0' -o -printf '%P %s %T@\0' \) | sort -z | sha256sum | cut -c -64
+  entries "$1" ! -type b,c \( -type d -printf '%P\0' -o -printf '%P %s %T@\0' \) | sort -z | sha256sum | cut -c -64
 }
 
-# PATH: prints a checksum of the names, owners, modes and contents.
+# PATH: prints a checksum of the names, owners, modes, device numbers and contents.
 digest() {
   {
     entries "$1" -printf '%P %y %m %U %G %l' \( -type f -printf ' %s\0' -o -printf '\0' \) | sort -z
+    entries "$1" -type b,c -print0 | sort -z | xargs -0r stat -c '%t %T'
     entries "$1" -type f -print0 | sort -z | xargs -0r cat
-  } | sha256sum | cut -c -64
+  } | b2sum | cut -d ' ' -f 1
 }
 
 # PATH: prints an archive.
@@ -145,23 +147,34 @@ send() {
   entries "./${real##*/}" -print0 | tar -c --format=posix --sparse "${tar_options[@]}" --null --no-recursion -T -
 }
 
-# STORE: unpacks an archive, in place of any copy that was never verified.
-receive() {
+# STORE: removes any copy that was never verified.
+clear_partial() {
   install -d -m 700 "$1"
   rm -rf --one-file-system "$1/partial"
   mkdir "$1/partial"
-  if ! tar -xpC "$1/partial" "${tar_options[@]}" --warning=no-timestamp; then
-    rm -rf --one-file-system "$1/partial"
-    exit 1
-  fi
 }
 
-# STORE DIGEST COPY: gives the unpacked archive the path COPY if it has the digest.
+# STORE: unpacks an archive, and prints tar's first warnings. tar succeeds even if it cannot set an
+# ACL or an extended attribute.
+receive() {
+  local warnings
+  if ! warnings=$(tar -xpC "$1/partial" "${tar_options[@]}" --warning=no-timestamp 2>&1 | sed -n 1,10p); then
+    rm -rf --one-file-system "$1/partial"
+    fail "$warnings"
+  fi
+  echo "$warnings"
+}
+
+# STORE COPY: gives the unpacked archive the path COPY if it has the digest on standard input.
 verify() {
-  local unpacked
+  local unpacked actual expected
+  sync -f "$1" &
   unpacked=$(find "$1/partial" -mindepth 1 -maxdepth 1)
-  [[ $(digest "$unpacked") == "$2" ]] || fail "the copy differs from its source"
-  mv -T "$unpacked" "$3"
+  actual=$(digest "$unpacked")
+  read -r expected
+  [[ $actual == "$expected" ]] || fail "the copy differs from its source"
+  wait $!
+  mv -T "$unpacked" "$2"
   rmdir "$1/partial"
   sync -f "$1"
 }

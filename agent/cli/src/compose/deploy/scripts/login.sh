@@ -1,12 +1,13 @@
 #!/bin/sh
 # Prepares the SSH user's shell for `weft compose deploy`. connection.rs explains the exit codes.
 #
-# The caller sets node_variable to the line that identifies the expected node.
+# The caller sets node_variable to the line that identifies the expected node, and lock_wait to the
+# seconds for which to wait for the deployment lock.
 grep -qs "^${node_variable:?}=" /var/lib/weft-compose/host.env || exit 80
 
-# Every command inherits the lock, so it lasts until the last step of a killed deployment has ended.
+# The lock lasts as long as this shell, which waits for the last step of a killed deployment.
 exec 9</var/lib/weft-compose
-flock -w 5 9 || exit 81
+flock -w "${lock_wait:?}" 9 || exit 81
 
 export WEFT_SUDO='' WEFT_COMPOSE='docker compose' WEFT_TOOLS=''
 if ! docker version >/dev/null 2>&1 </dev/null; then

@@ -20,9 +20,10 @@ compose() {
 # COMMAND...
 as_root() {
   [[ $WEFT_TOOLS ]] || exec "$@"
-  # Turn logging off, or Docker would also write each archive to the container's log.
+  # Turn logging off, or Docker would also write each archive to the container's log. Trusted
+  # extended attributes are invisible without SYS_ADMIN.
   run_docker run --rm -i --log-driver none --network none --init=false --userns host \
-    --security-opt label=disable -v /:/host "$WEFT_TOOLS" chroot /host "$@"
+    --cap-add SYS_ADMIN --security-opt label=disable -v /:/host "$WEFT_TOOLS" chroot /host "$@"
 }
 
 # COMMAND...: runs files.sh, whose first argument is a directory. A file server can deny root access

@@ -8,6 +8,7 @@ mod session;
 
 use std::{
     cell::RefCell,
+    env,
     ffi::OsStr,
     io::{self, Write as _},
     process::Child,
@@ -20,7 +21,7 @@ use clap::{
     parser::ValueSource,
 };
 use weft_api::types::NodeStatus;
-use weft_model::shell::quote;
+use weft_model::shell::{ShellCommand, quote};
 
 use self::{
     account::Account,
@@ -94,6 +95,13 @@ impl Ssh {
         }
         login.arguments.push(destination.to_owned());
         Ok(Shell::new(login))
+    }
+
+    /// Adds this option to a command that a message suggests, unless the environment has it.
+    pub(crate) fn add_to(&self, command: ShellCommand) -> ShellCommand {
+        let is_implied =
+            self.ssh.is_default || env::var("WEFT_SSH").is_ok_and(|text| text == self.ssh.text);
+        command.option("ssh", (!is_implied).then_some(&self.ssh.text))
     }
 
     /// Returns the user who ran sudo, whose account is tried if root cannot log in. Returns `None`
@@ -283,7 +291,7 @@ mod tests {
 
     #[test]
     fn explicit_ssh_differs_from_the_default() {
-        assert_eq!(parse(&[]).ssh.is_default, std::env::var_os("WEFT_SSH").is_none());
+        assert_eq!(parse(&[]).ssh.is_default, env::var_os("WEFT_SSH").is_none());
         assert!(!parse(&["--ssh", "ssh"]).ssh.is_default);
     }
 

@@ -11,6 +11,8 @@
 
 mod summary;
 mod start;
+mod rollout;
+mod rehearsal;
 mod switch;
 mod attachment;
 mod moves;
@@ -26,17 +28,21 @@ mod scope;
 mod externals;
 mod overrides;
 mod progress;
-mod order;
 mod guards;
+mod baseline;
+mod backends;
+mod health;
 mod choices;
 mod survey;
 mod files;
 mod inventory;
 mod fleet;
+mod logins;
 mod host;
 mod workspace;
 mod connection;
 mod container;
+mod claims;
 mod planner;
 mod records;
 
@@ -44,13 +50,17 @@ use std::{collections::BTreeSet, io::Write as _, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use weft_model::command;
 
 use self::{
+    backends::Backends,
     deployment::{Deployment, Wishes},
     files::classes::BecameData,
     fleet::{Access, Fleet},
+    logins::Logins,
     overrides::Proposal,
     records::Item,
+    rollout::drain,
     scope::Scope,
     summary::Summary,
     workspace::Workspace,
@@ -83,15 +93,14 @@ use crate::{
         consent, duration,
         interrupt::{self, Shield},
         output::{self, Output},
-        remote::{Destination, Ssh},
     },
 };
 
 /// Run a project on its hosts over SSH, and move services with their data
 ///
 /// Builds the images whose sources have changed, gives each host the files and images that its services
-/// need, and starts one host at a time. It moves only the services that you name with --place, and
-/// deletes no data. If a step fails, repeat the command to continue.
+/// need, and replaces one replica at a time. A broken release stops at its first replica. The command
+/// moves only the services that you name with --place, and deletes no data.
 ///
 /// The SSH user must be able to run docker, directly or through sudo without a password.
 #[derive(Args, Debug)]
@@ -118,15 +127,14 @@ pub(super) struct Deploy {
     /// Check the hosts, and show the plan without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// SSH destination of a node (default: the name or address whose host key SSH knows).
-    /// Omit NODE= if HOST is its name
-    #[arg(long, value_name = "[NODE=][USER@]HOST")]
-    host: Vec<Destination>,
-    /// Time for each host's services to become healthy
+    /// Remove the containers of services that the project no longer has. Their data stays
+    #[arg(long)]
+    remove_orphans: bool,
+    /// Time for a container to start working
     #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "5m")]
     timeout: Duration,
     #[command(flatten)]
-    ssh: Ssh,
+    logins: Logins,
 }
 
 impl Deploy {
@@ -156,8 +164,12 @@ impl Deploy {
         let mut program = Program::find(self.sources.clone())?;
         let files = find_files(&mut program)?;
         let mut project = program.project()?;
-        let wishes =
-            Wishes { scope: Scope::new(&project, &self.services)?, pulls_all: self.pull, written };
+        let wishes = Wishes {
+            scope: Scope::new(&project, &self.services)?,
+            pulls_all: self.pull,
+            removes_orphans: self.remove_orphans,
+            written,
+        };
 
         let mut state = HostState::read(agent, &program, &project).await;
         state.complete(&mut project);
@@ -171,13 +183,7 @@ impl Deploy {
         let workspace = Workspace::new(&program, &files, &project.name)?;
         let nodes = agent.nodes().await?;
         let mut fleet = Fleet::new(
-            Access {
-                ssh: &self.ssh,
-                destinations: &self.host,
-                nodes,
-                members: &state.hosts,
-                is_dry_run: self.dry_run,
-            },
+            Access { logins: &self.logins, nodes, members: &state.hosts, is_dry_run: self.dry_run },
             &workspace,
         )?;
 
@@ -212,33 +218,35 @@ impl Deploy {
             placement: &placement,
             rendered: &rendered,
         };
-        self.deploy(&proposal, wishes, &mut fleet, out).await
+        self.deploy(agent, &proposal, wishes, &mut fleet, out).await
     }
 
     /// Plans the deployment, prints the plan, and applies it unless this is a dry run. If a host is
     /// unreachable, the command fails after it has deployed on the others.
     async fn deploy<'a>(
         &self,
+        agent: &Client,
         proposal: &Proposal<'a>,
         wishes: Wishes<'_>,
         fleet: &mut Fleet<'a>,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let deployment = Deployment::plan(proposal, wishes, fleet)?;
+        let project = proposal.placement.layout.project;
+        let backends = Backends::read(agent, project).await;
+        let deployment = Deployment::plan(proposal, wishes, &backends, fleet)?;
         let mut summary = Summary::new(&deployment, fleet, proposal.rendered, proposal.program);
         summary.dry_run = self.dry_run;
         summary.print(out)?;
 
         if !self.dry_run {
             self.require_consent(&deployment)?;
-            let applied = self.apply(&deployment, fleet).await;
+            let applied = self.apply(agent, &deployment, fleet, proposal.program).await;
             let _shield = Shield::new();
             preparation::remove_temporary_files(fleet);
             if applied.as_ref().is_err_and(|error| !error.is::<BecameData>()) {
-                summary::report_running(fleet);
-                output::report(
-                    "the deployment is incomplete; fix the cause, and repeat this command",
-                );
+                let backends = Backends::read(agent, project).await;
+                summary::report_running(fleet, &backends, &deployment.baseline);
+                output::report("the deployment is incomplete; to continue it, repeat this command");
             }
             applied?;
             summary::print_missed_steps(&deployment, fleet, proposal.program, out)?;
@@ -258,9 +266,12 @@ impl Deploy {
     /// Prepares the hosts, moves the data, switches to the new override and starts the services.
     async fn apply(
         &self,
+        agent: &Client,
         deployment: &Deployment<'_>,
         fleet: &mut Fleet<'_>,
+        program: &Program,
     ) -> anyhow::Result<()> {
+        drain::undo_all(agent, fleet).await;
         preparation::begin(deployment, fleet)?;
         choices::remove_answers(fleet);
         let parts = preparation::prepare(deployment, fleet)?;
@@ -270,7 +281,10 @@ impl Deploy {
 
         // Record the new volumes even if a service fails to start, because the services that did
         // start may already have written data.
-        let mut result = start::start(deployment, fleet, parts, self.timeout).await;
+        let deploy =
+            self.logins.add_to(program.with_project_options(command!("weft compose deploy")));
+        let mut result =
+            start::start(deployment, fleet, &parts, agent, self.timeout, &deploy).await;
         let _shield = Shield::new();
         for host in fleet.hosts.values_mut() {
             let recorded = attachment::record_new_volumes(deployment, host)

@@ -48,7 +48,7 @@ pub(super) fn attach_all(
             services.extend(usage.services.iter().cloned());
             // Also create the previously running services that must share a host with these
             // services, because they may provide a network namespace or a volume to them.
-            services.extend(usage.group.intersection(&deployment.running).cloned());
+            services.extend(usage.group.intersection(&deployment.baseline.running).cloned());
         }
     }
 

@@ -207,6 +207,19 @@ impl Connection {
         self.relay(&Call::user(producer), to, &Call::user(consumer), progress)
     }
 
+    /// Runs a function of `user.sh` on each connection, all at the same time.
+    pub(super) fn user_on_each(calls: &[(&Self, Vec<String>)]) -> Vec<anyhow::Result<String>> {
+        let mut started = Vec::new();
+        for (connection, arguments) in calls {
+            let call = Call::user(&Vec::from_iter(arguments.iter().map(String::as_str)));
+            started.push(connection.start(&call).and_then(|mut channel| {
+                channel.close_input()?;
+                Ok(channel)
+            }));
+        }
+        started.into_iter().map(|channel| Ok(text(&channel?.read_all()?))).collect()
+    }
+
     fn relay(
         &self,
         producer: &Call,

@@ -1,6 +1,11 @@
 //! The parts of Docker's inspections that a deployment reads. Performs no I/O.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use anyhow::Context as _;
 
 use serde::Deserialize;
 use serde_json::Value;
@@ -10,10 +15,15 @@ use weft_host::container::{
     naming::{PROJECT, SERVICE, is_compose_replica},
     volumes::PLACEHOLDER,
 };
-use weft_model::Labels;
+use weft_model::{CollectTree as _, Labels};
+
+use super::claims::{Claims, HostPort};
 
 /// The template for `docker inspect`. It omits the environment, which has other projects' secrets.
-pub(super) const FORMAT: &str = r#"{"Id":{{json .Id}},"Image":{{json .Image}},"Name":{{json .Name}},"State":{{json .State}},"Config":{"Image":{{json .Config.Image}},"Labels":{{json .Config.Labels}}},"Mounts":{{json .Mounts}}}"#;
+pub(super) const FORMAT: &str = r#"{"Id":{{json .Id}},"Image":{{json .Image}},"Name":{{json .Name}},"State":{{json .State}},"RestartCount":{{json .RestartCount}},"HostConfig":{"NetworkMode":{{json .HostConfig.NetworkMode}},"PortBindings":{{json .HostConfig.PortBindings}}},"NetworkSettings":{"Networks":{{json .NetworkSettings.Networks}}},"Config":{"Image":{{json .Config.Image}},"StopSignal":{{json (index .Config "StopSignal")}},"Labels":{{json .Config.Labels}}},"Mounts":{{json .Mounts}}}"#;
+
+/// The exit code of a container that has ended by SIGKILL.
+const KILLED: i32 = 137;
 
 const NEEDS: Needs = Needs {
     present: &["Name", "State", "Mounts"],
@@ -41,6 +51,13 @@ pub(super) struct Container {
     pub(super) state: ContainerState,
     labels: Labels,
     pub(super) mounts: Vec<Mount>,
+    /// The number of times that Docker has restarted it after an exit.
+    pub(super) restart_count: u64,
+    stop_signal: String,
+    pub(super) networks: BTreeSet<String>,
+    pub(super) claims: Claims,
+    /// The Unix time of the inspection on the host's clock, in nanoseconds.
+    pub(super) observed: i64,
 }
 
 #[derive(Deserialize)]
@@ -52,6 +69,20 @@ pub(super) struct DockerVolume {
 }
 
 impl Container {
+    /// Parses the output of `containers` in `user.sh`.
+    pub(super) fn parse_all(output: &str) -> anyhow::Result<Vec<Self>> {
+        let mut lines = output.lines();
+        let observed = lines.next().and_then(|time| time.parse().ok());
+        let observed = observed.context("cannot read the host's clock")?;
+
+        let mut containers = Vec::new();
+        for line in lines {
+            let container = serde_json::from_str(line).context("cannot parse Docker's output")?;
+            containers.push(Self { observed, ..container });
+        }
+        Ok(containers)
+    }
+
     pub(super) fn name(&self) -> &str {
         self.name.trim_start_matches('/')
     }
@@ -81,6 +112,17 @@ impl Container {
     pub(super) fn started(&self) -> i64 {
         let time = OffsetDateTime::parse(&self.state.started_at, &Rfc3339).ok();
         time.and_then(|time| time.unix_timestamp_nanos().try_into().ok()).unwrap_or(0)
+    }
+
+    pub(super) fn uptime(&self) -> Duration {
+        Duration::from_nanos((self.observed - self.started()).try_into().unwrap_or(0))
+    }
+
+    /// Returns whether a stop has ended with SIGKILL, although the container has another signal.
+    pub(super) fn was_killed(&self) -> bool {
+        let wants_kill =
+            ["9", "KILL", "SIGKILL"].contains(&self.stop_signal.to_uppercase().as_str());
+        self.exit_code() == Some(KILLED) && !wants_kill
     }
 
     /// Returns whether `docker compose up` created this container for `project`.
@@ -122,16 +164,38 @@ impl TryFrom<Value> for Container {
     type Error = serde_json::Error;
 
     fn try_from(json: Value) -> serde_json::Result<Self> {
-        let ContainerInspect { id, image, name, state, config, mounts, .. } =
-            ContainerInspect::decode(json, NEEDS)?;
+        let networks = json["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
+        let fixed = networks.filter_map(|(_, network)| network["IPAMConfig"].as_object()).flatten();
+        let addresses = fixed.filter_map(|(_, value)| value.as_str()?.parse().ok()).collect_tree();
+        let inspection = ContainerInspect::decode(json, NEEDS)?;
+
+        let mut ports = Vec::new();
+        for (target, bindings) in &inspection.host_config.port_bindings {
+            let protocol = target.split_once('/').map_or("", |(_, protocol)| protocol);
+            for binding in bindings.iter().flatten() {
+                ports.extend(HostPort::parse(&binding.host_ip, &binding.host_port, protocol));
+            }
+        }
+        let claims = Claims {
+            ports,
+            addresses,
+            name: Some(inspection.name.trim_start_matches('/').into()),
+            uses_host_network: inspection.host_config.network_mode == "host",
+        };
+
         Ok(Self {
-            id,
-            name,
-            image,
-            tag: config.image,
-            state,
-            labels: config.labels.unwrap_or_default(),
-            mounts,
+            id: inspection.id,
+            name: inspection.name,
+            image: inspection.image,
+            tag: inspection.config.image,
+            state: inspection.state,
+            labels: inspection.config.labels.unwrap_or_default(),
+            mounts: inspection.mounts,
+            restart_count: inspection.restart_count,
+            stop_signal: inspection.config.stop_signal.unwrap_or_default(),
+            networks: inspection.network_settings.networks.into_keys().collect_tree(),
+            claims,
+            observed: 0,
         })
     }
 }

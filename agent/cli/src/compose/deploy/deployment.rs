@@ -10,11 +10,15 @@ use time::{OffsetDateTime, macros::format_description};
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
+    backends::Backends,
+    baseline::Baseline,
     choices,
     connection::Probe,
     container::Container,
     fleet::Fleet,
     guards,
+    host::Host,
+    inventory::is_storage,
     overrides::{Overrides, Proposal},
     planner::Action,
     progress::size,
@@ -26,7 +30,7 @@ use super::{
 };
 use crate::compose::{
     place::{placement::Placement, volumes},
-    read::{paths::dotted, record::Nodes},
+    read::{paths::dotted, project::Service, record::Nodes},
     write::text,
 };
 
@@ -40,9 +44,10 @@ pub(super) struct Deployment<'a> {
     pub(super) release: Release<'a>,
     /// The Unix time at which planning began, in nanoseconds.
     pub(super) planned: i64,
-    /// The services that were running before this deployment, or before the interrupted deployment
-    /// that it resumes.
-    pub(super) running: BTreeSet<String>,
+    pub(super) baseline: Baseline,
+    /// The services on each host that the project no longer has.
+    pub(super) orphans: BTreeMap<NodeId, BTreeSet<String>>,
+    pub(super) removes_orphans: bool,
 }
 
 /// The operator's options, apart from the placement.
@@ -50,6 +55,7 @@ pub(super) struct Wishes<'a> {
     pub(super) scope: Scope,
     /// Whether the command has `--pull`.
     pub(super) pulls_all: bool,
+    pub(super) removes_orphans: bool,
     /// The paths that an earlier attempt has found to be data.
     pub(super) written: &'a BTreeSet<Item>,
 }
@@ -73,6 +79,7 @@ impl<'a> Deployment<'a> {
     pub(super) fn plan(
         proposal: &Proposal<'a>,
         wishes: Wishes<'_>,
+        backends: &Backends<'_>,
         fleet: &mut Fleet<'a>,
     ) -> anyhow::Result<Self> {
         let now = OffsetDateTime::now_utc();
@@ -98,7 +105,7 @@ impl<'a> Deployment<'a> {
         items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
 
         let overrides = Overrides::new(proposal, &items, fleet.workspace)?;
-        let running = running_services(fleet);
+        let baseline = Baseline::new(fleet, backends);
         let with_settings = proposal.program.merging(&text::settings(&proposal.rendered.layout));
         let request = Request {
             placement,
@@ -107,20 +114,23 @@ impl<'a> Deployment<'a> {
             items: &items,
             project_files,
             generated: overrides.names().map(dotted).collect(),
-            running: &running,
+            running: &baseline.running,
             pulls_all: wishes.pulls_all,
         };
 
         let time = now.format(format_description!("[year][month][day]T[hour][minute][second]Z"))?;
+        let release = Release::plan(request, fleet)?;
         let deployment = Self {
             id: format!("{time}-{:04x}", rand::random::<u16>()),
             placement,
-            release: Release::plan(request, fleet)?,
+            orphans: orphans(&release, fleet),
+            removes_orphans: wishes.removes_orphans,
+            release,
             planned: now.unix_timestamp_nanos().try_into()?,
             transfers: transfers(&items, fleet)?,
             overrides,
             items,
-            running,
+            baseline,
         };
         deployment.check_space(fleet)?;
         Ok(deployment)
@@ -145,6 +155,61 @@ impl<'a> Deployment<'a> {
 
     pub(super) fn transfers_to(&self, host: NodeId) -> impl Iterator<Item = &Transfer> {
         self.transfers.iter().filter(move |transfer| transfer.to == host)
+    }
+
+    pub(super) fn removes_orphan(&self, host: NodeId, service: &str) -> bool {
+        self.removes_orphans && self.orphans[&host].contains(service)
+    }
+
+    /// Returns whether `container` can write to data that `service` mounts on `host`.
+    pub(super) fn shares_data(&self, host: NodeId, service: &str, container: &Container) -> bool {
+        let can_write = container.mounts.iter().any(|mount| mount.is_writable);
+        let mut items =
+            self.items.iter().filter(|surveyed| surveyed.usage.services.contains(service));
+        can_write
+            && items.any(|surveyed| {
+                surveyed.usage.is_essential && surveyed.is_mounted_by(host, container)
+            })
+    }
+
+    /// Returns the services that will run on `host`, and whose predecessors stop before the
+    /// rollout: for a move, or for a new network.
+    pub(super) fn stopped_before_start(&self, host: &Host<'_>) -> BTreeSet<String> {
+        let placement = self.placement;
+        let is_on_bridge = placement.layout.is_on_bridge(host.member);
+        let mut services = host.services_where(|container| {
+            container.is_running() && (is_on_bridge || is_cut_off(placement, host, container))
+        });
+
+        for (name, service) in placement.layout.project.services() {
+            let is_moving = placement.gains(name, host.member) && !placement.lost(name).is_empty();
+            if is_moving && must_leave_first(service) {
+                services.insert(name.into());
+            }
+        }
+        for transfer in self.transfers_to(host.id) {
+            services.extend(self.items[transfer.item].usage.group.iter().cloned());
+        }
+
+        services.retain(|name| placement.record.places(name, host.id));
+        &services & &self.baseline.running
+    }
+
+    /// Returns the host's running services that must restart because a dependency gets other
+    /// addresses, each with that dependency.
+    pub(super) fn followers_of_moves(&self, host: &Host<'_>) -> BTreeMap<String, String> {
+        let placement = self.placement;
+        let project = placement.layout.project;
+        let moved = project.services_where(|name, _| placement.is_moved(name));
+
+        let mut followers = BTreeMap::new();
+        for name in host.services_where(Container::is_running) {
+            let leader = moved.iter().find(|leader| project.restarts_with(&name, leader));
+            if let Some(leader) = leader.filter(|_| placement.record.places(&name, host.id)) {
+                followers.insert(name, leader.to_string());
+            }
+        }
+        followers
     }
 
     /// Returns a unique path for storing a copy of the item at `index` on `host`. It is on the same
@@ -252,11 +317,40 @@ fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transf
     Ok(transfers)
 }
 
-/// Returns the services that run now, or that ran before an unfinished deployment began.
-fn running_services(fleet: &Fleet<'_>) -> BTreeSet<String> {
-    let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
+/// Lists the services that have containers on each host, but are in neither the project nor the
+/// host's own version of it.
+fn orphans(release: &Release<'_>, fleet: &Fleet<'_>) -> BTreeMap<NodeId, BTreeSet<String>> {
+    let mut orphans = BTreeMap::new();
     for host in fleet.hosts.values() {
-        running.extend(host.services_where(Container::is_running));
+        let projects = [release.placement.layout.project, &release.views.of(host.id).project];
+        let services = host.services_where(|container| {
+            projects.iter().all(|project| !project.services.contains_key(container.service()))
+        });
+        orphans.insert(host.id, services);
     }
-    running
+    orphans
+}
+
+/// Returns whether a service must stop on its old host before it starts on a new one, because it
+/// writes data or has a fixed address.
+pub(super) fn must_leave_first(service: &Service) -> bool {
+    service.writable_mounts().any(is_storage) || service.has_fixed_address()
+}
+
+/// Returns whether a container must join its new networks before the rollout, together with the
+/// others. That holds for a service's only replica if it shares no network with the new containers,
+/// because they cannot work without it.
+pub(super) fn is_cut_off(
+    placement: &Placement<'_>,
+    host: &Host<'_>,
+    container: &Container,
+) -> bool {
+    let service = container.service();
+    if !placement.layout.lacks_network(service, host.member) {
+        return false;
+    }
+
+    let is_only_replica = placement.hosts_where(|member| member.runs(service)).len() == 1;
+    let is_isolated = placement.layout.weft_networks(service).is_disjoint(&container.networks);
+    !container.is_running() || (is_only_replica && is_isolated)
 }

@@ -2,23 +2,28 @@
 
 use std::collections::BTreeMap;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::Context as _;
 use weft_api::types::NodeStatus;
 use weft_model::NodeId;
 
-use super::{connection::Connection, host::Host, workspace::Workspace};
+use super::{
+    connection::Connection,
+    container::Container,
+    host::{Host, parse_poll, poll_call},
+    logins::Logins,
+    workspace::Workspace,
+};
 use crate::{
     common::{
         output::join_with_and,
-        remote::{Destination, Destinations, Disconnected, Shell, Ssh},
+        remote::{Disconnected, Shell},
     },
     compose::read::{hosts, record::Nodes},
 };
 
 /// The cluster's members, and the options for logging in to their hosts.
 pub(super) struct Access<'a> {
-    pub(super) ssh: &'a Ssh,
-    pub(super) destinations: &'a [Destination],
+    pub(super) logins: &'a Logins,
     pub(super) nodes: Vec<NodeStatus>,
     /// This host, followed by the others.
     pub(super) members: &'a [hosts::Host],
@@ -36,17 +41,14 @@ pub(super) struct Fleet<'a> {
 impl<'a> Fleet<'a> {
     /// Locks and inspects this host.
     pub(super) fn new(access: Access<'a>, workspace: &'a Workspace) -> anyhow::Result<Self> {
-        for Destination { node, .. } in access.destinations {
-            let is_known = access.members.iter().any(|member| is_named(member, node));
-            ensure!(is_known, "no node is named {node:?}; run `weft node ls` to list the nodes");
-        }
+        access.logins.check(access.members)?;
 
         let member = &access.members[0];
         let local = Connection::open(Shell::local(), member.id, &workspace.project)
             .and_then(|connection| {
                 Host::inspect(member, connection, workspace, Some(&workspace.directory))
             })
-            .with_context(|| format!("cannot deploy on {}", member.name))?;
+            .with_context(|| format!("cannot use {}", member.name))?;
         Ok(Self {
             access,
             workspace,
@@ -74,11 +76,27 @@ impl<'a> Fleet<'a> {
                     self.unreachable.insert(member.id);
                 }
                 Err(error) => {
-                    return Err(error.context(format!("cannot deploy on {}", member.name)));
+                    return Err(error.context(format!("cannot use {}", member.name)));
                 }
             }
         }
         Ok(has_tried_any)
+    }
+
+    /// Returns the present state of the project's containers on every connected host.
+    pub(super) fn poll(&self) -> anyhow::Result<BTreeMap<NodeId, Vec<Container>>> {
+        let project = &self.workspace.project;
+        let calls =
+            Vec::from_iter(self.hosts.values().map(|host| (&host.connection, poll_call(project))));
+
+        let mut containers = BTreeMap::new();
+        for (host, output) in self.hosts.values().zip(Connection::user_on_each(&calls)) {
+            let own = output.and_then(|output| parse_poll(&output, project));
+            let own =
+                own.with_context(|| format!("cannot list the containers on {}", host.name))?;
+            containers.insert(host.id, own);
+        }
+        Ok(containers)
     }
 
     pub(super) fn is_dry_run(&self) -> bool {
@@ -128,26 +146,10 @@ impl<'a> Fleet<'a> {
         self.hosts.values().map(|host| host.deployment.revision).max().unwrap_or(0) + 1
     }
 
-    /// Logs in to a member and reads its state. A destination from `--host` takes precedence.
+    /// Logs in to a member and reads its state.
     fn inspect(&self, member: &'a hosts::Host) -> anyhow::Result<Host<'a>> {
-        let Access { ssh, destinations, nodes, .. } = &self.access;
-        let given = destinations.iter().find(|destination| is_named(member, &destination.node));
-        let destination = match (given, nodes.iter().find(|node| node.id == member.id)) {
-            (Some(given), _) => given.ssh.clone(),
-            (None, Some(node)) => {
-                Destinations::load().find(ssh, node.id, &node.name, node.address.ip())
-            }
-            (None, None) => bail!(Disconnected),
-        };
-
-        let connection =
-            Connection::open(ssh.to(&destination)?, member.id, &self.workspace.project)?;
+        let shell = self.access.logins.shell(member, &self.access.nodes)?;
+        let connection = Connection::open(shell, member.id, &self.workspace.project)?;
         Host::inspect(member, connection, self.workspace, None)
     }
-}
-
-fn is_named(member: &hosts::Host, text: &str) -> bool {
-    [&member.name, &member.id.short(), &member.id.to_string()]
-        .iter()
-        .any(|name| name.eq_ignore_ascii_case(text))
 }

@@ -143,7 +143,8 @@ impl<'a> Host<'a> {
 
     /// Reads the containers again.
     pub(super) fn refresh(&mut self) -> anyhow::Result<()> {
-        self.containers = parse_lines(&self.connection.user(&["containers", container::FORMAT])?)?;
+        self.containers =
+            Container::parse_all(&self.connection.user(&["containers", container::FORMAT])?)?;
 
         // Compose may have been run through a symbolic link to the project's directory. Replace
         // that prefix of each mounted path with the real directory, so that paths can be compared.
@@ -165,11 +166,8 @@ impl<'a> Host<'a> {
 
     /// Returns the present state of the project's containers.
     pub(super) fn poll(&self) -> anyhow::Result<Vec<Container>> {
-        let filter = format!("label={PROJECT}={}", self.workspace.project);
-        let mut containers: Vec<Container> =
-            parse_lines(&self.connection.user(&["containers", container::FORMAT, &filter])?)?;
-        containers.retain(|container| container.belongs_to(&self.workspace.project));
-        Ok(containers)
+        let project = &self.workspace.project;
+        parse_poll(&self.run_call(&poll_call(project))?, project)
     }
 
     pub(super) fn own_containers(&self) -> impl Iterator<Item = &Container> {
@@ -199,12 +197,53 @@ impl<'a> Host<'a> {
         Ok(())
     }
 
+    /// Stops and removes those of the project's containers that pass `test`. Their volumes stay.
+    pub(super) fn remove(&mut self, test: &dyn Fn(&Container) -> bool) -> anyhow::Result<()> {
+        self.refresh()?;
+        self.control("stop", test)?;
+        self.control("rm", test)
+    }
+
     /// Runs Compose as the operator would in the project's directory.
     pub(super) fn compose(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut words = vec!["compose", &self.directory];
-        words.extend(self.workspace.options.iter().map(String::as_str));
-        words.extend(arguments);
-        self.connection.user(&words)
+        self.run_call(&self.compose_call("compose", arguments))
+    }
+
+    /// Runs a Compose command on the containers that `services` already have. That needs the
+    /// project's files only for their hooks, so it also works if they do not load.
+    pub(super) fn compose_existing(
+        &self,
+        verb: &[&str],
+        services: &[String],
+    ) -> anyhow::Result<()> {
+        let services = Vec::from_iter(services.iter().map(String::as_str));
+        let mut selection = vec!["-p", &self.workspace.project];
+        selection.extend(self.workspace.originals.iter().flat_map(|file| ["-f", file]));
+
+        let test = [&selection[..], &["config", "-q"], &services].concat();
+        if self.run_call(&self.compose_call("succeeds", &test))?.is_empty() {
+            self.compose_by_name(&[verb, &services].concat())
+        } else {
+            self.compose(&[&selection, verb, &services].concat()).map(drop)
+        }
+    }
+
+    /// Runs Compose without any file, on all containers that have the project's name.
+    pub(super) fn compose_by_name(&self, arguments: &[&str]) -> anyhow::Result<()> {
+        let words = [&["compose", "/", "-p", &self.workspace.project], arguments].concat();
+        self.connection.user(&words).map(drop)
+    }
+
+    /// Returns the call of a `function` in `user.sh` that runs Compose on the project.
+    pub(super) fn compose_call(&self, function: &str, arguments: &[&str]) -> Vec<String> {
+        let mut words = vec![function.into(), self.directory.clone()];
+        words.extend(self.workspace.options.iter().cloned());
+        words.extend(arguments.iter().map(ToString::to_string));
+        words
+    }
+
+    fn run_call(&self, call: &[String]) -> anyhow::Result<String> {
+        self.connection.user(&Vec::from_iter(call.iter().map(String::as_str)))
     }
 
     /// Runs Compose with a temporary copy of the new override file, which is not installed yet.
@@ -266,8 +305,18 @@ impl<'a> Host<'a> {
         Ok(())
     }
 
-    pub(super) fn save_deployment(&self) -> anyhow::Result<()> {
-        self.connection.write_record(DEPLOYMENT_RECORD, &self.deployment)
+    /// Applies `change` to the deployment record, and writes it to the host if it differs.
+    pub(super) fn update_deployment(
+        &mut self,
+        change: impl FnOnce(&mut DeploymentRecord),
+    ) -> anyhow::Result<()> {
+        let mut record = self.deployment.clone();
+        change(&mut record);
+        if record != self.deployment {
+            self.connection.write_record(DEPLOYMENT_RECORD, &record)?;
+            self.deployment = record;
+        }
+        Ok(())
     }
 
     pub(super) fn save_files(&mut self, files: FilesRecord) -> anyhow::Result<()> {
@@ -312,6 +361,17 @@ impl<'a> Host<'a> {
         }
         Ok(directory)
     }
+}
+
+/// Returns the call of `user.sh` that lists the containers of `project`.
+pub(super) fn poll_call(project: &str) -> Vec<String> {
+    vec!["containers".into(), container::FORMAT.into(), format!("label={PROJECT}={project}")]
+}
+
+pub(super) fn parse_poll(output: &str, project: &str) -> anyhow::Result<Vec<Container>> {
+    let mut containers = Container::parse_all(output)?;
+    containers.retain(|container| container.belongs_to(project));
+    Ok(containers)
 }
 
 /// Fails if Compose is missing or too old. A version below 1.0 counts as unknown, and is accepted.

@@ -318,9 +318,18 @@ fn stop(host: &mut Host<'_>, usage: &Use) -> anyhow::Result<()> {
     if services.is_empty() {
         return Ok(());
     }
-    step(host, &format!("stopping {}", join_with_and(services)), |host| {
+    step(host, &format!("stopping {}", join_with_and(&services)), |host| {
         host.control("stop", &is_affected)
-    })
+    })?;
+
+    for service in &host.services_where(Container::was_killed) & &services {
+        output::warn(format_args!(
+            "Docker has killed {service} on {}, because it did not stop in time, so it may not have \
+             saved its data; give it a longer stop_grace_period",
+            host.name
+        ));
+    }
+    Ok(())
 }
 
 /// Starts the stopped services whose data is still current and in its place.
@@ -330,11 +339,15 @@ fn restart_sources(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) {
         let mut services = BTreeSet::new();
         for Surveyed { usage, plan, .. } in &deployment.items {
             if plan.has(host.id, |action| action == Action::Stop) {
-                services.extend(usage.group.intersection(&deployment.running).map(String::as_str));
+                services.extend(
+                    usage.group.intersection(&deployment.baseline.running).map(String::as_str),
+                );
             }
         }
         for file in deployment.release.project_files.iter().filter(|file| file.is_left_on(host)) {
-            services.extend(file.usage.group.intersection(&deployment.running).map(String::as_str));
+            services.extend(
+                file.usage.group.intersection(&deployment.baseline.running).map(String::as_str),
+            );
         }
         services.retain(|service| deployment.overrides.present[*service].contains(&host.id));
         if services.is_empty() {

@@ -9,14 +9,13 @@ use weft_model::{CollectTree as _, NodeId};
 use super::{
     deployment::Deployment,
     externals,
-    files::install,
+    files::{install, update::Update},
     fleet::Fleet,
     host::Host,
     images,
     inventory::mounted_path,
-    order::Part,
     overrides::Stage,
-    progress::{failed, step},
+    progress::{failed, report, step},
     records::{Item, MountsRecord, Pending},
     release::Release,
     survey::Surveyed,
@@ -32,23 +31,34 @@ use crate::{
 
 const MAX_HISTORY: usize = 20;
 
+/// The share of one host in a deployment.
+pub(super) struct Part {
+    pub(super) host: NodeId,
+    /// The services that start there.
+    pub(super) services: BTreeSet<String>,
+    /// The project as the host's own Compose reads it.
+    pub(super) project: Project,
+}
+
 /// Records on each host that a deployment is in progress.
 pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     let revision = fleet.next_revision();
     let hosts: Nodes = fleet.hosts.keys().copied().collect_tree();
     let pending = Pending {
         requests: deployment.placement.requests.clone(),
-        running: deployment.running.clone(),
+        running: deployment.baseline.running.clone(),
         images: deployment.release.images.kept.clone(),
     };
 
     for id in fleet.ids() {
         let host = fleet.host_mut(id);
-        let record = &mut host.deployment;
+        let mut record = host.deployment.clone();
         record.revision = revision;
         record.directory = Some(host.directory.clone());
         record.hosts.extend(&hosts);
         record.pending = Some(pending.clone());
+        record.replaced.extend(deployment.stopped_before_start(host));
+        record.stale.extend(deployment.followers_of_moves(host));
 
         // Move the old and the new placement to the end of the history, and trim its start.
         for services in [&deployment.overrides.hint, &deployment.placement.record.services] {
@@ -59,7 +69,7 @@ pub(super) fn begin(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyho
 
         // Record the files that the containers have read, before the deployment touches any.
         let mounts = host.mounts.updated(&deployment.release.replicas[&id], |_| false);
-        host.save_deployment()
+        host.update_deployment(|stored| *stored = record)
             .and_then(|()| host.save_mounts(mounts))
             .with_context(|| failed(&host.name, "recording the deployment"))?;
     }
@@ -75,11 +85,14 @@ pub(super) fn finish(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
 
     for id in fleet.ids().into_iter().rev() {
         let host = fleet.host_mut(id);
-        host.deployment.pending = None;
-        host.deployment.hosts =
-            deployment.placement.record.services.values().flatten().copied().collect_tree();
+        let hosts = deployment.placement.record.services.values().flatten().copied().collect_tree();
         host.save_mounts(host.mounts.finished())
-            .and_then(|()| host.save_deployment())
+            .and_then(|()| {
+                host.update_deployment(|record| {
+                    record.pending = None;
+                    record.hosts = hosts;
+                })
+            })
             .with_context(|| failed(&host.name, "recording the deployment"))?;
     }
     Ok(())
@@ -106,15 +119,15 @@ pub(super) fn prepare(
     let workspace = fleet.workspace;
     let release = &deployment.release;
     let mut parts = Vec::new();
-    let mut projects = Vec::new();
     for id in fleet.ids() {
         let host = fleet.host_mut(id);
-        step(host, "updating the project's files", |host| {
-            install_files(deployment, host, workspace)
-        })?;
-        let mut project = step(host, "checking the configuration", |host| {
-            read_project(deployment, host, workspace)
-        })?;
+        let activity = "updating the project's files";
+        if release.files.updates.get(&id).is_some_and(Update::changes_files) {
+            report(&host.name, activity);
+        }
+        install_files(deployment, host, workspace).with_context(|| failed(&host.name, activity))?;
+        let mut project = read_project(deployment, host, workspace)
+            .with_context(|| failed(&host.name, "checking the configuration"))?;
 
         let mut services: BTreeSet<String> = project.services.keys().cloned().collect_tree();
         services.retain(|service| {
@@ -134,16 +147,15 @@ pub(super) fn prepare(
         create_externals(deployment, host)?;
         externals::require_on(host, &project, &created)?;
         compare_with_plan(release, host, &project, &created)?;
-        parts.push(Part { host: id, services });
-        projects.push((id, project));
+        parts.push(Part { host: id, services, project });
     }
 
     for supply in &release.images.supplies {
         images::supply::provide(supply, &release.recipes, &release.non_sources, fleet)?;
     }
-    for (id, project) in projects {
-        arriving(deployment, id)
-            .try_for_each(|surveyed| check_mount(&fleet.hosts[&id], &project, surveyed))?;
+    for Part { host, project, .. } in &parts {
+        arriving(deployment, *host)
+            .try_for_each(|surveyed| check_mount(&fleet.hosts[host], project, surveyed))?;
     }
     Ok(parts)
 }
@@ -260,7 +272,7 @@ fn read_project(
 
     // Compose omits a service whose profile is disabled. Add those that belong on this host, and
     // were running or are named, by asking for them by name.
-    let mut with_profiles = &deployment.running | &deployment.release.scope.named;
+    let mut with_profiles = &deployment.baseline.running | &deployment.release.scope.named;
     with_profiles.retain(|service| {
         record.places(service, host.id) && !project.services.contains_key(service)
     });

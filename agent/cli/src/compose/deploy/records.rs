@@ -13,7 +13,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::NodeId;
+use weft_model::{EndpointId, NodeId};
 
 use crate::compose::read::{paths::Paths, record::Nodes};
 
@@ -209,7 +209,7 @@ impl Copies {
 }
 
 /// The content of `deployment.json`, which tracks the project's past and unfinished deployments.
-#[derive(Default, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct DeploymentRecord {
     /// Counts the deployments that have begun.
@@ -224,10 +224,20 @@ pub(super) struct DeploymentRecord {
     /// Whether a deployment has begun to remove a bridge network of the project, and has not yet
     /// recreated the containers that refer to it.
     pub(super) left_bridge: bool,
+    /// The services whose containers here have been replaced, and have not proved to work yet.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) replaced: BTreeSet<String>,
+    /// The services whose containers here have yet to restart, each with the dependency that has
+    /// caused that.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) stale: BTreeMap<String, String>,
+    /// The endpoints that a command has drained here.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) drained: BTreeSet<EndpointId>,
 }
 
 /// The facts that a repeated command needs to finish a deployment.
-#[derive(Clone, Default, Deserialize, Serialize)]
+#[derive(Clone, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub(super) struct Pending {
     /// The values of `--place`.

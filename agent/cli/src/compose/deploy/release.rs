@@ -54,7 +54,7 @@ pub(super) struct Release<'a> {
     /// The files that weft generates in the project's directory.
     generated: Paths,
     /// The services with data.
-    stateful: BTreeSet<String>,
+    pub(super) stateful: BTreeSet<String>,
     /// The services for which each host may create a container.
     pub(super) services: BTreeMap<NodeId, BTreeSet<String>>,
     pub(super) non_sources: NonSources<'a>,

@@ -4,10 +4,9 @@ use std::collections::BTreeSet;
 
 use anyhow::ensure;
 
-use super::order::COMPLETED;
 use crate::{
     common::output::join_with_and,
-    compose::read::project::{Project, Service},
+    compose::read::project::{COMPLETED, Project, Service},
 };
 
 #[derive(Clone)]

@@ -1,133 +1,64 @@
-//! Starts the services one host at a time, and waits for them.
-//!
-//! A `Part` is a set of services that start together on one host.
+//! Finds what each service needs on each host, once the hosts have their files, images and data.
+//! The [rollout](super::rollout) then carries that out.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use anyhow::{Context as _, bail, ensure};
-use tokio::time::{self, Instant};
-use weft_model::{CollectTree as _, command};
+use weft_model::{CollectTree as _, NodeId, command, shell::ShellCommand};
 
 use super::{
+    claims::Claims,
+    connection::Connection,
     container::Container,
     deployment::Deployment,
     fleet::Fleet,
     host::{Host, UP},
-    order::{self, COMPLETED, HEALTHY, Part},
-    progress::{failed, report, step},
+    preparation::Part,
+    rehearsal::Rehearsal,
     release::Release,
     restarts::Replica,
-    switch::remove_leaving,
+    rollout::{
+        Followers, Rollout, Settings, services_where,
+        unit::{Role, Task, Unit},
+    },
 };
-use crate::{common::output::join_with_and, compose::read::project::Project};
+use crate::{
+    Client,
+    common::{
+        interrupt,
+        output::{self, join_with_and},
+    },
+};
 
-/// The time between two polls of the containers. A new container must keep running for this long,
-/// which reveals a crash on startup even without a health check.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-/// The state of a service to wait for. The stricter goal sorts last.
-#[derive(Clone, Copy, Eq, Ord, PartialEq, PartialOrd)]
-enum Goal {
-    /// The containers are healthy, or have exited successfully.
-    Ready,
-    Completed,
-}
-
-type Goals<'a> = BTreeMap<&'a str, Goal>;
-
-/// The order in which hosts start, most urgent first. A host with services that are down goes
-/// before a host that only updates running ones, because the updated services may depend on the
-/// stopped ones without declaring it.
-#[derive(Eq, Ord, PartialEq, PartialOrd)]
-enum Urgency {
-    StoppedForMove,
-    HasNewData,
-    Stopped,
-    Update,
-}
-
-impl Urgency {
-    fn of(deployment: &Deployment<'_>, fleet: &Fleet<'_>, part: &Part) -> Self {
-        let has_new_data = deployment.transfers_to(part.host).next().is_some();
-        match (has_new_data, ends_outage(deployment, fleet, part)) {
-            (true, true) => Self::StoppedForMove,
-            (true, false) => Self::HasNewData,
-            (false, true) => Self::Stopped,
-            (false, false) => Self::Update,
-        }
-    }
-}
-
-/// Starts `parts` in the order of their dependencies, and waits until all are ready. Then removes
-/// the containers of the services that have left each host.
+/// Brings every container up to date, and succeeds once all work. `deploy` is the start of the
+/// commands that a failure suggests.
 pub(super) async fn start(
     deployment: &Deployment<'_>,
     fleet: &mut Fleet<'_>,
-    mut parts: Vec<Part>,
+    parts: &[Part],
+    agent: &Client,
     timeout: Duration,
+    deploy: &ShellCommand,
 ) -> anyhow::Result<()> {
-    let project = deployment.placement.layout.project;
+    let units = units(deployment, fleet, parts)?;
+    let origins = origins(deployment, fleet);
+    let is_whole = deployment.release.scope.is_whole();
+    let settings = Settings {
+        agent,
+        project: deployment.placement.layout.project,
+        baseline: &deployment.baseline,
+        timeout,
+        followers: if is_whole { Followers::Restart } else { Followers::Keep },
+    };
 
-    // `parts` has one entry for each host. `starts` splits an entry if hosts depend on each other.
-    parts.sort_by_key(|part| Urgency::of(deployment, fleet, part));
-    let starts = order::starts(project, parts.clone());
-
-    for (index, part) in starts.iter().enumerate() {
-        // Compose orders services only within a host, so wait for dependencies on other hosts.
-        for earlier in starts[..index].iter().filter(|earlier| earlier.host != part.host) {
-            wait(&fleet.hosts[&earlier.host], &dependencies(project, part, earlier), timeout)
-                .await?;
-        }
-
-        compose_up(&deployment.release, fleet.host_mut(part.host), part)?;
-
-        // Let this host recover before the next one restarts its services, so that the replicas of
-        // a service are not all down at once. Do not wait if a later part has a service that is
-        // down everywhere, because this host's services may need it to become healthy.
-        let later = &starts[index + 1..];
-        let is_any_down = later.iter().any(|later_part| ends_outage(deployment, fleet, later_part));
-        if !later.is_empty() && !is_any_down {
-            await_recovery(&fleet.hosts[&part.host], part, timeout).await?;
-        }
+    let mut rollout = Rollout::new(fleet, settings, units);
+    let result = rollout.run().await;
+    if result.is_err() && interrupt::check().is_ok() {
+        advise(rollout.units(), &origins, deploy);
     }
-
-    for part in &parts {
-        wait(&fleet.hosts[&part.host], &ready(&part.services), timeout).await?;
-    }
-    for id in fleet.ids() {
-        // Their replacements are ready, so remove all services that leave the host.
-        remove_leaving(deployment.placement, fleet.host_mut(id), &|_| true)?;
-    }
-    Ok(())
-}
-
-/// Starts the services of `part`, and replaces those of their containers that are outdated.
-fn compose_up(release: &Release<'_>, host: &mut Host<'_>, part: &Part) -> anyhow::Result<()> {
-    let services = Vec::from_iter(part.services.iter().map(String::as_str));
-    step(host, &format!("starting {}", join_with_and(&services)), |host| {
-        let up = |options: &[&str], services: &[&str]| match services {
-            [] => Ok(()),
-            _ => host.compose(&[&UP, options, services].concat()).map(drop),
-        };
-
-        // Compose does not notice a changed file.
-        let replicas = release.observer(host).observe()?;
-        let mut reloading = services.clone();
-        reloading.retain(|name| {
-            replicas
-                .iter()
-                .any(|replica| replica.service == *name && replica.must_reload(&host.mounts))
-        });
-        up(&["--no-start", "--no-deps", "--force-recreate"], &reloading)?;
-
-        if release.scope.is_whole() {
-            return up(&["-d"], &services);
-        }
-        let mut updated = services.clone();
-        updated.retain(|name| release.scope.updates(name));
-        up(&["--no-start", "--no-deps"], &updated)?;
-        up(&["-d", "--no-recreate"], &services)
-    })
+    result
 }
 
 /// Records the files with which the host's containers now run.
@@ -138,106 +69,247 @@ pub(super) fn record_mounts(release: &Release<'_>, host: &mut Host<'_>) -> anyho
     host.save_mounts(host.mounts.updated(&replicas, is_new))
 }
 
-/// Waits for the services of `part` that were healthy on `host` before the start to be ready again.
-async fn await_recovery(host: &Host<'_>, part: &Part, timeout: Duration) -> anyhow::Result<()> {
-    // `host` still has the state of the containers from before the start.
-    let mut healthy_before = host.services_where(Container::is_healthy);
-    healthy_before.retain(|service| part.services.contains(service));
-    wait(host, &ready(&healthy_before), timeout).await
-}
+fn units(
+    deployment: &Deployment<'_>,
+    fleet: &Fleet<'_>,
+    parts: &[Part],
+) -> anyhow::Result<Vec<Unit>> {
+    let containers = fleet.poll()?;
+    let mut rehearsals = rehearse(deployment, fleet, parts, &containers);
 
-/// Returns whether the part has a service that the deployment has stopped on all hosts.
-fn ends_outage(deployment: &Deployment<'_>, fleet: &Fleet<'_>, part: &Part) -> bool {
-    part.services.intersection(&deployment.running).any(|service| {
-        fleet
-            .hosts
-            .values()
-            .all(|host| !host.services_where(Container::is_running).contains(service))
-    })
-}
+    let mut units = Vec::new();
+    for part in parts {
+        let host = &fleet.hosts[&part.host];
+        let mut reloading = deployment.release.observer(host).observe()?;
+        reloading.retain(|replica| replica.must_reload(&host.mounts));
 
-fn ready<'a>(services: impl IntoIterator<Item = &'a String>) -> Goals<'a> {
-    services.into_iter().map(|service| (service.as_str(), Goal::Ready)).collect_tree()
-}
-
-/// Returns the goals that the services of `earlier` must reach before `part` starts. Dependencies
-/// within `part` are omitted, because Compose waits for those.
-fn dependencies<'a>(project: &'a Project, part: &Part, earlier: &Part) -> Goals<'a> {
-    let mut goals = Goals::new();
-    for (name, dependency) in
-        part.services.iter().flat_map(|service| &project.services[service].depends_on)
-    {
-        let goal = match dependency.condition.as_str() {
-            HEALTHY => Goal::Ready,
-            COMPLETED => Goal::Completed,
-            _ => continue,
+        let needs = Needs {
+            deployment,
+            host,
+            part,
+            containers: &containers[&part.host],
+            rehearsal: rehearsals.remove(&part.host).unwrap_or_default(),
+            reloading: reloading.into_iter().map(|replica| replica.service).collect_tree(),
         };
-        let is_on_other_host = earlier.services.contains(name) && !part.services.contains(name);
-        if dependency.is_required() && is_on_other_host {
-            goals.entry(name).and_modify(|known| *known = goal.max(*known)).or_insert(goal);
+        needs.add_units(&mut units);
+    }
+    Ok(units)
+}
+
+/// Asks each host's Compose which of the containers that have run there it would replace.
+fn rehearse(
+    deployment: &Deployment<'_>,
+    fleet: &Fleet<'_>,
+    parts: &[Part],
+    containers: &BTreeMap<NodeId, Vec<Container>>,
+) -> BTreeMap<NodeId, Rehearsal> {
+    let mut hosts = Vec::new();
+    let mut calls = Vec::new();
+    for part in parts {
+        let used = containers[&part.host].iter().filter(|container| container.has_run());
+        let mut services: BTreeSet<&str> = used.map(Container::service).collect_tree();
+        services
+            .retain(|name| part.services.contains(*name) && deployment.release.scope.updates(name));
+        if services.is_empty() {
+            continue;
         }
+
+        let host = &fleet.hosts[&part.host];
+        let mut arguments = [&["--dry-run"], &UP[..], &["--no-start", "--no-deps"]].concat();
+        arguments.extend(services);
+        hosts.push(part.host);
+        calls.push((&host.connection, host.compose_call("rehearse", &arguments)));
     }
-    goals
+
+    // If a rehearsal fails, no container counts as up to date.
+    let outputs = Connection::user_on_each(&calls).into_iter().map(Result::unwrap_or_default);
+    hosts.into_iter().zip(outputs.map(|output| Rehearsal::parse(&output))).collect_tree()
 }
 
-async fn wait(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::Result<()> {
-    if goals.is_empty() {
-        return Ok(());
-    }
-    let activity = format!("waiting for {}", join_with_and(goals.keys()));
-    report(&host.name, &activity);
-    poll_until(host, goals, timeout).await.with_context(|| failed(&host.name, &activity))
-}
-
-/// Polls the host until its containers have reached `goals`. The timeout applies from the second
-/// poll, because a new container needs two polls to count as ready.
-async fn poll_until(host: &Host<'_>, goals: &Goals<'_>, timeout: Duration) -> anyhow::Result<()> {
-    let started = Instant::now();
-    let mut previous: Option<Vec<Container>> = None;
-    loop {
-        let containers = host.poll()?;
-        let last_seen = previous.as_ref().unwrap_or(&host.containers);
-        let Some(pending) = first_pending(&containers, last_seen, goals)? else { return Ok(()) };
-        ensure!(
-            previous.is_none() || started.elapsed() < timeout,
-            "{} is {} after {} s; run `{}` there, or raise --timeout",
-            pending.name(),
-            pending.status(),
-            timeout.as_secs(),
-            command!("docker logs {}", pending.name())
-        );
-
-        previous = Some(containers);
-        time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Returns the first container that has not reached its goal, or `None` if all have. A running
-/// container is ready if it is healthy and has not restarted since the `previous` poll. Fails if a
-/// container has exited with an error.
-fn first_pending<'a>(
+/// The facts from which one host's tasks follow.
+struct Needs<'a> {
+    deployment: &'a Deployment<'a>,
+    host: &'a Host<'a>,
+    part: &'a Part,
     containers: &'a [Container],
-    previous: &[Container],
-    goals: &Goals<'_>,
-) -> anyhow::Result<Option<&'a Container>> {
-    let mut pending = None;
-    for container in containers {
-        let Some(goal) = goals.get(container.service()) else { continue };
-        let is_steady = previous.iter().any(|old| {
-            old.name() == container.name() && old.state.started_at == container.state.started_at
-        });
-        let has_reached_goal = match container.exit_code() {
-            Some(0) => true,
-            Some(code) => bail!(
-                "{} has exited with status {code}; run `{}` there",
-                container.name(),
-                command!("docker logs {}", container.name())
-            ),
-            None => *goal == Goal::Ready && container.is_healthy() && is_steady,
-        };
-        if !has_reached_goal && pending.is_none() {
-            pending = Some(container);
+    rehearsal: Rehearsal,
+    /// The services whose mounted files have changed, which Compose does not notice.
+    reloading: BTreeSet<String>,
+}
+
+impl Needs<'_> {
+    fn add_units(&self, units: &mut Vec<Unit>) {
+        let mut services = self.part.services.clone();
+        services.extend(self.containers.iter().map(|container| container.service().to_owned()));
+
+        let first = units.len();
+        units.extend(services.iter().filter_map(|service| self.unit(service)));
+        for index in first..units.len() {
+            let others = (first..units.len()).filter(|other| *other != index);
+            let obstacles = others.filter(|other| self.obstructs(&units[*other], &units[index]));
+            units[index].obstacles = obstacles.collect();
         }
     }
-    Ok(pending)
+
+    /// Returns `None` for an orphan that stays.
+    fn unit(&self, service: &str) -> Option<Unit> {
+        let Deployment { placement, release, .. } = self.deployment;
+        let id = self.host.id;
+        if !placement.record.places(service, id) {
+            let is_known = placement.record.services.contains_key(service);
+            let is_removed = is_known || self.deployment.removes_orphan(id, service);
+            return is_removed.then(|| Unit::new(id, service, Role::Required, Some(Task::Remove)));
+        }
+
+        let mut unit = match self.part.services.contains(service) {
+            true if self.is_required(service) => {
+                Unit::new(id, service, Role::Required, self.task(service))
+            }
+            true => Unit::new(id, service, Role::Supporting, self.task(service)),
+            false => Unit::new(id, service, Role::Unaffected, None),
+        };
+        unit.is_replaced = self.host.deployment.replaced.contains(service);
+        unit.has_data = release.stateful.contains(service);
+
+        let leader = self.host.deployment.stale.get(service);
+        if self.running(service).next().is_some() {
+            if self.reloading.contains(service) || self.lacks_network(service) {
+                unit.require(Task::Recreate);
+            } else if leader.is_some_and(|leader| self.is_required(leader)) {
+                unit.require(Task::Restart);
+            }
+        }
+        Some(unit)
+    }
+
+    fn is_required(&self, service: &str) -> bool {
+        let Deployment { placement, release, .. } = self.deployment;
+        let is_known = placement.record.services.contains_key(service);
+        release.scope.updates(service)
+            || (is_known && (placement.is_moved(service) || placement.is_named(service)))
+    }
+
+    /// Returns the task that a plain `up` would have for a service that starts on this host.
+    fn task(&self, service: &str) -> Option<Task> {
+        let containers = Vec::from_iter(self.containers_of(service));
+        let running_count = self.running(service).count();
+        let wanted_count = self.part.project.services[service].replicas();
+
+        if self.deployment.release.scope.updates(service) && !containers.is_empty() {
+            let is_outdated = containers.len() > wanted_count
+                || containers.iter().any(|container| self.rehearsal.replaces(container.name()))
+                || self.running(service).any(|container| !self.rehearsal.keeps(container.name()));
+            if is_outdated {
+                return Some(Task::Update);
+            }
+            if running_count == 0 {
+                return Some(Task::Rerun);
+            }
+        }
+        (running_count < wanted_count).then_some(Task::Start)
+    }
+
+    /// Returns whether a running container is not on one of its service's weft networks yet.
+    fn lacks_network(&self, service: &str) -> bool {
+        let needed = self.deployment.placement.layout.weft_networks(service);
+        self.running(service).any(|container| !needed.is_subset(&container.networks))
+    }
+
+    /// Returns whether the old containers of `holder` must stop before `unit` can start.
+    fn obstructs(&self, holder: &Unit, unit: &Unit) -> bool {
+        let is_replaced = |unit: &Unit| unit.task >= Some(Task::Update);
+        let Some(service) = self.part.project.services.get(&unit.service) else { return false };
+        if !is_replaced(holder) || !unit.is_pending() || unit.is_leaving() {
+            return false;
+        }
+        if self.rehearsal.replaces_network && is_replaced(unit) {
+            return true;
+        }
+
+        let claims = Claims::of(service);
+        self.running(&holder.service).any(|container| match holder.is_leaving() {
+            true => {
+                claims.may_conflict(&container.claims)
+                    || self.deployment.shares_data(self.host.id, &unit.service, container)
+            }
+            false => claims.conflict(&container.claims).is_some(),
+        })
+    }
+
+    fn containers_of(&self, service: &str) -> impl Iterator<Item = &Container> {
+        self.containers.iter().filter(move |container| container.service() == service)
+    }
+
+    fn running(&self, service: &str) -> impl Iterator<Item = &Container> {
+        self.containers_of(service).filter(|container| container.is_running())
+    }
+}
+
+/// The hosts that a moving service comes from, and those that it has gained.
+struct Origin {
+    former_hosts: Vec<String>,
+    new_hosts: BTreeSet<NodeId>,
+}
+
+/// Finds the services that this deployment moves. Their former hosts come from the history, which
+/// still has them when the command is repeated.
+fn origins(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> BTreeMap<String, Origin> {
+    let placement = deployment.placement;
+    let history = &fleet.local().deployment.history;
+
+    let mut origins = BTreeMap::new();
+    for (service, hosts) in
+        placement.record.services.iter().filter(|(name, _)| placement.is_named(name))
+    {
+        let previous = history.iter().rev().nth(1).and_then(|services| services.get(service));
+        if let Some(former) = previous.filter(|former| former.iter().all(|id| fleet.is_member(*id)))
+        {
+            let origin =
+                Origin { former_hosts: fleet.sorted_names(former), new_hosts: hosts - former };
+            origins.insert(service.clone(), origin);
+        }
+    }
+    origins
+}
+
+/// Prints the ways out of a rollout that has failed.
+fn advise(units: &[Unit], origins: &BTreeMap<String, Origin>, deploy: &ShellCommand) {
+    let is_broken =
+        |unit: &Unit| unit.role == Role::Required && !unit.is_pending() && !unit.works();
+    let broken = services_where(units, is_broken);
+    if broken.is_empty() {
+        return;
+    }
+
+    let misplaced = services_where(units, |unit| {
+        let origin = origins.get(&unit.service);
+        is_broken(unit) && origin.is_some_and(|origin| origin.new_hosts.contains(&unit.host))
+    });
+    if !misplaced.is_empty() {
+        let places = misplaced
+            .iter()
+            .map(|name| format!("{name}={}", origins[*name].former_hosts.join(",")));
+        let back = deploy.clone().option("place", Vec::from_iter(places));
+        output::report(format_args!("to move {} back, run `{back}`", join_with_and(&misplaced)));
+    }
+
+    let mut outdated =
+        services_where(units, |unit| unit.task >= Some(Task::Update) && !unit.is_leaving());
+    outdated.retain(|service| !broken.contains(service));
+    if !outdated.is_empty() {
+        output::report(format_args!(
+            "the update has not reached {}. If {} cannot work without one of those updates, run `{deploy} {}` first",
+            join_with_and(&outdated),
+            join_with_and(&broken),
+            command!(
+                "{}",
+                if outdated.len() == 1 { outdated.first().copied() } else { Some("SERVICE") }
+            )
+        ));
+    }
+
+    output::report(
+        "to go back, restore the project's files, and deploy again. weft does not do that by \
+         itself, because it cannot undo a migration. If a container only starts slowly, raise --timeout",
+    );
 }

@@ -10,12 +10,14 @@ use std::{
 };
 
 use serde::Serialize;
-use weft_model::{CollectTree as _, NodeId, command};
+use weft_model::{NodeId, command};
 
 use super::{
-    container::Container,
+    backends::Backends,
+    baseline::Baseline,
     deployment::Deployment,
     fleet::Fleet,
+    health::{Health, State},
     inventory,
     planner::{Action, Content, Observation, Usage},
     progress::{report, size},
@@ -244,8 +246,8 @@ fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
     lines
 }
 
-/// Prints the services that run on each host, to show the state after a failure.
-pub(super) fn report_running(fleet: &Fleet<'_>) {
+/// Prints the services that still serve on each host, and those that do not work.
+pub(super) fn report_running(fleet: &Fleet<'_>, backends: &Backends<'_>, baseline: &Baseline) {
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
         let Ok(containers) = host.poll() else {
@@ -253,13 +255,19 @@ pub(super) fn report_running(fleet: &Fleet<'_>) {
             continue;
         };
 
-        let running: BTreeSet<&str> = containers
-            .iter()
-            .filter(|container| container.is_running())
-            .map(Container::service)
-            .collect_tree();
-        let services = if running.is_empty() { "nothing".into() } else { join_with_and(running) };
-        report(&host.name, &format!("runs {services}"));
+        let mut serving = BTreeSet::new();
+        let mut faults = BTreeSet::new();
+        for container in &containers {
+            let Health { state, description } = backends.health(id, container, &baseline.running);
+            if state > State::Young {
+                faults.insert(format!("; {} {description}", container.service()));
+            } else if container.is_running() {
+                serving.insert(container.service());
+            }
+        }
+
+        let services = if serving.is_empty() { "nothing".into() } else { join_with_and(serving) };
+        report(&host.name, &format!("runs {services}{}", String::from_iter(faults)));
     }
 }
 

@@ -2,22 +2,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::NodeId;
-
 use super::{
     attachment,
     container::Container,
-    deployment::Deployment,
+    deployment::{Deployment, is_cut_off, must_leave_first},
     fleet::Fleet,
     host::{Host, UP},
-    inventory::is_storage,
     overrides::Stage,
     progress::step,
 };
-use crate::{
-    common::output::join_with_and,
-    compose::{place::placement::Placement, read::project::Service},
-};
+use crate::{common::output::join_with_and, compose::place::placement::Placement};
 
 /// Removes the old bridges and conflicting containers, attaches the moved data, and installs the
 /// final override. Starts no service.
@@ -27,12 +21,7 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         let host = fleet.host_mut(id);
         leave_bridges(placement, host)?;
 
-        // Remove a leaving service now only if it writes data, or holds an address or port that may
-        // be needed. Any other leaving service keeps running until its replacement has started.
-        remove_leaving(placement, host, &|service| {
-            let has_storage = service.writable_mounts().any(is_storage);
-            has_storage || service.has_fixed_address() || blocks_port(placement, service, id)
-        })?;
+        remove_leaving(placement, host)?;
     }
 
     let mut created = BTreeMap::new();
@@ -56,37 +45,21 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
         .try_for_each(|(id, services)| recreate(placement, fleet.host_mut(id), services))
 }
 
-/// Removes the containers of the services that pass `test`, and are not placed on the host.
-pub(super) fn remove_leaving(
-    placement: &Placement<'_>,
-    host: &mut Host<'_>,
-    test: &dyn Fn(&Service) -> bool,
-) -> anyhow::Result<()> {
+/// Removes the containers that must leave the host before their successors start. Any other
+/// leaving service keeps running until its successor works.
+fn remove_leaving(placement: &Placement<'_>, host: &mut Host<'_>) -> anyhow::Result<()> {
     let mut services = host.services_where(|_| true);
     services.retain(|name| {
-        !placement.record.places(name, host.id)
-            && placement.layout.project.services.get(name).is_some_and(test)
+        let service = placement.layout.project.services.get(name);
+        !placement.record.places(name, host.id) && service.is_some_and(must_leave_first)
     });
     if services.is_empty() {
         return Ok(());
     }
 
-    let is_leaving = |container: &Container| services.contains(container.service());
     step(host, &format!("removing {}", join_with_and(&services)), |host| {
-        host.refresh()?;
-        host.control("stop", &is_leaving)?;
-        host.control("rm", &is_leaving)
+        host.remove(&|container| services.contains(container.service()))
     })
-}
-
-/// Returns whether the `leaving` service may hold a port that a service placed on `host` needs.
-fn blocks_port(placement: &Placement<'_>, leaving: &Service, host: NodeId) -> bool {
-    let staying =
-        placement.layout.project.services().filter(|(name, _)| placement.record.places(name, host));
-    let mut ports =
-        staying.flat_map(|(_, service)| &service.ports).filter(|port| port.published.is_some());
-    leaving.uses_host_network()
-        || ports.any(|port| leaving.ports.iter().any(|other| other.published == port.published))
 }
 
 /// Stops the project on the host and removes its bridge networks, if weft networks replace them.
@@ -99,8 +72,7 @@ fn leave_bridges(placement: &Placement<'_>, host: &mut Host<'_>) -> anyhow::Resu
     let activity =
         format!("stopping the project to replace the bridge {}", join_with_and(&bridges));
     step(host, &activity, |host| {
-        host.deployment.left_bridge = true;
-        host.save_deployment()?;
+        host.update_deployment(|record| record.left_bridge = true)?;
 
         // Use Compose rather than Docker, because it stops each service before its dependencies.
         let mut running = host.services_where(Container::is_running);
@@ -117,16 +89,15 @@ fn leave_bridges(placement: &Placement<'_>, host: &mut Host<'_>) -> anyhow::Resu
     })
 }
 
-/// Recreates the containers that refer to a removed network or lack a new one. Also recreates the
-/// containers of `services`, because their labels refer to the temporary override.
+/// Recreates the containers that refer to a removed network, or that cannot wait for a new one. Also
+/// recreates the containers of `services`, because their labels refer to the temporary override.
 fn recreate(
     placement: &Placement<'_>,
     host: &mut Host<'_>,
     mut services: BTreeSet<String>,
 ) -> anyhow::Result<()> {
     services.extend(host.services_where(|container| {
-        host.deployment.left_bridge
-            || placement.layout.lacks_network(container.service(), host.member)
+        host.deployment.left_bridge || is_cut_off(placement, host, container)
     }));
     services.retain(|service| placement.record.places(service, host.id));
 
@@ -138,8 +109,5 @@ fn recreate(
             host.refresh()
         })?;
     }
-    if std::mem::take(&mut host.deployment.left_bridge) {
-        host.save_deployment()?;
-    }
-    Ok(())
+    host.update_deployment(|record| record.left_bridge = false)
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, path::Path};
 
 use weft_host::container::naming::is_one_off;
-use weft_model::{Label, project_labels};
+use weft_model::{CollectTree as _, Label, project_labels};
 
 use crate::compose::{
     read::{
@@ -77,12 +77,19 @@ impl<'a> Layout<'a> {
     /// start it.
     pub(crate) fn lacks_network(&self, name: &str, host: &Host) -> bool {
         let Some(service) = self.project.services.get(name) else { return false };
-        let keys = service.networks.keys().filter(|key| self.spans_hosts(key));
-        let needed = Vec::from_iter(keys.map(|key| &self.project.networks[key].name));
+        let needed = self.weft_networks(name);
 
         host.containers_of(name)
             .filter(|container| container.is_running() || service.profiles.is_empty())
-            .any(|container| needed.iter().any(|network| !container.networks.contains(*network)))
+            .any(|container| !needed.is_subset(&container.networks))
+    }
+
+    /// Returns Docker's names for those of a service's networks that span hosts.
+    pub(crate) fn weft_networks(&self, name: &str) -> BTreeSet<String> {
+        let keys =
+            self.project.services.get(name).into_iter().flat_map(|service| service.networks.keys());
+        let spanning = keys.filter(|key| self.spans_hosts(key));
+        spanning.map(|key| self.project.networks[key].name.clone()).collect_tree()
     }
 
     /// Returns whether this host has a volume of the service, or content in a writable path.

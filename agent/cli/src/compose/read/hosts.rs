@@ -48,6 +48,12 @@ impl Host {
         }
     }
 
+    /// Returns whether `text` is the node's name or ID.
+    pub(crate) fn is_named(&self, text: &str) -> bool {
+        let names = [&self.name, &self.id.short(), &self.id.to_string()];
+        names.iter().any(|name| name.eq_ignore_ascii_case(text))
+    }
+
     pub(crate) fn has_containers(&self) -> bool {
         !self.part.containers.is_empty()
     }

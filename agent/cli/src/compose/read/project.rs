@@ -14,6 +14,9 @@ use weft_model::Labels;
 
 /// The name prefix of the profiles that select services in the generated file.
 pub(crate) const PROFILE_PREFIX: &str = "weft-";
+/// The conditions in `depends_on` for which Compose waits.
+pub(crate) const HEALTHY: &str = "service_healthy";
+pub(crate) const COMPLETED: &str = "service_completed_successfully";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -50,6 +53,7 @@ pub(crate) struct Service {
     pub(crate) platform: Option<String>,
     pub(crate) pid: Option<String>,
     pub(crate) ipc: Option<String>,
+    pub(crate) userns_mode: String,
     pub(crate) external_links: Vec<String>,
     pub(crate) expose: Vec<Value>,
     pub(crate) tmpfs: Vec<String>,
@@ -290,6 +294,35 @@ impl Project {
         })
     }
 
+    /// Returns whether another service waits for `name` to complete.
+    pub(crate) fn is_awaited_job(&self, name: &str) -> bool {
+        let mut dependencies =
+            self.services.values().filter_map(|other| other.depends_on.get(name));
+        dependencies.any(|dependency| dependency.condition == COMPLETED)
+    }
+
+    /// Returns whether `name` has `restart: true` for `leader`. Compose also sets that for a
+    /// sidecar, which instead follows only the container on its own host.
+    pub(crate) fn restarts_with(&self, name: &str, leader: &str) -> bool {
+        let dependency = self.services.get(name).and_then(|service| service.depends_on.get(leader));
+        dependency.is_some_and(|dependency| dependency.restart) && !self.is_sidecar_of(name, leader)
+    }
+
+    /// Returns whether `name` uses a namespace of `owner`, directly or through another sidecar.
+    pub(crate) fn is_sidecar_of(&self, name: &str, owner: &str) -> bool {
+        let mut owners = self.services.get(name).into_iter().flat_map(Service::namespace_owners);
+        owners.any(|direct| direct == owner || self.is_sidecar_of(direct, owner))
+    }
+
+    /// Returns the service whose network namespace `name` uses, which is usually its own.
+    pub(crate) fn network_owner<'a>(&'a self, name: &'a str) -> &'a str {
+        let mode = self.services.get(name).and_then(|service| service.network_mode.as_deref());
+        match mode.and_then(|mode| mode.strip_prefix("service:")) {
+            Some(owner) => self.network_owner(owner),
+            None => name,
+        }
+    }
+
     /// Returns the services that make Compose start `name`, directly or through others.
     pub(crate) fn dependents(&self, name: &str) -> Vec<&str> {
         let mut dependents = Vec::new();
@@ -335,6 +368,24 @@ impl Service {
     /// to hosts, or because it has a profile.
     pub(crate) fn is_placed(&self) -> bool {
         self.has_hosts || !self.profiles.is_empty()
+    }
+
+    /// Returns the number of its containers on each of its hosts.
+    pub(crate) fn replicas(&self) -> usize {
+        let count = self.scale.map(u64::from).or_else(|| self.deploy["replicas"].as_u64());
+        count.and_then(|count| count.try_into().ok()).unwrap_or(1)
+    }
+
+    /// Returns whether the service has visitors: through a port, or through Traefik.
+    pub(crate) fn is_public(&self) -> bool {
+        !self.ports.is_empty()
+            || self.labels.contains_key("weft.publish")
+            || self.has_traefik_labels()
+    }
+
+    pub(crate) fn has_traefik_labels(&self) -> bool {
+        let is_disabled = self.labels.get("traefik.enable").is_some_and(|value| value == "false");
+        !is_disabled && self.labels.keys().any(|key| key.starts_with("traefik."))
     }
 
     pub(crate) fn has_engine_socket(&self) -> bool {

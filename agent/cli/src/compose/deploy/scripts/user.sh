@@ -17,6 +17,23 @@ compose() {
   $WEFT_SUDO $WEFT_COMPOSE --ansi never "${@:2}"
 }
 
+# DIRECTORY ARGUMENT...: prints the events of a dry run, unless it fails.
+rehearse() {
+  local output
+  output=$(compose "$@" 2>&1) || return 0
+  echo "$output"
+}
+
+# DIRECTORY ARGUMENT...: prints a word if the Compose command succeeds.
+succeeds() {
+  if (compose "$@") >/dev/null 2>&1; then echo yes; fi
+}
+
+# CONTAINER COUNT
+last_log_lines() {
+  run_docker logs --tail "$2" -- "$1" 2>&1
+}
+
 # COMMAND...
 as_root() {
   [[ $WEFT_TOOLS ]] || exec "$@"
@@ -51,8 +68,9 @@ inspect_all() {
   return 1
 }
 
-# FORMAT [FILTER]
+# FORMAT [FILTER]: prints the time, and then the containers.
 containers() {
+  date +%s%N
   inspect_all container "$1" -a ${2:+--filter "$2"}
 }
 

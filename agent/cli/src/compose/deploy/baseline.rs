@@ -1,0 +1,44 @@
+//! The state of a project before a command changes it.
+//!
+//! Failed containers are replaced together, and working ones in turn. That choice must not rest on
+//! their present state, because all replicas fail their checks while a database restarts.
+
+use std::collections::BTreeSet;
+
+use super::{backends::Backends, container::Container, fleet::Fleet, health::State};
+
+pub(super) struct Baseline {
+    /// The services that run, or that ran before an unfinished deployment began.
+    pub(super) running: BTreeSet<String>,
+    /// The IDs of the containers that have failed.
+    failed: BTreeSet<String>,
+}
+
+impl Baseline {
+    pub(super) fn new(fleet: &Fleet<'_>, backends: &Backends<'_>) -> Self {
+        let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
+        for host in fleet.hosts.values() {
+            running.extend(host.services_where(Container::is_running));
+        }
+
+        let mut failed = BTreeSet::new();
+        for host in fleet.hosts.values() {
+            for container in host.own_containers() {
+                let has_failed = match backends.health(host.id, container, &running).state {
+                    State::Works | State::Young => false,
+                    // An earlier command has already waited for this one in vain.
+                    State::Starting => host.deployment.replaced.contains(container.service()),
+                    State::Failing | State::Stopped => true,
+                };
+                if has_failed {
+                    failed.insert(container.id.clone());
+                }
+            }
+        }
+        Self { running, failed }
+    }
+
+    pub(super) fn had_failed(&self, container: &Container) -> bool {
+        self.failed.contains(&container.id)
+    }
+}

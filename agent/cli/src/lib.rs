@@ -43,6 +43,7 @@ use self::{
     common::{
         findings,
         output::{self, Format, Output},
+        remote::Exited,
     },
     containers::{attach, detach, drain, inspect, port, ps, run},
     monitoring::{dashboard, events, flows, status, top},
@@ -165,6 +166,9 @@ impl Cli {
             // The command has already printed the findings.
             Err(error) if error.is::<findings::Unhealthy>() => ExitCode::from(5),
             Err(error) => {
+                if let Some(Exited(code)) = error.downcast_ref() {
+                    return ExitCode::from(*code);
+                }
                 output::report(Chain(error.as_ref()));
                 match error.downcast_ref() {
                     Some(error) if ClientError::is_unreachable(error) => ExitCode::from(3),

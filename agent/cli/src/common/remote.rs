@@ -1,5 +1,6 @@
 //! Runs shell scripts on other hosts over SSH, or on this host.
 
+mod attached;
 mod channel;
 mod destinations;
 mod login;
@@ -29,8 +30,10 @@ use self::{
     session::Session,
 };
 pub(crate) use self::{
+    attached::{Attached, Exited},
     channel::{Channel, OnInterrupt, Reply},
     destinations::{Destination, Destinations},
+    login::Input,
 };
 use super::interrupt;
 

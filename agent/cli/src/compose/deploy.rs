@@ -9,6 +9,7 @@
 //! the progress in its [`records`], so the command can be
 //! interrupted at any point and repeated.
 
+pub(super) mod operate;
 mod summary;
 mod start;
 mod rollout;
@@ -287,7 +288,10 @@ impl Deploy {
             start::start(deployment, fleet, &parts, agent, self.timeout, &deploy).await;
         let _shield = Shield::new();
         for host in fleet.hosts.values_mut() {
-            let recorded = attachment::record_new_volumes(deployment, host)
+            let id = host.id;
+            let placement = deployment.placement;
+            let is_placed = |service: &str| placement.record.places(service, id);
+            let recorded = attachment::record_volumes(placement.layout.project, is_placed, host)
                 .with_context(|| progress::failed(&host.name, "recording the volumes"));
             let seen = start::record_mounts(&deployment.release, host)
                 .with_context(|| progress::failed(&host.name, "recording the mounted files"));

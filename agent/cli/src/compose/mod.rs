@@ -6,7 +6,7 @@
 //! 2. [`review`] lists what behaves differently on weft or on several hosts.
 //! 3. [`place`] assigns each service to hosts.
 //! 4. [`mod@write`] turns that placement into a Compose override.
-//! 5. [`deploy`] carries it out over SSH.
+//! 5. [`deploy`] carries it out over SSH, and has the commands that operate the project then.
 //!
 //! [`check`] stops after the fourth step, and prints the commands from [`by_hand`] instead.
 //! [`legacy_profiles`] serves the projects that were spread with release 0.5.0.
@@ -24,10 +24,16 @@ mod fixture;
 
 use clap::{Args, Subcommand};
 
-use self::{check::Check, deploy::Deploy};
+use self::{
+    check::Check,
+    deploy::{
+        Deploy,
+        operate::{down::Down, exec::Exec, logs::Logs, ps::Ps, restart::Restart},
+    },
+};
 use crate::{Client, common::output::Output};
 
-/// Check a Compose project, and deploy it on several hosts
+/// Check a Compose project, and run it on several hosts
 #[derive(Args, Debug)]
 pub(crate) struct Compose {
     #[command(subcommand)]
@@ -38,6 +44,11 @@ pub(crate) struct Compose {
 enum Command {
     Check(Check),
     Deploy(Deploy),
+    Ps(Ps),
+    Logs(Logs),
+    Exec(Exec),
+    Restart(Restart),
+    Down(Down),
 }
 
 impl Compose {
@@ -45,6 +56,11 @@ impl Compose {
         match self.command {
             Command::Check(check) => check.run(agent, out).await,
             Command::Deploy(deploy) => deploy.run(agent, out).await,
+            Command::Ps(ps) => ps.run(agent, out).await,
+            Command::Logs(logs) => logs.run(agent, out).await,
+            Command::Exec(exec) => exec.run(agent, out).await,
+            Command::Restart(restart) => restart.run(agent, out).await,
+            Command::Down(down) => down.run(agent, out).await,
         }
     }
 }

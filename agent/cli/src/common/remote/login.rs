@@ -5,7 +5,7 @@
 
 use std::{
     env,
-    io::{self, BufRead as _, BufReader, Read as _, Write as _},
+    io::{self, BufRead as _, BufReader, Read, Write as _},
     mem,
     path::Path,
     process::{Child, ChildStderr, Stdio},
@@ -41,6 +41,19 @@ pub(super) enum Mode {
     /// Like `Piped`, but the program ignores the signals that [interrupt](crate::common::interrupt)
     /// this process. The login is then still there for the clean-up.
     Shielded,
+    /// Everything that the login scripts print is discarded.
+    Attached(Input),
+}
+
+/// The standard input of an attached command.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Input {
+    /// A pipe, which closes when this process ends.
+    Pipe,
+    /// This process's standard input.
+    Own,
+    /// A terminal on the host, which is connected to this process's.
+    Terminal,
 }
 
 impl Login {
@@ -60,16 +73,21 @@ impl Login {
         Path::new(&self.program).ends_with("ssh")
     }
 
-    /// Starts `command` in `sh`, with pipes as its standard input and output. Under sudo, waits for
-    /// the login, and tries the fallback account once if it fails.
+    /// Starts `command` in `sh`, with a pipe as its standard output. Under sudo, or for an attached
+    /// command, waits for the login, and tries the fallback account once if it fails.
     pub(super) fn start(&mut self, command: &str, mode: Mode) -> anyhow::Result<Child> {
-        if !self.is_under_sudo {
+        if !self.is_under_sudo && !matches!(mode, Mode::Attached(_)) {
             return self.spawn(command, mode, Stdio::inherit());
         }
 
-        let mut child = self.spawn(&format!("printf {READY}; {command}"), mode, Stdio::piped())?;
+        // A terminal merges both streams into the standard output.
+        let marks_errors = matches!(mode, Mode::Attached(Input::Pipe | Input::Own));
+        let mark = if marks_errors { format!("printf {READY} >&2; ") } else { String::new() };
+        let script = format!("{mark}printf {READY}; {command}");
+
+        let mut child = self.spawn(&script, mode, Stdio::piped())?;
         let fallback = self.fallback.take();
-        self.log = child.stderr.take().map(forward);
+        self.log = child.stderr.take().map(|stderr| forward(stderr, marks_errors.then_some(READY)));
         super::await_login(&mut child)?;
         let Err(banner) = await_ready(&mut child) else { return Ok(child) };
 
@@ -91,7 +109,10 @@ impl Login {
             self.account = account;
             return self.start(command, mode);
         }
-        if log.contains("Permission denied") && env::var_os("SSH_AUTH_SOCK").is_none() {
+        if self.is_under_sudo
+            && log.contains("Permission denied")
+            && env::var_os("SSH_AUTH_SOCK").is_none()
+        {
             output::report(
                 "sudo hides your SSH agent; if it has your key, repeat the command with \
                  `sudo --preserve-env=SSH_AUTH_SOCK`",
@@ -118,10 +139,24 @@ impl Login {
             process.arg("-oLogLevel=INFO");
         }
 
+        let mut arguments = self.arguments.clone();
+        if mode == Mode::Attached(Input::Terminal) {
+            // The destination is the last argument. At its usual level, OpenSSH would report the
+            // end of a connection with a terminal.
+            let options: &[&str] =
+                if self.is_openssh() { &["-t", "-oLogLevel=ERROR"] } else { &["-t"] };
+            let position = arguments.len() - 1;
+            arguments.splice(position..position, options.iter().map(ToString::to_string));
+        }
+        let stdin = match mode {
+            Mode::Attached(Input::Own | Input::Terminal) => Stdio::inherit(),
+            Mode::Attached(Input::Pipe) | Mode::Piped | Mode::Shielded => Stdio::piped(),
+        };
+
         process
-            .args(&self.arguments)
+            .args(arguments)
             .arg(for_any_shell(command))
-            .stdin(Stdio::piped())
+            .stdin(stdin)
             .stdout(Stdio::piped())
             .stderr(stderr)
             .spawn()
@@ -149,23 +184,28 @@ fn for_any_shell(command: &str) -> String {
 
 /// Reads the output up to [`READY`], and no further. If the output ends first, the error holds the
 /// bytes read so far.
-fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
-    let stdout = child.stdout.as_mut().expect("stdout is piped");
+pub(super) fn await_ready(child: &mut Child) -> Result<(), Vec<u8>> {
+    skip_past(READY, child.stdout.as_mut().expect("stdout is piped"))
+}
+
+fn skip_past(mark: &str, stream: &mut impl Read) -> Result<(), Vec<u8>> {
     let mut banner = Vec::new();
-    while !banner.ends_with(READY.as_bytes()) {
+    while !banner.ends_with(mark.as_bytes()) {
         let mut byte = [0];
-        stdout.read_exact(&mut byte).map_err(|_| mem::take(&mut banner))?;
+        stream.read_exact(&mut byte).map_err(|_| mem::take(&mut banner))?;
         banner.extend(byte);
     }
     Ok(())
 }
 
-/// Copies `stderr` to this process's standard error in a thread. When it closes, the returned
-/// channel receives its first [`MAX_LOG_BYTES`] bytes.
-fn forward(stderr: ChildStderr) -> Receiver<String> {
+/// Copies `stderr` to this process's standard error in a thread. If it contains `mark`, only the
+/// part after that is copied. When it closes, the returned channel receives the first
+/// [`MAX_LOG_BYTES`] of the copied bytes.
+fn forward(mut stderr: ChildStderr, mark: Option<&'static str>) -> Receiver<String> {
     let (sender, receiver) = mpsc::channel();
     thread::spawn(move || {
-        let mut stderr = BufReader::new(stderr);
+        let unmarked = mark.and_then(|mark| skip_past(mark, &mut stderr).err()).unwrap_or_default();
+        let mut stderr = BufReader::new(unmarked.as_slice().chain(stderr));
         let mut log = Vec::new();
         while let Ok(chunk @ [_, ..]) = stderr.fill_buf() {
             let _ = io::stderr().write_all(chunk);
@@ -179,7 +219,7 @@ fn forward(stderr: ChildStderr) -> Receiver<String> {
 }
 
 /// The remote shell's first output, which proves that the login has succeeded.
-const READY: &str = "weft-ready";
+pub(super) const READY: &str = "weft-ready";
 /// Parts of OpenSSH's messages about a changed or revoked host key. They are never translated.
 const BAD_HOST_KEY: [&str; 4] = ["HAS CHANGED", "Offending", "REVOKED", "revoked"];
 const MAX_LOG_BYTES: usize = 1 << 16;

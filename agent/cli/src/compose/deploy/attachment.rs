@@ -17,7 +17,10 @@ use super::{
     records::{Item, Slot},
     survey::{Surveyed, anonymous_volume, park_if_detached},
 };
-use crate::common::output::{self, join_with_and};
+use crate::{
+    common::output::{self, join_with_and},
+    compose::read::project::Project,
+};
 
 /// Attaches the parked copy of each item whose services will run on `host`. Returns the services
 /// whose containers it had to create.
@@ -77,18 +80,18 @@ fn create_containers(host: &mut Host<'_>, services: &BTreeSet<String>) -> anyhow
 
 /// Records the anonymous volumes of the started services, so that they can still be found after
 /// `docker compose down` has removed the containers.
-pub(super) fn record_new_volumes(
-    deployment: &Deployment<'_>,
+pub(super) fn record_volumes(
+    project: &Project,
+    is_placed: impl Fn(&str) -> bool,
     host: &mut Host<'_>,
 ) -> anyhow::Result<()> {
-    let placement = deployment.placement;
     for container in host.poll()?.iter().filter(|container| container.has_run()) {
         let service = container.service();
-        if !placement.record.places(service, host.id) {
+        if !is_placed(service) {
             continue;
         }
         // Skip a service with `volumes_from`, whose mounted volumes may belong to another service.
-        if !placement.layout.project.services[service].volumes_from.is_empty() {
+        if !project.services[service].volumes_from.is_empty() {
             continue;
         }
 

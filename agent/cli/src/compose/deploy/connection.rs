@@ -6,6 +6,7 @@
 use std::{
     cell::{RefCell, RefMut},
     io,
+    process::Command,
 };
 
 use anyhow::{Context as _, ensure};
@@ -16,10 +17,11 @@ use weft_model::{NodeId, command, shell::quote};
 use super::planner::Content;
 use crate::common::{
     interrupt,
-    remote::{Channel, OnInterrupt, Reply, Shell},
+    remote::{self, Attached, Channel, OnInterrupt, Reply, Shell},
 };
 
 const LOGIN: &str = include_str!("scripts/login.sh");
+const LOCK: &str = include_str!("scripts/lock.sh");
 const USER: &str = include_str!("scripts/user.sh");
 const FILES: &str = include_str!("scripts/files.sh");
 const DATA: &str = include_str!("scripts/data.sh");
@@ -86,13 +88,8 @@ impl Connection {
     /// Logs in to a host and takes its deployment lock. Fails if the host does not run `node`, or
     /// if another deployment holds the lock.
     pub(super) fn open(shell: Shell, node: NodeId, project: &str) -> anyhow::Result<Self> {
-        let scripts = command!(
-            "export WEFT_USER_SCRIPT={} WEFT_DATA_SCRIPT={} WEFT_FILES_SCRIPT={}",
-            USER,
-            DATA,
-            FILES
-        );
-        let setup = format!("node_variable={}\n{LOGIN}\n{scripts}", node_variable(node));
+        let scripts = command!("export WEFT_DATA_SCRIPT={} WEFT_FILES_SCRIPT={}", DATA, FILES);
+        let setup = format!("{}\n{LOCK}\n{scripts}", login_script(node));
         let connection =
             Self { channel: RefCell::default(), shell, setup, project: project.into() };
         connection.log_in(LOCK_WAIT)?;
@@ -211,8 +208,7 @@ impl Connection {
     pub(super) fn user_on_each(calls: &[(&Self, Vec<String>)]) -> Vec<anyhow::Result<String>> {
         let mut started = Vec::new();
         for (connection, arguments) in calls {
-            let call = Call::user(&Vec::from_iter(arguments.iter().map(String::as_str)));
-            started.push(connection.start(&call).and_then(|mut channel| {
+            started.push(connection.start(&Call::of(arguments)).and_then(|mut channel| {
                 channel.close_input()?;
                 Ok(channel)
             }));
@@ -290,6 +286,28 @@ impl Connection {
     }
 }
 
+/// Logs in to the host of `node` without its lock, and starts a function of `user.sh`.
+pub(super) fn attach(
+    shell: Shell,
+    node: NodeId,
+    call: &[String],
+    input: remote::Input,
+) -> anyhow::Result<Attached> {
+    Attached::start(shell, &login_script(node), &Call::of(call).line, input, LOGIN_FAILURES)
+}
+
+/// Returns the process that runs a function of `user.sh` on this host, whose node is `node`.
+pub(super) fn local_command(node: NodeId, call: &[String]) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("{}\n{}", login_script(node), Call::of(call).line)]);
+    command
+}
+
+fn login_script(node: NodeId) -> String {
+    let script = command!("export WEFT_USER_SCRIPT={}", USER);
+    format!("node_variable={}\n{LOGIN}\n{script}", node_variable(node))
+}
+
 /// A command for the remote shell.
 struct Call {
     line: String,
@@ -297,6 +315,10 @@ struct Call {
 }
 
 impl Call {
+    fn of(call: &[String]) -> Self {
+        Self::user(&Vec::from_iter(call.iter().map(String::as_str)))
+    }
+
     fn user(arguments: &[&str]) -> Self {
         let line = format!("{RUN_USER} {}", quote_all(arguments));
         Self { line, on_interrupt: on_interrupt(arguments) }

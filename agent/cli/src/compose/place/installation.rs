@@ -46,7 +46,7 @@ pub(crate) fn problem(layout: &Layout<'_>, hosts: &[&Host]) -> String {
     format!("another installation of project {} is on {}", layout.project.name, join_names(hosts))
 }
 
-pub(super) fn ids<'a>(hosts: impl IntoIterator<Item = &'a Host>) -> Nodes {
+pub(crate) fn ids<'a>(hosts: impl IntoIterator<Item = &'a Host>) -> Nodes {
     hosts.into_iter().map(|host| host.id).collect_tree()
 }
 

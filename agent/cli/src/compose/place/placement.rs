@@ -47,6 +47,14 @@ impl Earlier {
         self.record.as_ref().is_some_and(|record| record.hosts.contains_key(&id))
     }
 
+    /// Returns the hosts that run a separate installation of a project with the same name.
+    pub(crate) fn foreign<'a>(&self, layout: &Layout<'a>) -> Vec<&'a Host> {
+        installation::foreign(layout, |host| match &self.record {
+            Some(record) => installation::is_recorded(layout, record, host),
+            None => used_hosts(&self.proposed).contains(&host.name),
+        })
+    }
+
     fn hosts_of(&self, service: &str) -> Option<&Nodes> {
         self.record.as_ref()?.services.get(service)
     }
@@ -107,10 +115,7 @@ impl<'a> Placement<'a> {
             bail!("{}; {}", advice.problem, advice.remedy);
         }
 
-        let foreign = installation::foreign(layout, |host| match &earlier.record {
-            Some(record) => installation::is_recorded(layout, record, host),
-            None => used_hosts(&earlier.proposed).contains(&host.name),
-        });
+        let foreign = earlier.foreign(layout);
         let record = empty_record(layout, earlier, &foreign)?;
         let hosts = layout.state.hosts.iter().filter(|host| !record.foreign.contains(&host.id));
         let mut placement = Self {

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The steps of `weft compose deploy` that run as the SSH user, after login.sh.
+# The steps of `weft compose` that run as the SSH user, after login.sh.
 #
 # Usage: user.sh FUNCTION ARGUMENT...
 set -euo pipefail
@@ -15,6 +15,19 @@ compose() {
   [[ " $* " == *" config "* || $2 == version ]] || exec >&2
   # shellcheck disable=SC2086 # The command can have two words.
   $WEFT_SUDO $WEFT_COMPOSE --ansi never "${@:2}"
+}
+
+# PROJECT ARGUMENT...: becomes Compose, on the project's containers and without its files.
+by_name() {
+  cd /
+  # shellcheck disable=SC2086 # Each variable has several words, or none.
+  exec $WEFT_SUDO $WEFT_COMPOSE -p "$@"
+}
+
+# PROJECT ARGUMENT...: prints logs. Ends with its input, or it would follow a quiet log for ever.
+logs() {
+  { cat && kill $$; } <&0 >/dev/null 2>&1 &
+  by_name "$1" logs --no-color "${@:2}" </dev/null
 }
 
 # DIRECTORY ARGUMENT...: prints the events of a dry run, unless it fails.

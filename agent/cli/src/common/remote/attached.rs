@@ -1,0 +1,93 @@
+//! Runs one command on a host, as the SSH user and with this process's own streams.
+
+use std::{
+    io::{self, Read as _, Write as _},
+    process::{Child, ChildStdout},
+};
+
+use anyhow::{bail, ensure};
+
+use super::{
+    Disconnected, Shell,
+    login::{Input, Mode, READY, await_ready},
+};
+
+/// The exit code of ssh's own failures.
+const SSH_FAILURE: u8 = 255;
+
+/// A running command. Its standard error goes to the user, and has nothing from the login scripts.
+pub(crate) struct Attached {
+    child: Child,
+    /// Dropping the shell waits for the last of the command's standard error.
+    _shell: Shell,
+}
+
+/// Ends this process with a command's exit status, and without a message.
+#[derive(Debug, thiserror::Error)]
+#[error("the command has exited with status {0}")]
+pub(crate) struct Exited(pub(crate) u8);
+
+impl Attached {
+    /// Logs in, runs `setup`, and starts `command`. `failures` explains the exit codes of `setup`.
+    pub(crate) fn start(
+        shell: Shell,
+        setup: &str,
+        command: &str,
+        input: Input,
+        failures: &[(i32, &'static str)],
+    ) -> anyhow::Result<Self> {
+        let script = format!("{setup}\nprintf {READY}\n{command}");
+        let mut child = shell.login.borrow_mut().start(&script, Mode::Attached(input))?;
+
+        if let Err(output) = await_ready(&mut child) {
+            // A terminal has no separate stream for errors.
+            io::stderr().write_all(&output)?;
+            return Err(super::login_failure(child.wait()?.code(), failures));
+        }
+        Ok(Self { child, _shell: shell })
+    }
+
+    /// Returns the command's standard output, which the caller must read.
+    pub(crate) fn take_output(&mut self) -> ChildStdout {
+        self.child.stdout.take().expect("stdout is piped, and is taken once")
+    }
+
+    /// Returns the command's whole output if it succeeds.
+    pub(crate) fn output(mut self) -> anyhow::Result<String> {
+        let mut output = String::new();
+        self.take_output().read_to_string(&mut output)?;
+        self.succeed()?;
+        Ok(output)
+    }
+
+    pub(crate) fn succeed(self) -> anyhow::Result<()> {
+        let code = self.wait()?;
+        ensure!(code != SSH_FAILURE, Disconnected);
+        ensure!(code == 0, "see the output above");
+        Ok(())
+    }
+
+    /// Closes the command's input, and returns its exit code.
+    pub(crate) fn wait(mut self) -> anyhow::Result<u8> {
+        match self.child.wait()?.code().map(u8::try_from) {
+            Some(Ok(code)) => Ok(code),
+            _ => bail!(Disconnected),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_commands_output_arrives() {
+        let start = |setup, command| {
+            Attached::start(Shell::local(), setup, command, Input::Pipe, &[(80, "another node")])
+        };
+
+        assert_eq!(start("echo banner", "echo rows").unwrap().output().unwrap(), "rows\n");
+        assert_eq!(start("", "exit 80").unwrap().wait().unwrap(), 80);
+        assert_eq!(start("exit 80", "").err().unwrap().to_string(), "another node");
+    }
+}

@@ -20,9 +20,10 @@ Every command that takes a `NETWORK` argument also accepts it as `--network NETW
 ## JSON output
 
 With `--format json`, a command prints one JSON value to standard output, and any other text to
-standard error. Commands that remove objects print `{\"removed\": [NAME, ...]}`. `weft drain` and
-`--watch` print one value for each update, and `weft expose` prints one for each network. The option
-does not affect `weft completion`, `weft bundle -` or the output of a command under `weft run`.
+standard error. Commands that remove objects print `{\"removed\": [NAME, ...]}`. `weft drain`,
+`weft compose logs` and `--watch` print one value for each update, and `weft expose` prints one for
+each network. The option does not affect `weft completion`, `weft bundle -` or the output of a
+command under `weft run` or `weft compose exec`.
 
 ## Exit codes
 
@@ -39,6 +40,7 @@ does not affect `weft completion`, `weft bundle -` or the output of a command un
 | 101 | An internal error occurred. |
 
 `weft run` exits with the status of its command, or with 128 plus the number of the signal that ended it.
+`weft compose exec` also exits with the status of its command.
 ";
 
 #[test]

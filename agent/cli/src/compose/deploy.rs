@@ -11,6 +11,7 @@
 
 pub(super) mod operate;
 mod summary;
+mod hazards;
 mod start;
 mod rollout;
 mod rehearsal;
@@ -51,7 +52,7 @@ use std::{collections::BTreeSet, io::Write as _, time::Duration};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
-use weft_model::command;
+use weft_model::{command, shell::ShellCommand};
 
 use self::{
     backends::Backends,
@@ -63,7 +64,7 @@ use self::{
     records::Item,
     rollout::drain,
     scope::Scope,
-    summary::Summary,
+    summary::{Circumstances, Summary},
     workspace::Workspace,
 };
 use super::{
@@ -85,6 +86,7 @@ use super::{
     review::{
         self,
         advice::{Advice, Level},
+        swarm,
     },
     write,
 };
@@ -122,7 +124,7 @@ pub(super) struct Deploy {
     /// Pull the latest images, and build on the latest base images
     #[arg(long)]
     pull: bool,
-    /// Do not ask. Without a terminal, moving data needs this option
+    /// Do not ask. Without a terminal, moving data or breaking a connection needs this option
     #[arg(long)]
     force: bool,
     /// Check the hosts, and show the plan without changing anything
@@ -204,11 +206,7 @@ impl Deploy {
             &placement.record,
         )?);
         review::add_advice(&mut rendered.outcome, &state);
-        let is_same_placement = earlier
-            .record
-            .as_ref()
-            .is_some_and(|record| record.services == placement.record.services);
-        if is_same_placement {
+        if placement.is_unchanged() {
             // Show only the problems, because the operator has already seen this placement's notes.
             rendered.outcome.advice.retain(|advice| advice.severity == Level::Problem);
         }
@@ -233,14 +231,30 @@ impl Deploy {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let project = proposal.placement.layout.project;
+        deployment::connect(proposal.placement, fleet)?;
+        let user_paths = hazards::homes::check(proposal.placement, proposal.program, fleet)?;
+
         let backends = Backends::read(agent, project).await;
         let deployment = Deployment::plan(proposal, wishes, &backends, fleet)?;
-        let mut summary = Summary::new(&deployment, fleet, proposal.rendered, proposal.program);
+        // A key of Swarm may be the reason for a refusal, and the plan would have named it.
+        hazards::refuse(&deployment, fleet).inspect_err(|_| {
+            swarm::check(project).iter().for_each(|advice| output::warn(advice_as_error(advice)));
+        })?;
+        let hazards = hazards::find(&deployment, fleet, &user_paths)?;
+
+        let circumstances = Circumstances {
+            rendered: proposal.rendered,
+            program: proposal.program,
+            backends: &backends,
+            hazards: &hazards,
+            restart: self.suggested(command!("weft compose restart"), proposal.program),
+        };
+        let mut summary = Summary::new(&deployment, fleet, &circumstances);
         summary.dry_run = self.dry_run;
         summary.print(out)?;
 
         if !self.dry_run {
-            self.require_consent(&deployment)?;
+            self.require_consent(&deployment, &circumstances)?;
             let applied = self.apply(agent, &deployment, fleet, proposal.program).await;
             let _shield = Shield::new();
             preparation::remove_temporary_files(fleet);
@@ -282,8 +296,7 @@ impl Deploy {
 
         // Record the new volumes even if a service fails to start, because the services that did
         // start may already have written data.
-        let deploy =
-            self.logins.add_to(program.with_project_options(command!("weft compose deploy")));
+        let deploy = self.suggested(command!("weft compose deploy"), program);
         let mut result =
             start::start(deployment, fleet, &parts, agent, self.timeout, &deploy).await;
         let _shield = Shield::new();
@@ -306,8 +319,12 @@ impl Deploy {
     }
 
     /// Asks the operator to confirm, unless `--force` is given. Without a terminal, only a
-    /// deployment that neither moves data nor changes its version unasked may continue.
-    fn require_consent(&self, deployment: &Deployment<'_>) -> anyhow::Result<()> {
+    /// deployment that endangers neither data nor a working connection may continue.
+    fn require_consent(
+        &self,
+        deployment: &Deployment<'_>,
+        circumstances: &Circumstances<'_>,
+    ) -> anyhow::Result<()> {
         if self.force {
             return Ok(());
         }
@@ -316,18 +333,27 @@ impl Deploy {
                 interrupt::while_asking(|| consent::ask("Continue?"))?,
                 "the deployment was declined, and nothing has changed"
             );
-        } else {
-            ensure!(
-                !deployment.moves_data(),
-                "this command would move data; repeat it on a terminal, or with --force"
-            );
-            ensure!(
-                !deployment.release.images.endangers_data(),
-                "this command would give a service with data another image; repeat it on a terminal, \
-                 or with --force"
-            );
+            return Ok(());
         }
-        Ok(())
+
+        let mut advice = circumstances.rendered.outcome.advice.iter();
+        let effect = if deployment.moves_data() {
+            "move data"
+        } else if deployment.release.images.endangers_data() {
+            "give a service with data another image"
+        } else if circumstances.hazards.iter().any(|hazard| hazard.needs_consent)
+            || advice.any(|advice| hazards::breaks_connection(advice, deployment))
+        {
+            "cut a service off from its data or a connection, as the risks above describe"
+        } else {
+            return Ok(());
+        };
+        bail!("this command would {effect}; repeat it on a terminal, or with --force")
+    }
+
+    /// Adds the options that select the project and reach its hosts to a suggested command.
+    fn suggested(&self, command: ShellCommand, program: &Program) -> ShellCommand {
+        self.logins.add_to(program.with_project_options(command))
     }
 
     /// Returns this command's `--place` requests, followed by the requests of an unfinished

@@ -6,7 +6,8 @@ mod shared_data;
 mod networking;
 pub(super) mod drivers;
 pub(super) mod clear_text;
-mod ports;
+pub(super) mod ports;
+pub(super) mod swarm;
 pub(super) mod traefik;
 pub(super) mod conversion;
 pub(super) mod advice;
@@ -48,6 +49,7 @@ pub(super) fn add_advice(outcome: &mut Outcome, state: &HostState) {
     advice.extend(replicas::check(project, &advice));
     advice.extend(networking::check(project, state));
     advice.extend(clear_text::check(project, state));
+    advice.extend(swarm::check(project));
 
     advice.append(&mut outcome.advice);
     advice.sort_by_key(|advice| advice.severity);

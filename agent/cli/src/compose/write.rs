@@ -16,7 +16,7 @@ use self::{new_file::NewFile, settings::drops_links};
 use super::{
     place::{drift, host_resources::Copier, layout::Layout, notes, placement::Placement},
     read::{files::Files, own_file::file_name, program::Program, project::Project, record::Record},
-    review::Outcome,
+    review::{Outcome, advice::Relevance},
 };
 use crate::Client;
 
@@ -37,16 +37,19 @@ pub(crate) async fn render<'a>(
     copier: Copier,
 ) -> anyhow::Result<Rendered<'a>> {
     let record = &placement.record;
-    let encryption = encryption::decide(agent, placement.layout, record).await;
+    let detours = encryption::find_detours(agent, placement).await;
+    let encryption = encryption::decide(agent, placement.layout, record, &detours).await;
     let layout =
         Layout { encrypts_new: matches!(encryption, Ok(true)), ..placement.layout.clone() };
     verify(program, files, &layout, record)?;
 
     let mut outcome = whole_project(program, &layout, record)?;
     outcome.advice.extend(encryption.err());
+    outcome.advice.extend(encryption::unusable_detours(&layout, &detours));
     outcome.advice.extend(notes::all(placement, &files.directory()?, copier));
     if placement.earlier.record.is_none() {
-        outcome.advice.extend(notes::recreated(placement, &changed_services(program, &layout)));
+        let recreated = notes::recreated(placement, &changed_services(program, &layout));
+        outcome.advice.extend(recreated.map(|advice| advice.relevant(Relevance::Never)));
     }
 
     Ok(Rendered { files: texts(files, &layout, record)?, layout, outcome })

@@ -10,7 +10,7 @@ run() {
   # Give the command a process group. It may run as root, and then survive the signal. Its output
   # therefore passes through cat, whose end breaks the pipe.
   set -m -o pipefail
-  { sh -c "$(printf %b "$1")" | cat; } &
+  { sh -c "$(printf %b "$1")" | cat; } <&0 &
   job=$!
   set +m
   trap 'kill -KILL -- "-$job"' USR1

@@ -74,7 +74,7 @@ pub(super) struct Transfer {
 const RESERVE_BYTES: u64 = 16 << 20;
 
 impl<'a> Deployment<'a> {
-    /// Connects to the hosts, locates the data, and plans its transfers and the release. Fails if
+    /// Locates the data, and plans its transfers and the release. Fails if
     /// the deployment would be unsafe, or if a host lacks disk space.
     pub(super) fn plan(
         proposal: &Proposal<'a>,
@@ -84,9 +84,6 @@ impl<'a> Deployment<'a> {
     ) -> anyhow::Result<Self> {
         let now = OffsetDateTime::now_utc();
         let placement = proposal.placement;
-        let known_hosts = &involved_hosts(placement) | &fleet.local().deployment.hosts;
-        fleet.connect(&known_hosts)?;
-        guards::check_unreachable(placement, fleet)?;
 
         // If some data is not located yet, connect to the other hosts that may have it, and survey
         // again.
@@ -198,18 +195,10 @@ impl<'a> Deployment<'a> {
     /// Returns the host's running services that must restart because a dependency gets other
     /// addresses, each with that dependency.
     pub(super) fn followers_of_moves(&self, host: &Host<'_>) -> BTreeMap<String, String> {
-        let placement = self.placement;
-        let project = placement.layout.project;
-        let moved = project.services_where(|name, _| placement.is_moved(name));
-
-        let mut followers = BTreeMap::new();
-        for name in host.services_where(Container::is_running) {
-            let leader = moved.iter().find(|leader| project.restarts_with(&name, leader));
-            if let Some(leader) = leader.filter(|_| placement.record.places(&name, host.id)) {
-                followers.insert(name, leader.to_string());
-            }
-        }
-        followers
+        let replicas = self.release.replicas[&host.id].iter();
+        let followers = replicas
+            .filter_map(|replica| Some((replica.service.clone(), replica.changed_leader.clone()?)));
+        followers.collect_tree()
     }
 
     /// Returns a unique path for storing a copy of the item at `index` on `host`. It is on the same
@@ -264,8 +253,9 @@ impl Space<'_> {
     }
 }
 
-/// Returns the hosts in the old or the new placement, and those with containers of the project.
-fn involved_hosts(placement: &Placement<'_>) -> Nodes {
+/// Connects to the hosts in the old or the new placement, and to those with containers of the
+/// project. Fails if one is unreachable that the deployment cannot do without.
+pub(super) fn connect(placement: &Placement<'_>, fleet: &mut Fleet<'_>) -> anyhow::Result<()> {
     let mut nodes: Nodes = placement
         .record
         .services
@@ -275,7 +265,10 @@ fn involved_hosts(placement: &Placement<'_>) -> Nodes {
         .copied()
         .collect_tree();
     nodes.extend(placement.hosts.iter().filter(|host| host.has_containers()).map(|host| host.id));
-    nodes
+    nodes.extend(&fleet.local().deployment.hosts);
+
+    fleet.connect(&nodes)?;
+    guards::check_unreachable(placement, fleet)
 }
 
 /// Returns the hosts to search for the items that no record or container has located: hosts with

@@ -20,7 +20,7 @@ use super::{
 };
 use crate::compose::{
     place::{placement::Placement, volumes},
-    read::record::Record,
+    read::{hosts, record::Record},
 };
 
 /// The placement in a host's override.
@@ -121,6 +121,8 @@ fn is_newer(
 
 /// Fails if a service that may have data would leave an unreachable host. The planner cannot check
 /// this, because the anonymous volumes on such a host are missing from the list of items.
+///
+/// Also fails if a running service would leave a host without arriving on another.
 pub(super) fn check_unreachable(
     placement: &Placement<'_>,
     fleet: &Fleet<'_>,
@@ -136,6 +138,18 @@ pub(super) fn check_unreachable(
                 "cannot move the data of {name}, because {}",
                 choices::unreachable(&host.name)
             );
+        }
+
+        let is_reachable = |host: &&hosts::Host| !fleet.unreachable.contains(&host.id);
+        let stops = placement.lost(name).iter().any(|host| host.runs(name) && is_reachable(host));
+        let mut successors = placement.gained(name);
+        if successors.is_empty() {
+            successors = placement.hosts_where(|host| placement.record.places(name, host.id));
+        }
+        if let Some(host) =
+            successors.first().filter(|_| stops && !successors.iter().any(is_reachable))
+        {
+            bail!("cannot move {name}, because {}", choices::unreachable(&host.name));
         }
     }
     Ok(())

@@ -12,6 +12,7 @@ use weft_model::{CollectTree as _, NodeId, command};
 use super::{
     connection::{Connection, Producer, parse_lines},
     container::{self, Container, DockerVolume},
+    planner::Content,
     records::{
         Built, Copies, DataRecord, DeploymentRecord, FilesRecord, ImagesRecord, Item, ItemRecord,
         MountsRecord,
@@ -41,6 +42,8 @@ pub(super) struct Host<'a> {
     workspace: &'a Workspace,
     pub(super) directory: String,
     docker_root: String,
+    /// The first user and group of Docker's `userns-remap`, as `UID.GID`.
+    pub(super) user_mapping: Option<String>,
     /// The architecture of its Docker, such as `amd64`.
     pub(super) architecture: String,
     /// The containers of all projects, as of the last [`Self::refresh`].
@@ -93,13 +96,22 @@ impl<'a> Host<'a> {
             data.items.into_iter().map(|entry| (entry.item, entry.copies)).collect_tree();
 
         let volumes: Vec<DockerVolume> = parse_lines(&connection.user(&["volumes"])?)?;
+        let info =
+            connection.docker(&["info", "--format", "{{.SecurityOptions}}\n{{.DockerRootDir}}"])?;
+        let (security, docker_root) =
+            info.split_once('\n').context("cannot parse Docker's output")?;
+        // Docker names its directory after the mapping.
+        let user_mapping =
+            docker_root.rsplit('/').next().filter(|_| security.contains("name=userns"));
+
         let mut host = Self {
             id: member.id,
             name: member.name.clone(),
             member,
             workspace,
             directory: String::new(),
-            docker_root: connection.docker(&["info", "--format", "{{.DockerRootDir}}"])?,
+            docker_root: docker_root.into(),
+            user_mapping: user_mapping.map(Into::into),
             architecture: connection.docker(&["version", "--format", "{{.Server.Arch}}"])?,
             containers: Vec::new(),
             started_before: BTreeMap::new(),
@@ -271,6 +283,10 @@ impl<'a> Host<'a> {
 
     pub(super) fn volume_path(&self, name: &str) -> String {
         format!("{}/volumes/{name}/_data", self.docker_root)
+    }
+
+    pub(super) fn content_of(&self, path: &str) -> anyhow::Result<Content> {
+        Ok(self.connection.probe(&self.directory, &[path])?[0].content)
     }
 
     /// Reads a file in the project's directory. Returns `None` if it is missing or empty.

@@ -28,7 +28,7 @@ use super::{
     inventory::{self, is_storage},
     planner::Action,
     records::Item,
-    restarts::{self, Replica},
+    restarts::{self, Replica, observe::Prediction},
     scope::{Scope, with_dependencies},
     survey::Surveyed,
     views::Views,
@@ -292,8 +292,9 @@ impl<'a> Release<'a> {
     }
 
     fn plan_restarts(&mut self, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+        let mut replaced = BTreeSet::new();
         for host in fleet.hosts.values() {
-            let replicas = self
+            let Prediction { replicas, outdated_jobs } = self
                 .observer(host)
                 .predict(&self.images.changes)
                 .with_context(|| format!("cannot inspect the mounted files on {}", host.name))?;
@@ -303,8 +304,20 @@ impl<'a> Release<'a> {
                 self.restarts.insert(host.id, restarts::Plan::new(&replicas, &host.mounts));
             }
             self.replicas.insert(host.id, replicas);
+            replaced.extend(outdated_jobs);
         }
-        Ok(())
+
+        // A restart can cause one on another host, so repeat until no plan grows.
+        loop {
+            replaced.extend(self.restarts.values().flat_map(|plan| plan.restarts.keys().cloned()));
+            let mut has_grown = false;
+            for (host, plan) in &mut self.restarts {
+                has_grown |= plan.add_followers(&self.replicas[host], &replaced);
+            }
+            if !has_grown {
+                return Ok(());
+            }
+        }
     }
 }
 

@@ -41,8 +41,13 @@ pub(super) struct Replica {
     pub(super) changed_directories: Paths,
     /// The configs and secrets without a file, by name.
     pub(super) contents: BTreeMap<String, CopiedContent>,
-    /// The services whose namespaces it uses, and those after which Compose restarts it.
-    pub(super) follows: BTreeSet<String>,
+    pub(super) lacks_network: bool,
+    /// The services whose namespaces it uses.
+    pub(super) owners: BTreeSet<String>,
+    /// The dependencies whose restart on any host also restarts it.
+    pub(super) leaders: BTreeSet<String>,
+    /// A dependency that restarts it by moving, or that an unfinished deployment has replaced.
+    pub(super) changed_leader: Option<String>,
 }
 
 #[derive(Clone, Default)]
@@ -92,6 +97,9 @@ pub(super) enum Reason {
     Image,
     /// These files, configs or secrets have changed.
     Files(String),
+    Network,
+    /// This dependency moves, or has been replaced.
+    Dependency(String),
     Follows(String),
     /// The result of a build or a pull may differ from the container's image.
     PossibleImage,
@@ -120,9 +128,7 @@ impl Plan {
                 plan.restarts.insert(replica.service.clone(), reason);
             }
         }
-        while let Some((service, leader)) = plan.next_follower(replicas) {
-            plan.restarts.insert(service, Reason::Follows(leader));
-        }
+        plan.add_followers(replicas, &BTreeSet::new());
 
         for replica in replicas {
             let mut changed = replica.outdated(record);
@@ -137,17 +143,35 @@ impl Plan {
         plan
     }
 
-    fn is_certain(&self, service: &str) -> bool {
+    pub(super) fn is_certain(&self, service: &str) -> bool {
         self.restarts.get(service).is_some_and(|reason| *reason != Reason::PossibleImage)
     }
 
+    /// Adds the services that restart with another. `replaced` has the services that restart on any
+    /// host. Returns whether it has added one.
+    pub(super) fn add_followers(
+        &mut self,
+        replicas: &[Replica],
+        replaced: &BTreeSet<String>,
+    ) -> bool {
+        let count = self.restarts.len();
+        while let Some((service, leader)) = self.next_follower(replicas, replaced) {
+            self.restarts.insert(service, Reason::Follows(leader));
+        }
+        self.restarts.len() > count
+    }
+
     /// Finds a service that has no restart yet, and one with a restart that it follows.
-    fn next_follower(&self, replicas: &[Replica]) -> Option<(String, String)> {
+    fn next_follower(
+        &self,
+        replicas: &[Replica],
+        replaced: &BTreeSet<String>,
+    ) -> Option<(String, String)> {
         let mut unplanned =
             replicas.iter().filter(|replica| !self.restarts.contains_key(&replica.service));
         unplanned.find_map(|replica| {
-            let leader =
-                replica.follows.iter().find(|leader| self.restarts.contains_key(*leader))?;
+            let owner = replica.owners.iter().find(|owner| self.restarts.contains_key(*owner));
+            let leader = owner.or_else(|| replica.leaders.intersection(replaced).next())?;
             Some((replica.service.clone(), leader.clone()))
         })
     }
@@ -218,6 +242,10 @@ impl Replica {
             Some(Reason::Image)
         } else if self.must_reload(record) {
             Some(Reason::Files(self.outdated(record).describe()))
+        } else if self.lacks_network {
+            Some(Reason::Network)
+        } else if let Some(leader) = &self.changed_leader {
+            Some(Reason::Dependency(leader.clone()))
         } else {
             self.image.map(|_| Reason::PossibleImage)
         }

@@ -1,8 +1,11 @@
 //! Describes a deployment to the operator: its plan, and the state after a failure.
 
+mod data;
 mod files;
 mod images;
 mod restarts;
+mod services;
+mod sections;
 
 use std::{
     collections::BTreeSet,
@@ -10,18 +13,18 @@ use std::{
 };
 
 use serde::Serialize;
-use weft_model::{NodeId, command};
+use weft_model::{NodeId, command, shell::ShellCommand};
 
+use self::{sections::Sections, services::Services};
 use super::{
     backends::Backends,
     baseline::Baseline,
     deployment::Deployment,
     fleet::Fleet,
+    hazards::Hazard,
     health::{Health, State},
     inventory,
-    planner::{Action, Content, Observation, Usage},
     progress::{report, size},
-    records::{Item, Slot},
     survey::Surveyed,
 };
 use crate::{
@@ -49,6 +52,21 @@ pub(super) struct Summary<'a> {
     findings: &'a [Advice],
     #[serde(skip)]
     rows: Vec<[String; 2]>,
+    #[serde(skip)]
+    sections: Sections,
+    /// The findings that apply to this deployment.
+    #[serde(skip)]
+    advice: Vec<&'a Advice>,
+}
+
+/// The facts about a deployment that are not part of its plan.
+pub(super) struct Circumstances<'a> {
+    pub(super) rendered: &'a Rendered<'a>,
+    pub(super) program: &'a Program,
+    pub(super) backends: &'a Backends<'a>,
+    pub(super) hazards: &'a [Hazard],
+    /// The start of a `weft compose restart` command for the project.
+    pub(super) restart: ShellCommand,
 }
 
 #[derive(Serialize)]
@@ -64,8 +82,7 @@ impl<'a> Summary<'a> {
     pub(super) fn new(
         deployment: &Deployment<'_>,
         fleet: &Fleet<'_>,
-        rendered: &'a Rendered<'_>,
-        program: &Program,
+        circumstances: &Circumstances<'a>,
     ) -> Self {
         let mut moves = Vec::new();
         for transfer in &deployment.transfers {
@@ -79,24 +96,24 @@ impl<'a> Summary<'a> {
             });
         }
 
-        let mut effects = Vec::new();
-        for surveyed in &deployment.items {
-            effects.extend(data_steps(surveyed, fleet));
-            effects.extend(data_left(surveyed, fleet));
-        }
-        let release = &deployment.release;
-        effects.extend(
-            release.divergences.iter().map(|divergence| files::divergence(divergence, fleet)),
-        );
-        effects.extend(host_effects(deployment, fleet));
-        effects.extend(images::all(release, fleet));
-        effects.extend(restarts::all(release, fleet, &program.plain_command()));
-        if !release.scope.is_whole() {
-            effects.push(format!("Only {} will be updated.", join_with_and(&release.scope.named)));
-        }
-        effects.extend(encryption(rendered));
+        let mut sections = sections(deployment, fleet, circumstances);
+        let context = context(deployment, circumstances.rendered);
+        let Sections { changes, routine, interruptions, risks } = &sections;
+        let effects = [changes, routine, &context, interruptions, risks]
+            .into_iter()
+            .flatten()
+            .cloned()
+            .collect();
 
-        let outcome = &rendered.outcome;
+        let placement = deployment.placement;
+        if !sections.changes.is_empty() || !placement.is_unchanged() {
+            sections.changes.append(&mut sections.routine);
+            sections.changes.extend(context);
+        }
+        sections.interruptions.splice(0..0, moves.iter().map(Move::sentence));
+
+        let outcome = &circumstances.rendered.outcome;
+        let advice = outcome.advice.iter().filter(|advice| advice.applies_to(&placement.record));
         Self {
             project: &outcome.project.name,
             dry_run: false,
@@ -105,131 +122,94 @@ impl<'a> Summary<'a> {
             effects,
             findings: &outcome.advice,
             rows: outcome.rows().collect(),
+            sections,
+            advice: advice.collect(),
         }
     }
 
     pub(super) fn print(&self, out: &mut Output<'_>) -> io::Result<()> {
-        out.table(["HOST", "SERVICES"], self.rows.clone())?;
-        for advice in self.findings {
-            writeln!(out, "\n{}: {}", advice.severity.as_str(), escape::line(&advice.problem))?;
-            writeln!(out, "  → {}", escape::line(&advice.remedy))?;
+        let Sections { changes, routine, interruptions, risks } = &self.sections;
+        let mut risks = risks.clone();
+        for Advice { severity, problem, remedy, .. } in &self.advice {
+            risks.extend([format!("{}: {problem}", severity.as_str()), format!("  → {remedy}")]);
         }
 
-        writeln!(out)?;
-        for Move { data, services, from, to, bytes } in &self.moves {
-            writeln!(
-                out,
-                "{} will stop while {} ({}) is copied from {from} to {to}.",
-                join_with_and(services),
-                escape::line(data),
-                size(*bytes)
-            )?;
+        if changes.is_empty() && interruptions.is_empty() {
+            if routine.is_empty() && risks.is_empty() {
+                writeln!(out, "Every host is up to date.")?;
+            }
+            print_lines(out, routine.iter().chain(&risks))?;
+            return out.flush();
         }
-        self.effects.iter().try_for_each(|effect| writeln!(out, "{}", escape::line(effect)))?;
+
+        out.table(["HOST", "SERVICES"], self.rows.clone())?;
+        for (heading, lines) in
+            [("CHANGES", changes), ("INTERRUPTIONS", interruptions), ("RISKS", &risks)]
+        {
+            if !lines.is_empty() {
+                writeln!(out, "\n{heading}")?;
+                print_lines(out, lines)?;
+            }
+        }
+        writeln!(out)?;
         out.flush()
     }
 }
 
-/// Describes the steps of an item's plan that the operator should know about, apart from transfers.
-fn data_steps(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
-    let Surveyed { item, situation, plan, .. } = surveyed;
-    let mut lines = Vec::new();
-    for step in &plan.steps {
-        let host = fleet.name(step.host);
-        let observation = &situation.hosts[&step.host];
-        let is_in_this_directory = step.host == fleet.here && matches!(item, Item::ProjectPath(_));
-
-        match step.action {
-            Action::Adopt(slot) if slot != Slot::Place => {
-                if let Some(path) = observation.copies.path(slot) {
-                    lines.push(format!("{item} will continue from {path} on {host}."));
-                }
-            }
-            Action::Retire if observation.content == Content::Filled => {
-                lines.push(format!(
-                    "The old copy of {item} on {host} will be kept in {}.",
-                    surveyed.places[&step.host].probe.store
-                ));
-            }
-            Action::Forget if !observation.shares_with.is_empty() => {
-                lines.push(format!(
-                    "{host} shares {item} with {}, so it needs no copy.",
-                    fleet.names(&observation.shares_with)
-                ));
-            }
-            Action::Open if !is_already_empty(observation) => {
-                lines.push(format!("{item} will start empty on {host}."));
-            }
-            Action::HandOver(_) if is_in_this_directory => {
-                lines.push(format!(
-                    "{item} counts as data. If you edit it here, add :ro to its mount instead."
-                ));
-            }
-            _ => {}
-        }
+impl Move {
+    fn sentence(&self) -> String {
+        let Self { data, services, from, to, bytes } = self;
+        let services = join_with_and(services);
+        format!(
+            "{services} will stop while {data} ({}) is copied from {from} to {to}.",
+            size(*bytes)
+        )
     }
-    lines
 }
 
-/// Returns whether containers already use the volume or path, and it is recorded as current without
-/// content. The operator then needs no warning that it will start empty.
-fn is_already_empty(observation: &Observation) -> bool {
-    let copies = &observation.copies;
-    copies.current && !copies.filled && observation.usage != Usage::NoContainer
+fn print_lines<'a>(
+    out: &mut Output<'_>,
+    lines: impl IntoIterator<Item = &'a String>,
+) -> io::Result<()> {
+    lines.into_iter().try_for_each(|line| writeln!(out, "{}", escape::line(line)))
 }
 
-/// Returns a warning for each host that keeps an unused copy of the item at its original path.
-fn data_left(surveyed: &Surveyed, fleet: &Fleet<'_>) -> Vec<String> {
-    let mut lines = Vec::new();
-    for host in &surveyed.plan.left {
-        let mut line = format!(
-            "{} keeps a copy of {} that {} will not use",
-            fleet.name(*host),
-            surveyed.item,
-            surveyed.usage.first_service()
-        );
-        let users = &surveyed.places[host].other_users;
-        if !users.is_empty() {
-            line += &format!(", and it stays mounted in {}", join_with_and(users));
-        }
-        lines.push(line + ". Do not copy it over the live data.");
+fn sections(
+    deployment: &Deployment<'_>,
+    fleet: &Fleet<'_>,
+    circumstances: &Circumstances<'_>,
+) -> Sections {
+    let Circumstances { backends, hazards, restart, .. } = circumstances;
+    let release = &deployment.release;
+    let services = Services { deployment, fleet, backends, restart };
+
+    let mut sections = Sections::default();
+    for Hazard { problem, remedy, .. } in *hazards {
+        sections.risks.push(format!("{problem} {remedy}"));
     }
-    lines
-}
-
-/// Describes the effects on each host's jobs, networks, containers and files.
-fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
-    let layout = deployment.placement.layout;
-    let mut lines = Vec::new();
-    for id in fleet.ids() {
-        let host = &fleet.hosts[&id];
-        let name = &host.name;
-        if deployment.has(id, |action| matches!(action, Action::HandOver(_))) {
-            lines.push(format!(
-                "Backup jobs and scripts on {name} do not follow the data, so move them yourself."
-            ));
-        }
-        if !layout.bridges(host.member).is_empty() {
-            lines.push(format!("The project will restart on {name}, to leave its bridge network."));
-        }
-
-        let orphans = host
-            .services_where(|container| !layout.project.services.contains_key(container.service()));
-        if !orphans.is_empty() {
-            lines.push(format!(
-                "{name} keeps the containers of {}, which the project no longer has.",
-                join_with_and(orphans)
-            ));
-        }
-
-        lines.extend(files::on_host(&deployment.release, host));
-    }
-
     if !fleet.unreachable.is_empty() {
-        lines.push(format!(
-            "SSH cannot reach {}, where nothing will change.",
-            fleet.names(&fleet.unreachable)
-        ));
+        let hosts = fleet.names(&fleet.unreachable);
+        sections.risks.push(format!("SSH cannot reach {hosts}, where nothing will change."));
+    }
+
+    services.add_changes(&mut sections);
+    restarts::add(&mut sections, release, fleet, &circumstances.program.plain_command(), restart);
+    images::add(&mut sections, release, fleet);
+    files::add(&mut sections, release, fleet);
+    data::add(&mut sections, deployment, fleet);
+    services.add_effects(&mut sections);
+    sections
+}
+
+/// Returns the facts that matter only beside a change.
+fn context(deployment: &Deployment<'_>, rendered: &Rendered<'_>) -> Vec<String> {
+    let mut lines = Vec::new();
+    let scope = &deployment.release.scope;
+    if !scope.is_whole() {
+        lines.push(format!("Only {} will be updated.", join_with_and(&scope.named)));
+    }
+    if !deployment.placement.is_unchanged() {
+        lines.extend(encryption(rendered));
     }
     lines
 }
@@ -238,8 +218,10 @@ fn host_effects(deployment: &Deployment<'_>, fleet: &Fleet<'_>) -> Vec<String> {
 fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
     let layout = &rendered.layout;
     let mut lines = Vec::new();
-    for (key, network) in layout.project.networks.iter().filter(|(key, _)| layout.spans_hosts(key))
-    {
+    for (key, network) in &layout.project.networks {
+        if !layout.spans_hosts(key) || layout.project.members(key).is_empty() {
+            continue;
+        }
         let state = if will_encrypt(layout, key) { "encrypted" } else { "not encrypted" };
         lines.push(format!("Network {} is {state}.", network.cluster_name()));
     }

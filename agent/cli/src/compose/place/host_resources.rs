@@ -4,7 +4,7 @@ use std::path::Path;
 
 use serde_json::Value;
 
-use super::{layout::Layout, volumes};
+use super::layout::Layout;
 use crate::compose::read::project::{Project, Service};
 
 /// The party that brings a service's files and data to its new host.
@@ -16,7 +16,7 @@ pub(crate) enum Copier {
 
 /// Describes each host resource that the service `name` uses, such as a path, a GPU or a local
 /// network. With [`Copier::Deploy`], omits the paths that `deploy` copies, because a second copy by
-/// hand could overwrite data.
+/// hand could overwrite data, and those that it compares between the hosts.
 pub(super) fn describe(
     layout: &Layout<'_>,
     name: &str,
@@ -24,13 +24,13 @@ pub(super) fn describe(
     copier: Copier,
 ) -> Vec<String> {
     let service = &layout.project.services[name];
-    let data = volumes::declared(layout, name);
 
     let mut resources = Vec::new();
     for path in paths(layout.project, service) {
         let in_project = relative(path, directory);
-        let is_data = data.iter().any(|item| item.path == Some(path));
-        if copier == Copier::Deploy && (in_project.is_some() || is_data) {
+        let is_device = path.starts_with("/dev/");
+        let is_socket = path.ends_with(".sock") && !path.ends_with("/docker.sock");
+        if copier == Copier::Deploy && (in_project.is_some() || !(is_device || is_socket)) {
             continue;
         }
         resources.push(in_project.unwrap_or_else(|| path.into()));

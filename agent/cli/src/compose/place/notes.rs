@@ -14,7 +14,7 @@ use crate::{
     common::output::join_with_and,
     compose::{
         read::hosts::{Readiness, join_names},
-        review::advice::Advice,
+        review::advice::{Advice, Relevance},
     },
 };
 
@@ -207,7 +207,10 @@ fn ports(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let hosts = join_with_and(placement.record.hosts_of(name));
     let problem = format!("{name} will publish {} only on {hosts}", join_with_and(ports));
     let remedy = "point its clients, proxies and DNS records there";
-    Some(Advice::note("published-port", &[name], problem, remedy))
+    // The service's clients keep their host, unless it leaves one.
+    let leaves = placement.lost(name).iter().any(|host| host.has_run(name));
+    let relevance = if leaves { Relevance::Always } else { Relevance::Never };
+    Some(Advice::note("published-port", &[name], problem, remedy).relevant(relevance))
 }
 
 /// Reports a service's ports that another container already publishes on a host where it will
@@ -293,7 +296,9 @@ fn remote_conditions(placement: &Placement<'_>) -> Option<Advice> {
         join_with_and(awaited)
     );
     let remedy = "start the hosts in order, and set `restart` for a service that does not retry";
-    Some(Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy))
+    // A deployment does wait.
+    let advice = Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy);
+    Some(advice.relevant(Relevance::Never))
 }
 
 /// Reports the hosts with a separate installation, and the project's hosts that are unreachable.

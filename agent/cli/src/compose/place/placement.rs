@@ -149,6 +149,11 @@ impl<'a> Placement<'a> {
         members.any(|member| self.requests.contains_key(*member))
     }
 
+    /// Returns whether the override already has this placement.
+    pub(crate) fn is_unchanged(&self) -> bool {
+        self.earlier.record.as_ref().is_some_and(|record| record.services == self.record.services)
+    }
+
     /// Returns whether the service's hosts change. A new service counts as coming from this host.
     pub(crate) fn is_moved(&self, service: &str) -> bool {
         match self.before.get(service) {

@@ -12,11 +12,18 @@ pub(crate) type IsLocal<'a> = &'a dyn Fn(&Path) -> bool;
 /// The paths that the host provides, with everything below them.
 const HOST_TREES: &str = "/dev /etc/localtime /etc/ssl/certs /etc/timezone /lib /proc \
     /run/containerd /run/dbus /run/docker /run/log /run/podman /run/systemd /run/udev /run/user \
-    /run/weft /sys /tmp/.X11-unix /usr/lib /usr/share /var/lib/docker";
+    /run/weft /sys /tmp/.X11-unix /usr/lib /usr/share";
 /// The paths that the host provides. Their subdirectories can still belong to a project.
 const HOST_PATHS: [&str; 4] = ["/", "/etc", "/run", "/run/docker.sock"];
 /// The parts of [`HOST_TREES`] in which projects store their own files.
-const PROJECT_STORAGE: [&str; 3] = ["/dev/shm/", "/usr/share/", "/var/lib/docker/volumes/"];
+const PROJECT_STORAGE: [&str; 2] = ["/dev/shm/", "/usr/share/"];
+
+/// Docker's directory. It is often the large disk, so operators keep their own directories in it.
+const DOCKER_ROOT: &str = "/var/lib/docker";
+/// The entries that Docker itself creates there, apart from `volumes`.
+const DOCKER_ENTRIES: &str = "aufs btrfs builder buildkit containerd containers devicemapper \
+    engine-id fuse-overlayfs image network overlay overlay2 plugins rootfs runtimes swarm tmp trust \
+    vfs zfs";
 
 /// Further system paths. Services can exchange files there, but the paths are never copied when a
 /// service moves.
@@ -46,6 +53,21 @@ pub(crate) fn is_of_host(mount: &Mount) -> bool {
 
     HOST_PATHS.contains(&source.as_str())
         || HOST_TREES.split(' ').any(|tree| Path::new(&source).starts_with(tree))
+        || Path::new(&source).strip_prefix(DOCKER_ROOT).is_ok_and(is_dockers_own)
+}
+
+/// Returns whether a path relative to [`DOCKER_ROOT`] is Docker's own, and not one volume's data.
+fn is_dockers_own(path: &Path) -> bool {
+    let mut names = path.iter().map(|name| name.to_string_lossy());
+    let Some(first) = names.next() else { return true };
+
+    // With `userns-remap`, Docker keeps the same entries in a directory named `UID.GID`.
+    let is_mapping = first.contains('.') && first.split('.').all(|id| id.parse::<u32>().is_ok());
+    match &*first {
+        "volumes" => names.next().is_none(),
+        _ if is_mapping => path.strip_prefix(&*first).is_ok_and(is_dockers_own),
+        name => DOCKER_ENTRIES.split(' ').any(|entry| entry == name),
+    }
 }
 
 /// Returns whether a bind mount's files must never be copied to another host.
@@ -83,4 +105,24 @@ fn is_local_volume(volume: &Volume, is_local: IsLocal<'_>) -> bool {
         return false;
     }
     volume.bound_path().is_none_or(|path| is_local(Path::new(path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_dockers_own_directories_stay_on_their_host() {
+        for (below, stays) in [
+            ("", true),
+            ("containers", true),
+            ("overlay2/l", true),
+            ("volumes", true),
+            ("165536.165536/containers", true),
+            ("volumes/shop_data/_data", false),
+            ("appdata/db", false),
+        ] {
+            assert_eq!(is_provided_by_host(&Path::new(DOCKER_ROOT).join(below)), stays, "{below}");
+        }
+    }
 }

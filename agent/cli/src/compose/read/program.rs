@@ -147,6 +147,18 @@ impl Program {
             .or_else(|_| self.add_each_profile(enabled))
     }
 
+    /// Returns the project as Compose reads it with other values of some environment `variables`.
+    pub(crate) fn project_with(&self, variables: &[(&str, &str)]) -> anyhow::Result<Project> {
+        let load = |profiles: &[&str]| {
+            let mut command = self.command();
+            command.envs(variables.iter().copied());
+            Project::parse(
+                &self.output(command, &[profiles, &["config", "--format", "json"]].concat())?,
+            )
+        };
+        load(&["--profile", "*"]).or_else(|_| load(&[]))
+    }
+
     pub(crate) fn is_piped(&self) -> bool {
         self.sources.is_piped()
     }
@@ -260,7 +272,11 @@ impl Program {
 
     /// Runs Compose on the project, and returns its standard output.
     pub(crate) fn run(&self, arguments: &[&str]) -> anyhow::Result<String> {
-        let mut child = self.command().args(arguments).spawn().context("cannot run Compose")?;
+        self.output(self.command(), arguments)
+    }
+
+    fn output(&self, mut command: Command, arguments: &[&str]) -> anyhow::Result<String> {
+        let mut child = command.args(arguments).spawn().context("cannot run Compose")?;
         if let Some(mut pipe) = child.stdin.take() {
             // Ignore a broken pipe. If Compose has exited early, its own error is the better one.
             let _ = pipe.write_all(self.input.as_bytes());

@@ -2,6 +2,8 @@
 
 use serde::Serialize;
 
+use crate::compose::read::record::Record;
+
 /// A way in which a project behaves differently on weft or on several hosts, with its remedy.
 #[derive(Debug, Serialize)]
 pub(crate) struct Advice {
@@ -11,6 +13,21 @@ pub(crate) struct Advice {
     pub(crate) services: Vec<String>,
     pub(crate) problem: String,
     pub(crate) remedy: String,
+    #[serde(skip)]
+    pub(crate) relevance: Relevance,
+}
+
+/// The situations in which a deployment's plan shows a piece of advice. `weft compose check` and the
+/// JSON output always have it.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Relevance {
+    Always,
+    /// Always, and the services cannot reach each other.
+    Disconnected,
+    /// If the services have different hosts, because they then cannot reach each other.
+    IfSeparated,
+    /// Never, because it is general, or because the plan says the same more exactly.
+    Never,
 }
 
 impl Advice {
@@ -21,7 +38,8 @@ impl Advice {
         remedy: impl Into<String>,
     ) -> Self {
         let services = services.iter().map(ToString::to_string).collect();
-        Self { severity: Level::Problem, id, services, problem, remedy: remedy.into() }
+        let relevance = Relevance::Always;
+        Self { severity: Level::Problem, id, services, problem, remedy: remedy.into(), relevance }
     }
 
     pub(crate) fn note(
@@ -31,6 +49,25 @@ impl Advice {
         remedy: impl Into<String>,
     ) -> Self {
         Self { severity: Level::Note, ..Self::problem(id, services, problem, remedy) }
+    }
+
+    pub(crate) fn relevant(self, relevance: Relevance) -> Self {
+        Self { relevance, ..self }
+    }
+
+    /// Returns whether the plan for the placement `record` shows this advice.
+    pub(crate) fn applies_to(&self, record: &Record) -> bool {
+        self.relevance == Relevance::Always || self.cuts_traffic(record)
+    }
+
+    /// Returns whether this advice means that services cannot reach each other with `record`.
+    pub(crate) fn cuts_traffic(&self, record: &Record) -> bool {
+        let hosts = Vec::from_iter(self.services.iter().map(|name| record.services.get(name)));
+        match self.relevance {
+            Relevance::Disconnected => true,
+            Relevance::IfSeparated => hosts.iter().any(|other| *other != hosts[0]),
+            Relevance::Always | Relevance::Never => false,
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use weft_host::container::labels::is_replicated;
 
 use super::{
-    advice::{Advice, WRITE},
+    advice::{Advice, Relevance, WRITE},
     shared_data,
 };
 use crate::{
@@ -226,7 +226,7 @@ fn engine_socket(project: &Project) -> Option<Advice> {
         format!("Docker's socket shows {} only the containers of one host", join_with_and(&names));
     let remedy = "for a proxy, mount weft's Docker API instead: see `weft network update \
                   --docker-api`. A service that controls containers must run on their host";
-    Some(Advice::note("docker-socket", &names, problem, remedy))
+    Some(Advice::note("docker-socket", &names, problem, remedy).relevant(Relevance::Never))
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use weft_host::container::labels::BINDING_OPTION;
 use weft_model::{command, shell::ShellCommand};
 
 use super::{
-    advice::{Advice, WRITE},
+    advice::{Advice, Relevance, WRITE},
     clear_text::declared_encryption,
     conversion::{MTU_OPTION, obstacles},
 };
@@ -34,7 +34,9 @@ pub(super) fn foreign_network(project: &Project, key: &str, state: &HostState) -
         );
         let remedy = "to reach other hosts' containers by name, also join a weft network. Give \
                       each host its own addresses on this one";
-        return Some(Advice::note("network-not-weft", &members, problem, remedy));
+        return Some(
+            Advice::note("network-not-weft", &members, problem, remedy).relevant(Relevance::Never),
+        );
     }
 
     let problem = format!(
@@ -42,7 +44,11 @@ pub(super) fn foreign_network(project: &Project, key: &str, state: &HostState) -
          through it",
         join_with_and(&members)
     );
-    Some(Advice::problem("network-not-weft", &members, problem, replacement(project, key, state)))
+    let remedy = replacement(project, key, state);
+    Some(
+        Advice::problem("network-not-weft", &members, problem, remedy)
+            .relevant(Relevance::IfSeparated),
+    )
 }
 
 /// Reports the settings that break a network which Compose creates with weft's driver.

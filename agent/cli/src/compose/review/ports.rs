@@ -31,7 +31,7 @@ pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
         if !project.is_spread() {
             advice.extend(bound_ports(name, service));
             if binds_all_addresses && state.is_weft(networks[0]) {
-                advice.extend(suggest_label(name, service, networks[0]));
+                advice.extend(suggest_label(name, service, networks[0], state));
             }
         }
         advice.extend(forbidden_label(name, service, &networks, state));
@@ -104,7 +104,43 @@ fn forbidden_label(
         network.name,
         join_with_and(&forbidden)
     );
-    Some(Advice::problem("published-port", &[name], problem, permission(network, &forbidden)))
+    Some(Advice::problem(
+        "published-port",
+        &[name],
+        problem,
+        permission(network, &forbidden, state),
+    ))
+}
+
+/// Describes a `weft.check` label that all of the service's weft networks ignore. `networks` are
+/// those networks.
+pub(crate) fn ignored_check(
+    name: &str,
+    service: &Service,
+    networks: &[&Network],
+    state: &HostState,
+) -> Option<String> {
+    let labels = ServiceLabels::parse(&service.labels).ok()??;
+    let applies_labels = |network: &&Network| {
+        state.in_cluster(network).is_some_and(|status| !status.settings.label_ports.is_empty())
+    };
+    if labels.check.is_none() || networks.iter().any(applies_labels) {
+        return None;
+    }
+
+    // Any port enables the labels. For a check alone, choose one that opens nothing of value.
+    let mut ports =
+        Vec::from_iter(labels.published.iter().map(|port| PortRange::of(port).to_string()));
+    if ports.is_empty() {
+        ports.push(u16::MAX.to_string());
+    }
+    let network = networks.first()?;
+    Some(format!(
+        "Network {} ignores the label weft.check of {name}, because it allows no ports in labels. To \
+         apply the check, {}.",
+        network.cluster_name(),
+        permission(network, &ports, state)
+    ))
 }
 
 /// Returns whether the network lets a `weft.publish` label open the ports in `range`.
@@ -139,7 +175,12 @@ fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
 }
 
 /// Suggests the label `weft.publish` for a service's public ports, if it would be valid.
-fn suggest_label(name: &str, service: &Service, network: &Network) -> Option<Advice> {
+fn suggest_label(
+    name: &str,
+    service: &Service,
+    network: &Network,
+    state: &HostState,
+) -> Option<Advice> {
     let runs = PortRun::merge(&service.ports);
     let entries = Vec::from_iter(runs.iter().map(PortRun::label_entry));
     let label = entries.join(" ");
@@ -154,19 +195,20 @@ fn suggest_label(name: &str, service: &Service, network: &Network) -> Option<Adv
     let remedy = format!(
         "to accept connections on every host, replace those ports with the label \
          `weft.publish: \"{label}\"`, and {}",
-        permission(network, &host_ports)
+        permission(network, &host_ports, state)
     );
     Some(Advice::note("published-port", &[name], problem, remedy))
 }
 
 /// Returns the remedy that lets labels open `ports`.
-fn permission(network: &Network, ports: &[String]) -> String {
+fn permission(network: &Network, ports: &[String], state: &HostState) -> String {
     let update = command!(
         "weft network update {} --label-ports-add {}",
         network.cluster_name(),
         ports.join(",")
     );
-    let when = if network.external { "" } else { " once the network exists" };
+    let exists = network.external || state.in_cluster(network).is_some();
+    let when = if exists { "" } else { " once the network exists" };
     format!("run `{update}`{when}")
 }
 

@@ -14,7 +14,10 @@ use crate::{
             project::Network,
             record::{Hosts, used_hosts},
         },
-        review::{advice::Advice, conversion::NAME_OPTION},
+        review::{
+            advice::{Advice, Relevance},
+            conversion::NAME_OPTION,
+        },
     },
 };
 
@@ -64,7 +67,8 @@ fn kept_driver(layout: &Layout<'_>, key: &str) -> Option<Advice> {
         join_with_and(containers)
     );
     let remedy = "disconnect them or rename the network, and repeat this command";
-    Some(Advice::problem("network-not-weft", &layout.project.members(key), problem, remedy))
+    let advice = Advice::problem("network-not-weft", &layout.project.members(key), problem, remedy);
+    Some(advice.relevant(Relevance::IfSeparated))
 }
 
 /// Reports the address ranges outside Docker's default range that the new networks will use,
@@ -97,9 +101,12 @@ fn new_ranges(layout: &Layout<'_>, hosts: &BTreeSet<&String>) -> Option<Advice> 
     }
 
     let remedy = format!(
-        "add this to the firewall rules and application settings that trust only {DOCKER_RANGE}"
+        "if firewall rules or application settings trust only {DOCKER_RANGE}, add this to them"
     );
-    Some(Advice::note("fixed-address", &[], changes.join(", and "), remedy))
+    // Only a project that has run can have such rules.
+    let has_run = layout.state.hosts.iter().any(|host| host.has_containers());
+    let relevance = if has_run { Relevance::Always } else { Relevance::Never };
+    Some(Advice::note("fixed-address", &[], changes.join(", and "), remedy).relevant(relevance))
 }
 
 fn has_ipv4_subnet(network: &Network) -> bool {
@@ -117,7 +124,7 @@ fn docker_faults(version: &str, host_count: usize) -> Vec<Advice> {
              may have cached"
         );
         let remedy = "upgrade to Docker 29, or give the proxy's backends a VIP";
-        advice.push(Advice::note("unsupported", &[], problem, remedy));
+        advice.push(Advice::note("unsupported", &[], problem, remedy).relevant(Relevance::Never));
     }
 
     if major == 28 && minor == 5 {
@@ -126,7 +133,7 @@ fn docker_faults(version: &str, host_count: usize) -> Vec<Advice> {
              scripts"
         );
         let remedy = "upgrade to Docker 29, or use `hostname -I`";
-        advice.push(Advice::note("unsupported", &[], problem, remedy));
+        advice.push(Advice::note("unsupported", &[], problem, remedy).relevant(Relevance::Never));
     }
     advice
 }

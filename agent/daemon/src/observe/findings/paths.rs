@@ -24,8 +24,15 @@ pub(super) fn findings(
 ) -> Vec<Found> {
     let peers = membership.peers.iter().filter(|peer| !peer.relayed);
     let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect_tree();
-    let cluster = &snapshot.cluster;
-    let paths = Paths { me: snapshot.me, cluster, paths, faults: &observed.path_faults, seen };
+    let relayed = membership.peers.iter().filter(|peer| peer.relayed).map(|peer| peer.node);
+    let paths = Paths {
+        me: snapshot.me,
+        cluster: &snapshot.cluster,
+        paths,
+        faults: &observed.path_faults,
+        seen,
+        relayed: relayed.collect_tree(),
+    };
 
     let unprobed = observed.probe_error.as_ref().map(|error| {
         found(
@@ -47,6 +54,8 @@ struct Paths<'a> {
     /// The source address of each peer's QUIC packets. It differs from the peer's advertised
     /// address behind a NAT.
     seen: BTreeMap<NodeId, IpAddr>,
+    /// The peers that this agent reaches only through another.
+    relayed: BTreeSet<NodeId>,
 }
 
 /// A type of VXLAN path fault. All hosts with the same fault are reported in one finding.
@@ -204,6 +213,11 @@ impl<'a> Paths<'a> {
             hints += "; check that `vxlan_port` is the same on the hosts";
         }
 
+        if !self.relayed.is_disjoint(nodes) {
+            hints += "; the agents reach each other through a relay, which only an encrypted network \
+                      can use, so you can instead run `weft network update NAME --encrypted`";
+        }
+
         let routes = nodes.iter().filter_map(|node| Some(&self.faults.get(node)?.route));
         let mut used = routes.map(|route| route.interface.clone());
         if let Some(interface) = self.cluster.node(self.me).and_then(|node| node.pinned_interface)
@@ -271,6 +285,9 @@ mod tests {
 
     use super::*;
 
+    /// The node that the agent reaches only through a relay.
+    const RELAYED: u8 = 9;
+
     fn path(n: u8, state: VxlanPathState) -> (NodeId, VxlanPath) {
         let path = VxlanPath {
             vtep: IpAddr::from([192, 0, 2, n]).into(),
@@ -302,7 +319,8 @@ mod tests {
         });
         let cluster = cluster.build();
         let seen = seen.iter().map(|(n, ip)| (node_id(*n), IpAddr::from(*ip))).collect();
-        let readings = Paths { me: node_id(1), cluster: &cluster, paths, faults, seen };
+        let relayed = [node_id(RELAYED)].into();
+        let readings = Paths { me: node_id(1), cluster: &cluster, paths, faults, seen, relayed };
         readings.findings().map(|found| (found.problem, found.remedy)).collect()
     }
 
@@ -329,6 +347,14 @@ mod tests {
         ] {
             let found = findings(&[path(2, state)].into(), &[(2, [192, 0, 2, 2])]);
             assert!(found[0].0.starts_with(problem) && found[0].1.contains(remedy), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn encryption_is_advised_only_for_a_relayed_peer() {
+        for node in [2, RELAYED] {
+            let found = findings(&[path(node, VxlanPathState::NotReceived)].into(), &[]);
+            assert_eq!(found[0].1.contains("--encrypted"), node == RELAYED, "{found:?}");
         }
     }
 

@@ -70,7 +70,7 @@ impl Down {
 
         failures.into_result()?;
         let line = format!("Removed the containers of {}.", join_with_and(&services));
-        Ok(out.show_line(&json!({"project": project.name, "services": services}), line)?)
+        Ok(out.show_line(&json!({"removed": services}), line)?)
     }
 
     fn remove(

@@ -81,7 +81,7 @@ impl Restart {
         let restarted = services_where(rollout.units(), |unit| unit.role == Role::Required);
         if !restarted.is_empty() {
             let line = format!("Restarted {}.", join_with_and(&restarted));
-            out.show_line(&json!({"project": project.name, "services": restarted}), line)?;
+            out.show_line(&json!({"restarted": restarted}), line)?;
         }
         failures.into_result()
     }

@@ -52,30 +52,57 @@ pub(crate) struct Observer<'a> {
     pub(crate) update: Option<&'a Update>,
 }
 
+pub(crate) struct Prediction {
+    /// The running containers.
+    pub(crate) replicas: Vec<Replica>,
+    /// The stopped services whose containers will be replaced.
+    pub(crate) outdated_jobs: BTreeSet<String>,
+}
+
 impl Observer<'_> {
     /// Describes the host's containers as they were before the deployment, with all that it changes.
     pub(crate) fn predict(
         &self,
         images: &BTreeMap<(NodeId, String), Change>,
-    ) -> anyhow::Result<Vec<Replica>> {
+    ) -> anyhow::Result<Prediction> {
+        let project = &self.view.project;
         let containers = Vec::from_iter(
-            self.host.own_containers().filter(|container| self.is_watched(container)),
+            self.host.own_containers().filter(|container| self.is_placed(container)),
         );
-        let mut replicas = self.replicas(&containers)?;
         let hashes = if containers.is_empty() { BTreeMap::new() } else { self.settings_hashes() };
+        let has_new_settings = |container: &Container| {
+            let hash = hashes.get(container.service());
+            self.scope.updates(container.service())
+                && hash.is_some_and(|hash| hash != container.settings_hash())
+        };
+        let image_of = |container: &Container| {
+            images.get(&(self.host.id, container.service().into())).copied()
+        };
 
-        for (replica, container) in replicas.iter_mut().zip(containers) {
+        let (running, mut stopped): (Vec<_>, Vec<_>) =
+            containers.into_iter().partition(|container| container.is_running());
+        stopped.retain(|container| has_new_settings(container) || image_of(container).is_some());
+
+        let mut replicas = self.replicas(&running)?;
+        for (replica, container) in replicas.iter_mut().zip(running) {
             let name = container.service();
-            let service = &self.view.project.services[name];
-            let has_other_hash =
-                hashes.get(name).is_some_and(|hash| hash != container.settings_hash());
-
-            replica.has_new_settings = self.scope.updates(name) && has_other_hash;
-            replica.image = images.get(&(self.host.id, name.into())).copied();
+            replica.has_new_settings = has_new_settings(container);
+            replica.image = image_of(container);
             replica.changed_directories = self.changed_directories(name, replica.started);
-            replica.follows = self.leaders(service);
+            replica.lacks_network = self.placement.layout.lacks_network(name, self.host.member);
+            replica.owners =
+                project.services[name].namespace_owners().map(Into::into).collect_tree();
+
+            let leaders = project.services_where(|leader, _| project.restarts_with(name, leader));
+            replica.changed_leader = self.changed_leader(name, &leaders);
+            if self.scope.is_whole() {
+                replica.leaders = leaders.into_iter().map(Into::into).collect_tree();
+            }
         }
-        Ok(replicas)
+
+        let outdated_jobs =
+            stopped.iter().map(|container| container.service().into()).collect_tree();
+        Ok(Prediction { replicas, outdated_jobs })
     }
 
     /// Describes the files of the containers that run now.
@@ -93,14 +120,15 @@ impl Observer<'_> {
 
         let containers = self.host.poll()?;
         self.replicas(&Vec::from_iter(
-            containers.iter().filter(|container| self.is_watched(container)),
+            containers
+                .iter()
+                .filter(|container| container.is_running() && self.is_placed(container)),
         ))
     }
 
-    fn is_watched(&self, container: &Container) -> bool {
+    fn is_placed(&self, container: &Container) -> bool {
         let service = container.service();
-        container.is_running()
-            && self.placement.record.places(service, self.host.id)
+        self.placement.record.places(service, self.host.id)
             && self.view.project.services.contains_key(service)
     }
 
@@ -325,16 +353,14 @@ impl Observer<'_> {
         contents
     }
 
-    /// Returns the services whose restart also restarts `service`.
-    fn leaders(&self, service: &Service) -> BTreeSet<String> {
-        let mut leaders: BTreeSet<String> =
-            service.namespace_owners().map(Into::into).collect_tree();
-        if self.scope.is_whole() {
-            let dependencies =
-                service.depends_on.iter().filter(|(_, dependency)| dependency.restart);
-            leaders.extend(dependencies.map(|(name, _)| name.clone()));
-        }
-        leaders
+    /// Returns one of the service's `leaders` that moves, or for which a restart is still due.
+    fn changed_leader(&self, service: &str, leaders: &[&str]) -> Option<String> {
+        let is_moved = |leader: &&&str| {
+            self.placement.record.services.contains_key(**leader) && self.placement.is_moved(leader)
+        };
+        let due =
+            self.host.deployment.stale.get(service).filter(|leader| self.scope.updates(leader));
+        leaders.iter().find(is_moved).map(ToString::to_string).or_else(|| due.cloned())
     }
 
     /// Asks the host's Compose for the hash that each service's container would have with the new

@@ -91,11 +91,22 @@ fn directory_or_service_with_data_waits_for_the_operator() {
 fn sidecar_follows_its_owner() {
     let owner = Replica { image: Some(Change::Certain), ..web(file("1")) };
     let sidecar =
-        Replica { service: "vpn".into(), follows: ["web".into()].into(), ..Replica::default() };
+        Replica { service: "vpn".into(), owners: ["web".into()].into(), ..Replica::default() };
 
     let plan = Plan::new(&[sidecar, owner], &MountsRecord::default());
 
     assert_eq!(plan.restarts["vpn"], Reason::Follows("web".into()));
+}
+
+#[test]
+fn dependent_follows_a_restart_on_another_host() {
+    let replicas = [Replica { leaders: ["db".into()].into(), ..web(file("1")) }];
+    let mut plan = Plan::new(&replicas, &MountsRecord::default());
+    assert!(plan.restarts.is_empty());
+
+    assert!(plan.add_followers(&replicas, &["db".into()].into()));
+
+    assert_eq!(plan.restarts["web"], Reason::Follows("db".into()));
 }
 
 /// Returns a file that is older than its container.

@@ -205,6 +205,28 @@ find_directory() {
   done
 }
 
+# Prints NAME:HOME for root, for the ordinary users, and for each directory in /home.
+homes() {
+  local name id home
+  {
+    getent passwd | while IFS=: read -r name _ id _ _ home _; do
+      if ((id == 0 || (id >= 1000 && id < 65534))); then echo "$name:$home"; fi
+    done
+    for home in /home/* "$HOME"; do echo "${home##*/}:$home"; done
+  } | sort -u
+}
+
+# ipv4|ipv6: prints the host's addresses, or `any` if programs may bind to those that it lacks.
+local_addresses() {
+  if grep -qsx 1 "/proc/sys/net/$1/ip_nonlocal_bind"; then
+    echo any
+  elif [[ $1 == ipv4 ]]; then
+    grep -B 1 '/32 host LOCAL' /proc/net/fib_trie | sed -n 's/.*|-- //p'
+  elif [[ -e /proc/net/if_inet6 ]]; then
+    cut -c -32 /proc/net/if_inet6
+  fi
+}
+
 own_ids() {
   echo "$(id -u) $(id -g)"
 }

@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use super::sections::Sections;
 use crate::compose::{
     deploy::{
         file_checks::Divergence,
@@ -14,13 +15,19 @@ use crate::compose::{
     read::paths::Paths,
 };
 
-pub(super) fn on_host(release: &Release<'_>, host: &Host<'_>) -> Vec<String> {
-    let mut lines = Vec::new();
-    let Some(update) = release.files.updates.get(&host.id) else { return lines };
+pub(super) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet<'_>) {
+    for id in fleet.ids() {
+        add_update(sections, release, &fleet.hosts[&id]);
+    }
+    sections.risks.extend(release.divergences.iter().map(|path| divergence(path, fleet)));
+}
+
+fn add_update(sections: &mut Sections, release: &Release<'_>, host: &Host<'_>) {
+    let Some(update) = release.files.updates.get(&host.id) else { return };
     let name = &host.name;
 
     if !update.copied.is_empty() {
-        lines.push(format!(
+        sections.changes.push(format!(
             "{name} will get {} of files in {}.",
             size(update.bytes()),
             host.directory
@@ -29,30 +36,36 @@ pub(super) fn on_host(release: &Release<'_>, host: &Host<'_>) -> Vec<String> {
     let mut adjusted: Paths = update.adjusted.keys().collect();
     adjusted.retain(|path| path != Path::new(".") || update.copied.is_empty());
     if !adjusted.is_empty() {
-        lines.push(format!("{name} will change the mode or owner of {}.", adjusted.describe()));
+        sections
+            .changes
+            .push(format!("{name} will change the mode or owner of {}.", adjusted.describe()));
     }
     if !update.removed.is_empty() {
-        lines.push(format!("{name} will move its {} to ./{ASIDE}.", update.removed.describe()));
+        sections
+            .changes
+            .push(format!("{name} will move its {} to ./{ASIDE}.", update.removed.describe()));
     }
     for path in &update.backed_up {
         let path = path.display();
-        lines.push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
+        sections
+            .changes
+            .push(format!("{name} will keep its older {path} as {path}{BACKUP_SUFFIX}."));
     }
 
     if !update.kept.is_empty() {
-        lines.push(format!(
+        sections.risks.push(format!(
             "{name} keeps its edited {}. To replace a file, remove it there.",
             update.kept.describe()
         ));
     }
     if !update.left.is_empty() {
-        lines.push(format!(
+        sections.risks.push(format!(
             "{name} keeps {}, which this directory no longer has. Remove a file there if it is obsolete.",
             update.left.describe()
         ));
     }
     if !update.withheld.is_empty() {
-        lines.push(format!(
+        sections.risks.push(format!(
             "{name} will not get {}, because a service there can write the whole directory.",
             update.withheld.describe()
         ));
@@ -60,16 +73,15 @@ pub(super) fn on_host(release: &Release<'_>, host: &Host<'_>) -> Vec<String> {
 
     let reowned = &release.files.reowned[&host.id];
     if !reowned.is_empty() {
-        lines.push(format!(
+        sections.risks.push(format!(
             "On {name}, {} will belong to the SSH user, because Compose must read it. To keep its \
              owner, log in as root.",
             reowned.describe()
         ));
     }
-    lines
 }
 
-pub(super) fn divergence(divergence: &Divergence, fleet: &Fleet<'_>) -> String {
+fn divergence(divergence: &Divergence, fleet: &Fleet<'_>) -> String {
     let Divergence { path, service, hosts } = divergence;
     format!(
         "{} counts as data and differs on {}, where your edits do not arrive. If {service} only \

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use weft_model::command;
 
+use super::sections::Sections;
 use crate::{
     common::output::join_with_and,
     compose::{
@@ -22,16 +23,14 @@ use crate::{
     },
 };
 
-pub(super) fn all(release: &Release<'_>, fleet: &Fleet<'_>) -> Vec<String> {
-    let mut lines = Vec::new();
+pub(super) fn add(sections: &mut Sections, release: &Release<'_>, fleet: &Fleet<'_>) {
     for supply in release.images.supplies.iter().filter(|supply| !supply.receivers.is_empty()) {
-        lines.push(origin(supply, fleet));
+        sections.changes.push(origin(supply, fleet));
         if let Some(recipe) = supply.recipe {
-            lines.extend(context(supply, &release.recipes.all[recipe], release, fleet));
+            sections.risks.extend(context(supply, &release.recipes.all[recipe], release, fleet));
         }
     }
-    lines.extend(release.images.notes.iter().map(|note| describe(note, fleet)));
-    lines
+    sections.risks.extend(release.images.notes.iter().map(|note| describe(note, fleet)));
 }
 
 fn origin(supply: &Supply, fleet: &Fleet<'_>) -> String {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use weft_model::{command, shell::ShellCommand};
 
+use super::sections::Sections;
 use crate::compose::{
     deploy::{
         fleet::Fleet,
@@ -13,8 +14,15 @@ use crate::compose::{
     read::record::Nodes,
 };
 
-/// `compose` is the command that selects the project on any host.
-pub(super) fn all(release: &Release<'_>, fleet: &Fleet<'_>, compose: &ShellCommand) -> Vec<String> {
+/// `compose` is the command that selects the project on any host, and `restart` the start of weft's
+/// own command.
+pub(super) fn add(
+    sections: &mut Sections,
+    release: &Release<'_>,
+    fleet: &Fleet<'_>,
+    compose: &ShellCommand,
+    restart: &ShellCommand,
+) {
     let mut restarts: BTreeMap<(&String, &Reason), Nodes> = BTreeMap::new();
     let mut waiting: BTreeMap<(&String, &Waiting), Nodes> = BTreeMap::new();
     for (host, plan) in &release.restarts {
@@ -26,23 +34,20 @@ pub(super) fn all(release: &Release<'_>, fleet: &Fleet<'_>, compose: &ShellComma
         }
     }
 
-    let mut lines = Vec::new();
     for ((service, reason), hosts) in restarts {
-        lines.push(format!("{service} will restart on {}{}.", fleet.names(&hosts), cause(reason)));
+        let hosts = fleet.names(&hosts);
+        sections.changes.push(format!("{service} will restart on {hosts}{}.", cause(reason)));
     }
     for ((service, Waiting { changed, needs_new_container }), hosts) in waiting {
-        let restart = if *needs_new_container {
-            command!("up -d --no-deps --no-build --force-recreate {}", service)
-                .option("pull", "never")
+        let hosts = fleet.names(&hosts);
+        let remedy = if *needs_new_container {
+            let up = command!("up -d --no-deps --no-build --force-recreate {}", service);
+            format!("until you run `{compose} {}` on {hosts}", up.option("pull", "never"))
         } else {
-            command!("restart {}", service)
+            format!("on {hosts} until you run `{restart} {}`", command!("{}", service))
         };
-        lines.push(format!(
-            "{service} may not use the changes to {changed} until you run `{compose} {restart}` on {}.",
-            fleet.names(&hosts)
-        ));
+        sections.risks.push(format!("{service} may not use the changes to {changed} {remedy}."));
     }
-    lines
 }
 
 fn cause(reason: &Reason) -> String {
@@ -50,6 +55,8 @@ fn cause(reason: &Reason) -> String {
         Reason::Settings => ", because its settings have changed".into(),
         Reason::Image => ", because its image has changed".into(),
         Reason::Files(names) => format!(", because of the changes to {names}"),
+        Reason::Network => ", to join its new network".into(),
+        Reason::Dependency(leader) => format!(", because it has `restart: true` for {leader}"),
         Reason::Follows(leader) => format!(" if {leader} does"),
         Reason::PossibleImage => " if its image changes".into(),
     }

@@ -136,6 +136,7 @@ for word in "$@"; do
       need sshd openssh-server
       need sudo sudo
       need rsync rsync
+      need setfattr attr
       ;;
     trees)
       need debootstrap debootstrap

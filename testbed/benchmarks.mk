@@ -17,9 +17,9 @@ bench-changes: deps bench-build ## Compare the CPU time of a change in a small a
 bench-converge: deps bench-build ## Measure the time from an attach until another host reaches the container
 	$(BENCH) bench-converge
 
-bench-deploy: deps engine-deps current-programs lab-build ## Count the bytes with which weft compose deploy sends a change to one layer of an image
+bench-deploy: deps engine-deps current-programs lab-build ## Measure how weft compose deploy sends a changed image, and how long a move stops its service
 	@deploy/deps.sh ssh
-	WEFT_PROGRAMS=$(PROGRAMS) testbed/suite test-deploy --no-capture one_changed_layer
+	WEFT_PROGRAMS=$(PROGRAMS) testbed/suite bench-deploy --no-capture
 
 bench-dns: deps name-deps bench-build ## Compare the DNS server with unbound and dnsmasq
 	target/release/examples/bench

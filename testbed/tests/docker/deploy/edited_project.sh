@@ -2,7 +2,7 @@
 # Creates a project with every kind of image and file that a deployment brings to a host.
 #
 # The caller sets registry. Each container saves its single files when it starts, as a server would
-# read its settings. The database belongs to the user 999.
+# read its settings. It crashes if BROKEN is set. The database belongs to the user 999.
 cat >compose.yaml <<END
 x-idle: &idle {stop_signal: KILL, restart: unless-stopped}
 services:
@@ -10,7 +10,7 @@ services:
     <<: *idle
     build: {context: ., args: {FLAVOUR: "\${FLAVOUR}"}}
     command: sh /start.sh /etc/site.conf /banner
-    environment: {COLOUR: "\${COLOUR:-none}"}
+    environment: {COLOUR: "\${COLOUR:-none}", BROKEN: "\${BROKEN:-}"}
     volumes: ["./site.conf:/etc/site.conf:ro", "./conf.d:/etc/conf.d:ro", "./start.sh:/start.sh"]
     configs: [banner]
   api:
@@ -38,7 +38,7 @@ ENV FLAVOUR=$FLAVOUR
 COPY . /app
 END
 # shellcheck disable=SC2016 # The container expands it.
-echo 'cat "$0" "$@" >/dev/shm/loaded; exec sleep 1d' >start.sh
+echo 'cat "$0" "$@" >/dev/shm/loaded; [ "$BROKEN" ] || exec sleep 1d; sleep 3; exit 1' >start.sh
 
 mkdir src conf.d tls data dumps ../outside
 for file in src/main src/old site.conf conf.d/a conf.d/old tls/key password.txt dumps/monday; do echo 0 >$file; done

@@ -1,5 +1,5 @@
-//! Edits a project at random, moves its services and interrupts its deployments. After each
-//! deployment, every container must equal the one that plain Compose runs on a single host.
+//! Edits a project at random, breaks it, moves its services and interrupts its deployments. After
+//! each deployment, every container must equal the one that plain Compose runs on a single host.
 //!
 //! h1 has the directory and the login to a private registry, h2 and h3 have different image stores,
 //! and h4 is the single host. `WEFT_DEPLOY_SEED` repeats a run.
@@ -14,7 +14,7 @@ use rand::{
 };
 use weft_testbed::{Ran, eventually};
 
-use super::site::{COMMIT, Fault, Site, Store, TIMEOUT};
+use super::site::{COMMIT, Fault, Site, Store, TIMEOUT, command_in};
 
 const HOSTS: [usize; 3] = [1, 2, 3];
 const SINGLE_HOST: usize = 4;
@@ -38,8 +38,15 @@ const EDITS: [&str; 15] = [
     "echo $n >password.txt",
     "sed -i s/banner-[0-9]*/banner-$n/ compose.yaml",
 ];
+/// Shell commands that break web, api or both, and the one that mends them.
+const BREAKS: [&str; 3] = [
+    "echo BROKEN=$n >>../outside/env",
+    "echo BROKEN=$n >>api.env",
+    "echo BROKEN=$n | tee -a api.env >>../outside/env",
+];
+const MEND: &str = "sed -i /BROKEN/d api.env ../outside/env";
 /// The steps that a fault can disturb, as `faults.sh` names them.
-const STEPS: [&str; 8] = [
+const STEPS: [&str; 11] = [
     "install_files",
     "write_record files.json",
     "write_record images.json",
@@ -48,6 +55,9 @@ const STEPS: [&str; 8] = [
     "load_image",
     "docker tag",
     "up on",
+    "docker stop",
+    "write_record deployment.json on .*, draining",
+    "write_record deployment.json on .*, waiting",
 ];
 /// Prints the variables and the files of a container, and the files that it read at its start.
 const DESCRIBE: &str = r#"env | grep -v ^HOSTNAME= | sort; cat /dev/shm/loaded
@@ -138,6 +148,10 @@ impl Operator {
             self.site.sh(1, &format!("n={}; {edit}; {COMMIT}", self.number))?;
         }
 
+        if round % 3 == 1 {
+            self.ship_broken_release()?;
+        }
+
         // The registry's tag moves in every round, but only a pull may adopt it.
         self.publish()?;
         let (options, single_host) = match round % 4 {
@@ -157,6 +171,24 @@ impl Operator {
         self.deploy(&options)?;
         self.run_on_single_host(single_host)?;
         self.check()
+    }
+
+    /// Deploys a broken release twice, and then mends the files. Only one container may get it.
+    fn ship_broken_release(&mut self) -> anyhow::Result<()> {
+        let edit = BREAKS.choose(&mut self.random).expect("there are edits");
+        self.events.push((*edit).into());
+        self.site.sh(1, &format!("n={}; {edit}", self.number))?;
+
+        let options = "--timeout 8s";
+        let first = self.disturb(options)?;
+        ensure!(first.code != 0, "{first}");
+        self.site.deploy(options)?.refused(1, &["restore the project's files"])?;
+
+        let count = "docker ps -q | xargs -r docker inspect | grep -c '\"BROKEN=[0-9]' || true";
+        let counts = HOSTS.iter().map(|host| Ok(self.site.sh(*host, count)?.parse::<usize>()?));
+        let broken = counts.sum::<anyhow::Result<usize>>()?;
+        ensure!(broken == 1, "{broken} containers have the broken release");
+        self.site.sh(1, MEND).map(drop)
     }
 
     /// Pushes a new version of the image from the single host, and leaves its own tag as it is.
@@ -190,19 +222,26 @@ impl Operator {
         options.join(" ")
     }
 
-    /// Kills or fails a deployment at a random step, if it has that step.
     fn interrupt(&mut self, options: &str) -> anyhow::Result<()> {
+        let ran = self.disturb(options)?;
+        if self.site.disturbed_step()?.is_none() {
+            self.follow_advice(&ran.ok()?)?;
+        }
+        Ok(())
+    }
+
+    /// Kills, fails or signals a deployment at a random step, if it has that step.
+    fn disturb(&mut self, options: &str) -> anyhow::Result<Ran> {
         let steps = Vec::from_iter(STEPS.choose_multiple(&mut self.random, 2).copied());
         let pattern = format!(r"\({}\)", steps.join(r"\|"));
-        let kind = if self.random.random() { "kill" } else { "fail" };
+        let kind = *["fail", "kill", "INT"].choose(&mut self.random).expect("there are faults");
 
         let ran =
             self.site.deploy_with_fault(options, Fault { kind, step: &pattern, destination: 2 })?;
-        match self.site.disturbed_step()? {
-            Some(step) => self.events.push(format!("deploy {options}, with {kind} at {step}")),
-            None => self.follow_advice(&ran.ok()?)?,
+        if let Some(step) = self.site.disturbed_step()? {
+            self.events.push(format!("deploy {options}, with {kind} at {step}"));
         }
-        Ok(())
+        Ok(ran)
     }
 
     /// Deploys, and checks that the plan has announced every restart.
@@ -234,10 +273,7 @@ impl Operator {
     /// because the containers keep nothing from their directories.
     fn follow_advice(&self, plan: &str) -> anyhow::Result<()> {
         for line in plan.lines().filter(|line| line.starts_with("db may not use")) {
-            let [_, command, hosts] = Vec::from_iter(line.split('`'))[..] else { continue };
-            for host in HOSTS.into_iter().filter(|host| hosts.contains(&format!("h{host}"))) {
-                self.site.sh(host, command)?;
-            }
+            self.site.sh(1, &command_in(line, "db")?)?;
         }
         Ok(())
     }
@@ -280,6 +316,9 @@ impl Operator {
         )?;
         ensure!(count == self.rows.to_string(), "the database has {count} of {} rows", self.rows);
 
+        let drained = self.site.sh(1, "weft ps --format json | grep draining || true")?;
+        ensure!(drained.is_empty(), "a drain is left");
+
         self.check_privacy()?;
         self.check_second_deployment(&containers)
     }
@@ -303,7 +342,9 @@ impl Operator {
         };
         let Ran { code, stdout, stderr, .. } = self.site.deploy_with_fault("", fault)?;
         ensure!(
-            code == 0 && !stdout.contains(" will ") && !stdout.contains(" may "),
+            code == 0
+                && stdout == "Every host is up to date.\nDeployed project shop.\n"
+                && !stderr.contains('\n'),
             "the second deployment printed\n{stdout}\n{stderr}"
         );
         ensure!(

@@ -42,10 +42,10 @@ fi
 echo "$name" >$shared/disturbed
 rm -f $shared/fault
 case $kind/$step in
-  kill/*)
+  kill/* | power/* | HUP/* | INT/* | TERM/*)
     touch $shared/reached
     while [ -e $shared/reached ]; do sleep 0.1; done
-    exit 1
+    case $kind in kill | power) exit 1 ;; *) exec /bin/bash "$@" ;; esac
     ;;
   corrupt/*) sed s/orders/ORDERS/ | /bin/bash "$@" ;;
   delay/*) sleep 6 && /bin/bash "$@" ;;

@@ -8,7 +8,8 @@ use weft_testbed::{Block, Engine as _, eventually, import_miniflux};
 use super::site::{Site, TIMEOUT};
 
 /// The services of each host after each block of commands.
-const RUNNING: [[&str; 3]; 5] = [
+const RUNNING: [[&str; 3]; 6] = [
+    ["db", "web", "web"],
     ["db", "web", "web"],
     ["db", "web", "web"],
     ["", "web", "db web"],
@@ -38,6 +39,7 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
             log_in(&site, running)
         })?;
     }
+    site.sh(2, "grep -q reader /run/news.sql")?;
     site.sh(1, "weft status --all --wait 90s")?;
     site.lab.finish();
     Ok(())
@@ -45,7 +47,7 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
 
 fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
     for (host, command) in block.commands() {
-        if command.starts_with("weft compose") {
+        if command.starts_with("weft compose deploy") {
             let output =
                 site.sh(host.into(), &format!("echo y | script -qec '{command}' /dev/null"))?;
             ensure!(output.contains("Continue?"), "the command did not ask: {output}");
@@ -53,8 +55,9 @@ fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
             continue;
         }
 
+        // The hosts share their usual home directory with this machine.
+        let ran = site.try_sh(host.into(), &format!("export HOME=/run; {command}"))?;
         // An agent may remove the unused network first, as the guide explains.
-        let ran = site.try_sh(host.into(), &command)?;
         if !(command.starts_with("weft network rm")
             && ran.stderr.contains("network news_default not found"))
         {

@@ -9,9 +9,9 @@ mkdir -p $own/local/bin $own/local/programs $own/local/shared $own/local/lib/doc
 mount --bind "$programs" $own/local/programs
 mount --bind "${shared:?}" $own/local/shared
 mount --rbind $own/local /usr/local
-ln -s /usr/local/programs/bin/docker /usr/local/bin/
-ln -s /usr/local/programs/bin/docker-compose /usr/local/lib/docker/cli-plugins/
-ln -s /usr/local/programs/buildx/plugin /usr/local/lib/docker/cli-plugins/docker-buildx
+ln -sf /usr/local/programs/bin/docker /usr/local/bin/
+ln -sf /usr/local/programs/bin/docker-compose /usr/local/lib/docker/cli-plugins/
+ln -sf /usr/local/programs/buildx/plugin /usr/local/lib/docker/cli-plugins/docker-buildx
 install /usr/local/shared/faults.sh /usr/local/bin/bash
 
 printf '%s\n' 'root:*:0:0::/root:/bin/sh' 'sshd:*:100:65534::/run/sshd:/bin/false' \

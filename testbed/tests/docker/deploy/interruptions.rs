@@ -1,7 +1,7 @@
 //! Interrupts each step of a move of three PostgreSQL servers, and checks every acknowledged row.
 //!
-//! Each deployment is killed, or fails, at the first step that no earlier one was disturbed at. The
-//! next one usually repeats it, and so gets further. That also disturbs the steps of a recovery. The
+//! Each deployment fails, gets a signal or loses its host's power, at the first step that no earlier
+//! one was disturbed at. The next one usually repeats it, and so gets further. That also disturbs the steps of a recovery. The
 //! test ends once a whole move from each host has met no new step.
 //!
 //! `WEFT_DEPLOY_SEED` repeats a run. `WEFT_DEPLOY_PASSED` names a file that collects the steps that
@@ -10,10 +10,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env, fs,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
-use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
 use weft_testbed::{Ran, eventually, import_miniflux};
 
 use super::site::{Fault, Site, TIMEOUT};
@@ -41,6 +42,11 @@ const SETUP: [&str; 7] = [
     "checkpoint",
     "create table orders ()",
 ];
+/// The faults, with their weights. A power cut is rare, because its locks then take time to expire.
+const FAULTS: [(&str, u32); 6] =
+    [("fail", 9), ("kill", 9), ("HUP", 3), ("INT", 3), ("TERM", 3), ("power", 1)];
+/// The time within which a dead host's locks must end.
+const LOCK_LIFETIME: Duration = Duration::from_secs(120);
 /// The test fails unless it has disturbed a step of each kind.
 const KINDS_OF_STEP: [&str; 15] = [
     "write_record deployment.json",
@@ -107,6 +113,7 @@ struct Operator {
     rows: BTreeMap<&'static str, u64>,
     /// The names of the steps that have had their fault.
     disturbed: Vec<String>,
+    has_cut_power: bool,
     /// The faults of the present move, and the reactions to them.
     events: Vec<String>,
 }
@@ -124,6 +131,7 @@ impl Operator {
             host: 1,
             rows: BTreeMap::new(),
             disturbed: Vec::new(),
+            has_cut_power: false,
             events: Vec::new(),
         };
         for server in SERVERS {
@@ -169,7 +177,8 @@ impl Operator {
             )?;
         }
 
-        let kind = if self.random.random() { "kill" } else { "fail" };
+        let kind = self.next_fault()?;
+        let running = self.site.running(self.host)?;
         let fault = Fault { kind, step: ".*", destination };
         self.site.skip_steps(&self.disturbed)?;
         let ran = self.answering(|| self.site.deploy_with_fault(&place_on(destination), fault))?;
@@ -178,11 +187,49 @@ impl Operator {
             ran.ok()?;
             return Ok(false);
         };
-        // Only the removal of temporary files may fail unnoticed.
-        ensure!(ran.code != 0 || step.starts_with("rm "), "{kind} at {step} was ignored: {ran}");
+        // Only the removal of temporary files may fail unnoticed. A signal can come too late.
+        let is_signal = ["HUP", "INT", "TERM"].contains(&kind);
+        ensure!(
+            ran.code != 0 || is_signal || step.starts_with("rm "),
+            "{kind} at {step} was ignored: {ran}"
+        );
+
+        let is_before_handover = [", stopping", ", copying", ", verifying"]
+            .iter()
+            .any(|activity| step.contains(activity))
+            && !ran.stderr.contains("handing over");
+        if is_signal && is_before_handover {
+            let now = self.site.running(self.host)?;
+            ensure!(
+                running.split(' ').all(|server| now.contains(server)),
+                "{kind} at {step} has left only {now:?}: {ran}"
+            );
+        }
+        if kind == "power" {
+            self.await_locks()?;
+        }
+
         self.events.push(format!("{kind} at {step}"));
         self.disturbed.push(step);
         Ok(true)
+    }
+
+    /// Every run cuts the power at least once, at the step after the first copy has begun.
+    fn next_fault(&mut self) -> anyhow::Result<&'static str> {
+        let has_copied = self.disturbed.iter().any(|name| name.starts_with("receive"));
+        if has_copied && !std::mem::replace(&mut self.has_cut_power, true) {
+            return Ok("power");
+        }
+        Ok(FAULTS.choose_weighted(&mut self.random, |(_, weight)| *weight)?.0)
+    }
+
+    fn await_locks(&self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + LOCK_LIFETIME;
+        for host in 2..=HOSTS {
+            let seconds = deadline.saturating_duration_since(Instant::now()).as_secs();
+            self.site.sh(host, &format!("flock -w {seconds} /var/lib/weft-compose true"))?;
+        }
+        Ok(())
     }
 
     /// Runs a plain `up` on every host, before or after copying the directory.

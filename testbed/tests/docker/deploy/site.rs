@@ -20,17 +20,26 @@ pub(crate) const USE_SSH: &str =
 const OPERATOR: &str = "export DOCKER_CONFIG=/var/lib/ssh-host/docker \
     GIT_CONFIG_COUNT=1 GIT_CONFIG_KEY_0=safe.directory GIT_CONFIG_VALUE_0='*'";
 
-/// Runs a deployment, and kills it if `faults.sh` asks for that.
+/// Runs a deployment, and signals it if `faults.sh` asks for that. A signal goes to the whole process
+/// group, as from a terminal. Before a power cut, the group only freezes.
 const DISTURBED: &str = r#"
 shared=/usr/local/shared
-for name in steps disturbed progress; do install -m 666 /dev/null $shared/$name; done
+for name in steps disturbed plan progress; do install -m 666 /dev/null $shared/$name; done
 echo "$fault" >$shared/fault
-trap 'rm -f $shared/fault $shared/reached; cat $shared/progress >&2' EXIT
-PATH=/usr/local/bin:$PATH weft compose deploy --force $options 2>>$shared/progress &
-while kill -0 $! 2>/dev/null; do
-  if [ -e $shared/reached ]; then kill -KILL $!; break; fi
-  sleep 0.3
-done
+trap 'rm -f $shared/fault $shared/reached; cat $shared/plan; cat $shared/progress >&2' EXIT
+PATH=/usr/local/bin:$PATH env --default-signal setsid weft compose deploy --force $options \
+  >>$shared/plan 2>>$shared/progress &
+while kill -0 $! 2>/dev/null && [ ! -e $shared/reached ]; do sleep 0.3; done
+
+if [ -e $shared/reached ]; then
+  case ${fault%% *} in
+    kill) kill -s KILL $! ;;
+    power) kill -s STOP -- -$!; exit 1 ;;
+    *) kill -s ${fault%% *} -- -$!
+      until grep -q 'second signal' $shared/progress; do kill -0 $!; sleep 0.1; done
+      rm $shared/reached ;;
+  esac
+fi
 wait $!"#;
 
 /// Gives each host an SSH server, and the user admin, who owns the directory `/var/lib/PROJECT`.
@@ -40,18 +49,28 @@ pub(crate) fn start_ssh(lab: &Lab, dockers: &[Docker], project: &str) -> anyhow:
     fs::set_permissions(&shared, fs::Permissions::from_mode(0o777))?;
     fs::write(shared.join("faults.sh"), include_str!("faults.sh"))?;
 
+    dockers.iter().try_for_each(|docker| start_server(lab, docker, project))
+}
+
+fn start_server(lab: &Lab, docker: &Docker, project: &str) -> anyhow::Result<()> {
+    let shared = lab.dir().join("shared");
     let setup =
         format!("shared={} project={project}\n{}", shared.display(), include_str!("host.sh"));
-    for docker in dockers {
-        docker.script(&setup)?.ok()?;
-    }
-    Ok(())
+    docker.script(&setup)?.ok().map(drop)
+}
+
+/// Returns the first command in backticks on the line of `output` that has `words`.
+pub(super) fn command_in(output: &str, words: &str) -> anyhow::Result<String> {
+    let line = output.lines().find(|line| line.contains(words));
+    let command = line.and_then(|line| line.split('`').nth(1));
+    Ok(command.with_context(|| format!("no command for {words:?} in {output}"))?.into())
 }
 
 /// The disturbance of one step of a deployment.
 #[derive(Clone, Copy)]
 pub(super) struct Fault<'a> {
-    /// `kill`, `fail`, `corrupt` or `delay`.
+    /// `kill`, `fail`, `corrupt`, `delay`, the signal `HUP`, `INT` or `TERM`, or `power` to reboot h1
+    /// without warning.
     pub(super) kind: &'a str,
     /// A regular expression for the start of the step's name in `faults.sh`.
     pub(super) step: &'a str,
@@ -119,10 +138,18 @@ impl Site {
 
     pub(super) fn deploy_with_fault(&self, options: &str, fault: Fault<'_>) -> anyhow::Result<Ran> {
         let Fault { kind, step, destination } = fault;
-        self.try_sh(
-            1,
-            &format!("options='{options}' fault='{kind} h{destination} {step}'{DISTURBED}"),
-        )
+        let script = format!("options='{options}' fault='{kind} h{destination} {step}'{DISTURBED}");
+        let ran = self.try_sh(1, &script)?;
+
+        if kind == "power" && self.disturbed_step()?.is_some() {
+            self.lab.host(1).power_off()?;
+            self.lab.power_on(1)?;
+            self.lab.host(1).start_agent()?;
+            self.dockers[0].start_daemon(&[])?;
+            start_server(&self.lab, &self.dockers[0], self.project)?;
+            self.lab.wait_all_alive(TIMEOUT)?;
+        }
+        Ok(ran)
     }
 
     /// Exempts the steps with these names from faults.

@@ -102,7 +102,7 @@ use crate::{
 /// Run a project on its hosts over SSH, and move services with their data
 ///
 /// Builds the images whose sources have changed, gives each host the files and images that its services
-/// need, and replaces one replica at a time. A broken release stops at its first replica. The command
+/// need, and replaces each service one host at a time. A broken release stops at the first. The command
 /// moves only the services that you name with --place, and deletes no data.
 ///
 /// The SSH user must be able to run docker, directly or through sudo without a password.
@@ -261,7 +261,9 @@ impl Deploy {
             if applied.as_ref().is_err_and(|error| !error.is::<BecameData>()) {
                 let backends = Backends::read(agent, project).await;
                 summary::report_running(fleet, &backends, &deployment.baseline);
-                output::report("the deployment is incomplete; to continue it, repeat this command");
+                output::report(
+                    "the deployment is incomplete; fix the cause, and repeat this command",
+                );
             }
             applied?;
             summary::print_missed_steps(&deployment, fleet, proposal.program, out)?;

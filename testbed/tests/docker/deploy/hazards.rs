@@ -45,6 +45,16 @@ fn service_never_starts_without_its_data_unasked() -> anyhow::Result<()> {
         ran.refused(1, &["--force"])?;
     }
 
+    // The same without a container, after a rename and after a `down`.
+    write(&format!("'{home}/rows:/data', /anonymous, 'data:/named'"))?;
+    site.sh(1, "sed -i s/db:/store:/ compose.yaml")?;
+    unforced("--remove-orphans")?.refused(1, &["--force"])?;
+    write(&format!("'{home}/rows:/data', /anonymous, 'other:/named'"))?;
+    site.sh(1, "weft compose down")?;
+    let ran = unforced("")?;
+    ensure!(ran.stdout.contains("no service will use the data in shop_data"), "{ran}");
+    ran.refused(1, &["--force"])?;
+
     // Data beside Docker's own moves, and a path that weft does not copy is named.
     write("'/var/lib/docker/own:/data', '/var/lib/media:/media:ro'")?;
     site.deploy("")?.ok()?;

@@ -34,9 +34,7 @@ fn every_host_can_be_inspected_without_the_lock() -> anyhow::Result<()> {
     site.sh(3, "docker exec shop-db-1 sh -c 'echo news >/say'")?;
     eventually(TIMEOUT, "the line arrives", || site.sh(1, "grep '^h3 .*| news$' /run/followed"))?;
     site.sh(1, "kill $(cat /run/follower)")?;
-    eventually(TIMEOUT, "the local reader ends", || {
-        site.sh(1, "! pgrep -f 'compose.* --follo[w]'")
-    })?;
+    eventually(TIMEOUT, "the readers end", || site.sh(1, "! pgrep -f 'compose.* --follo[w]'"))?;
 
     let partial = locked("ps --ssh false")?;
     ensure!(

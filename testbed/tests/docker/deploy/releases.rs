@@ -264,6 +264,38 @@ fn no_drain_outlasts_the_next_deployment() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn only_the_releases_own_failures_stop_it() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    site.write_project(&format!(
+        "services:
+  api: {{image: weft-test, stop_signal: KILL, command: 'sleep $LIFE', expose: [80], deploy: {{replicas: 2}}}}
+  cron: {{image: weft-test, restart: always, command: test -e /mended}}
+  web: {{{IDLE}, environment: [COLOUR]}}"
+    ))?;
+    site.sh(1, "echo LIFE=1d >.env")?;
+    site.deploy("--place api=h1,h2 api web")?.ok()?;
+
+    site.sh(1, "weft compose restart api --ssh false || true")?;
+    let starts = site.sh(1, "for n in 1 2; do date +%s -d $(docker inspect -f '{{.State.StartedAt}}' shop-api-$n); done")?;
+    let starts = starts.lines().map(str::parse).collect::<Result<Vec<i64>, _>>()?;
+    ensure!(starts[0].abs_diff(starts[1]) >= 5, "the replicas of h1 have restarted together");
+
+    // A service that was already crashing fails the deployment, but does not hold up the update.
+    site.sh(1, "docker compose up -d cron; echo COLOUR=red >>.env")?;
+    site.deploy("--timeout 1s")?.refused(1, &["shop-cron-1 keeps restarting"])?;
+    assert_eq!(site.sh(1, "docker exec shop-web-1 sh -c 'echo $COLOUR'")?, "red");
+
+    // A server is no job, even if it exits with status 0.
+    site.sh(1, "sed -i s/1d/1/ .env")?;
+    for _ in 0..2 {
+        site.deploy("api")?.refused(1, &["has exited with status 0", "h2: runs api"])?;
+    }
+    site.lab.finish();
+    Ok(())
+}
+
 /// Starts Traefik and a client of each kind on h1, as a second project.
 fn start_visitors(site: &Site) -> anyhow::Result<()> {
     fs::write(site.lab.dir().join("shared/visitor.sh"), include_str!("visitor.sh"))?;

@@ -34,16 +34,16 @@ impl<'a> Backends<'a> {
         }
     }
 
-    /// Combines Docker's state of a container with weft's check. `running` has the services that
-    /// ran before the command.
+    /// Combines Docker's state of a container with weft's check. `servers` has the services whose
+    /// earlier containers kept running.
     pub(super) fn health(
         &self,
         host: NodeId,
         container: &Container,
-        running: &BTreeSet<String>,
+        servers: &BTreeSet<String>,
     ) -> Health {
         let service = container.service();
-        let lifetime = Lifetime::of(self.project, service, running.contains(service));
+        let lifetime = Lifetime::of(self.project, container, servers.contains(service));
         Health::of(container, lifetime, self.failed_check(host, container))
     }
 
@@ -61,13 +61,20 @@ impl<'a> Backends<'a> {
         endpoints.any(|endpoint| self.services_of(endpoint).any(|service| service.revision > 0))
     }
 
-    /// Returns the service's endpoints on `host` whose traffic another replica would take.
-    pub(super) fn drainable(&self, host: NodeId, service: &str) -> BTreeSet<EndpointId> {
-        let own: BTreeSet<EndpointId> =
-            self.endpoints_of(host, service).map(|endpoint| endpoint.id).collect_tree();
+    /// Returns the service's endpoints on `host` whose traffic another replica would take. With a
+    /// `container`, returns only its own.
+    pub(super) fn drainable(
+        &self,
+        host: NodeId,
+        service: &str,
+        container: Option<&str>,
+    ) -> BTreeSet<EndpointId> {
+        let mut endpoints = Vec::from_iter(self.endpoints_of(host, service));
+        endpoints.retain(|endpoint| container.is_none_or(|name| has_name(endpoint, name)));
+        let own: BTreeSet<EndpointId> = endpoints.iter().map(|endpoint| endpoint.id).collect_tree();
 
         let mut drainable = BTreeSet::new();
-        for endpoint in self.endpoints_of(host, service) {
+        for endpoint in endpoints {
             let is_drained = self.backends_of(endpoint).any(|backend| backend.state == "draining");
             let services = Vec::from_iter(self.services_of(endpoint));
             let have_replicas = services.iter().all(|service| {
@@ -85,10 +92,7 @@ impl<'a> Backends<'a> {
     /// or unreachable backend hides its result, so that does not count.
     fn failed_check(&self, host: NodeId, container: &Container) -> Option<Health> {
         let mut endpoints = Vec::from_iter(self.endpoints_of(host, container.service()));
-        let is_own = |endpoint: &&EndpointStatus| {
-            let name = endpoint.name.as_str();
-            name.eq_ignore_ascii_case(container.name()) || container.id.starts_with(name)
-        };
+        let is_own = |endpoint: &&EndpointStatus| has_name(endpoint, container.name());
         // A sidecar's endpoints are named after its owner.
         if endpoints.iter().any(is_own) {
             endpoints.retain(is_own);
@@ -139,6 +143,12 @@ impl<'a> Backends<'a> {
         let backends = self.services.iter().flat_map(|service| &service.backends);
         backends.filter(|backend| backend.id == endpoint.id)
     }
+}
+
+/// A container's name is an alias of its endpoint if it is no valid DNS label.
+fn has_name(endpoint: &EndpointStatus, container: &str) -> bool {
+    let aliases = endpoint.aliases.iter().map(|alias| alias.as_str());
+    aliases.chain([endpoint.name.as_str()]).any(|name| name.eq_ignore_ascii_case(container))
 }
 
 fn published(endpoint: &EndpointStatus) -> Vec<Publication> {

@@ -10,6 +10,9 @@ use super::{backends::Backends, container::Container, fleet::Fleet, health::Stat
 pub(super) struct Baseline {
     /// The services that run, or that ran before an unfinished deployment began.
     pub(super) running: BTreeSet<String>,
+    /// Those of them that still run, or whose containers have been replaced. Any other has ended by
+    /// itself, as a job does.
+    pub(super) servers: BTreeSet<String>,
     /// The IDs of the containers that have failed.
     failed: BTreeSet<String>,
 }
@@ -17,14 +20,17 @@ pub(super) struct Baseline {
 impl Baseline {
     pub(super) fn new(fleet: &Fleet<'_>, backends: &Backends<'_>) -> Self {
         let mut running = fleet.local().deployment.pending.clone().unwrap_or_default().running;
+        let mut servers = BTreeSet::new();
         for host in fleet.hosts.values() {
-            running.extend(host.services_where(Container::is_running));
+            servers.extend(host.services_where(Container::is_running));
+            servers.extend(&host.deployment.replaced & &running);
         }
+        running.extend(servers.clone());
 
         let mut failed = BTreeSet::new();
         for host in fleet.hosts.values() {
             for container in host.own_containers() {
-                let has_failed = match backends.health(host.id, container, &running).state {
+                let has_failed = match backends.health(host.id, container, &servers).state {
                     State::Works | State::Young => false,
                     // An earlier command has already waited for this one in vain.
                     State::Starting => host.deployment.replaced.contains(container.service()),
@@ -35,7 +41,7 @@ impl Baseline {
                 }
             }
         }
-        Self { running, failed }
+        Self { running, servers, failed }
     }
 
     pub(super) fn had_failed(&self, container: &Container) -> bool {

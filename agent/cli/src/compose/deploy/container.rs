@@ -169,8 +169,12 @@ impl TryFrom<Value> for Container {
         let addresses = fixed.filter_map(|(_, value)| value.as_str()?.parse().ok()).collect_tree();
         let inspection = ContainerInspect::decode(json, NEEDS)?;
 
+        // Docker discards the bindings of a container in the host's network.
+        let uses_host_network = inspection.host_config.network_mode == "host";
         let mut ports = Vec::new();
-        for (target, bindings) in &inspection.host_config.port_bindings {
+        for (target, bindings) in
+            inspection.host_config.port_bindings.iter().filter(|_| !uses_host_network)
+        {
             let protocol = target.split_once('/').map_or("", |(_, protocol)| protocol);
             for binding in bindings.iter().flatten() {
                 ports.extend(HostPort::parse(&binding.host_ip, &binding.host_port, protocol));
@@ -180,7 +184,7 @@ impl TryFrom<Value> for Container {
             ports,
             addresses,
             name: Some(inspection.name.trim_start_matches('/').into()),
-            uses_host_network: inspection.host_config.network_mode == "host",
+            uses_host_network,
         };
 
         Ok(Self {

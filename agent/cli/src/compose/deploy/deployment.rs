@@ -98,6 +98,7 @@ impl<'a> Deployment<'a> {
         // containers comes last, because it needs the planned steps.
         guards::check_placements(placement, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_directory(surveyed, fleet.local()))?;
+        items.iter().try_for_each(|surveyed| guards::check_sources(surveyed, fleet))?;
         choices::plan_all(&mut items, fleet)?;
         items.iter().try_for_each(|surveyed| guards::check_containers(surveyed, fleet))?;
 

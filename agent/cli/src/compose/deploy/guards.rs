@@ -170,13 +170,15 @@ pub(super) fn check_directory(surveyed: &Surveyed, here: &Host<'_>) -> anyhow::R
     Ok(())
 }
 
-/// Fails if the containers on any host make it unsafe to move an item.
+/// Fails if a service would leave data behind that is not the item.
+pub(super) fn check_sources(surveyed: &Surveyed, fleet: &Fleet<'_>) -> anyhow::Result<()> {
+    fleet.hosts.values().try_for_each(|host| check_leaving_mounts(surveyed, host))
+}
+
+/// Fails if other containers make the planned steps of an item unsafe.
 pub(super) fn check_containers(surveyed: &Surveyed, fleet: &Fleet<'_>) -> anyhow::Result<()> {
-    for host in fleet.hosts.values() {
-        check_leaving_mounts(surveyed, host)?;
-        check_other_users(surveyed, host, &fleet.workspace.project)?;
-    }
-    Ok(())
+    let project = &fleet.workspace.project;
+    fleet.hosts.values().try_for_each(|host| check_other_users(surveyed, host, project))
 }
 
 /// Fails if a service leaves `host`, but its container there does not mount the item. The move

@@ -39,6 +39,7 @@ pub(super) fn find(
     for id in fleet.ids() {
         let host = &fleet.hosts[&id];
         hazards.extend(mounts::dropped_data(deployment, host, user_paths)?);
+        hazards.extend(mounts::data_without_heir(deployment, host)?);
         hazards.extend(mounts::missing_paths(deployment, host, fleet, user_paths)?);
         hazards.extend(connections::cut_neighbours(deployment.placement, host));
     }

@@ -42,12 +42,18 @@ pub(super) enum Lifetime {
 }
 
 impl Lifetime {
-    /// `was_running` states whether the service ran before the command. One that did not may be a
-    /// job with a port, such as a certificate's renewal.
-    pub(super) fn of(project: &Project, name: &str, was_running: bool) -> Self {
-        let has_clients = project.services.get(name).is_some_and(|service| {
-            service.is_public() || service.labels.contains_key("weft.check")
+    /// `was_running` states whether the service's earlier containers kept running. If not, it may
+    /// be a job with a port or a check, such as a certificate's renewal.
+    pub(super) fn of(project: &Project, container: &Container, was_running: bool) -> Self {
+        let name = container.service();
+        let is_served = project.services.get(name).is_some_and(|service| {
+            service.is_public()
+                || !service.expose.is_empty()
+                || service.labels.contains_key("weft.check")
         });
+        let has_clients =
+            is_served || container.state.health.is_some() || !project.dependents(name).is_empty();
+
         if project.is_awaited_job(name) {
             Self::Job
         } else if has_clients && was_running {

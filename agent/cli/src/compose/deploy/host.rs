@@ -28,6 +28,8 @@ const IMAGES_RECORD: &str = "images.json";
 const MOUNTS_RECORD: &str = "mounts.json";
 /// The oldest Compose version that supports everything in the override.
 const MIN_COMPOSE: &str = "2.26";
+/// The first Compose version whose hash of a service's settings leaves out `depends_on`.
+const COMPOSE_WITHOUT_HASHED_DEPENDENCIES: &str = "2.29.3";
 
 /// The start of every `up`. The deployment has provided the images, and a `pull_policy` must not
 /// replace them on each host.
@@ -44,6 +46,8 @@ pub(super) struct Host<'a> {
     docker_root: String,
     /// The first user and group of Docker's `userns-remap`, as `UID.GID`.
     pub(super) user_mapping: Option<String>,
+    /// Whether its Compose takes a container that it created with `--no-deps` for outdated.
+    pub(super) hashes_dependencies: bool,
     /// The architecture of its Docker, such as `amd64`.
     pub(super) architecture: String,
     /// The containers of all projects, as of the last [`Self::refresh`].
@@ -77,7 +81,7 @@ impl<'a> Host<'a> {
         workspace: &'a Workspace,
         directory: Option<&Path>,
     ) -> anyhow::Result<Self> {
-        check_compose_version(&connection)?;
+        let compose_version = compose_version(&connection)?;
 
         let records = connection.root(&[
             "read_records",
@@ -111,6 +115,8 @@ impl<'a> Host<'a> {
             workspace,
             directory: String::new(),
             docker_root: docker_root.into(),
+            hashes_dependencies: ([1, 0, 0]..release(COMPOSE_WITHOUT_HASHED_DEPENDENCIES))
+                .contains(&compose_version),
             user_mapping: user_mapping.map(Into::into),
             architecture: connection.docker(&["version", "--format", "{{.Server.Arch}}"])?,
             containers: Vec::new(),
@@ -254,7 +260,7 @@ impl<'a> Host<'a> {
         words
     }
 
-    fn run_call(&self, call: &[String]) -> anyhow::Result<String> {
+    pub(super) fn run_call(&self, call: &[String]) -> anyhow::Result<String> {
         self.connection.user(&Vec::from_iter(call.iter().map(String::as_str)))
     }
 
@@ -391,7 +397,7 @@ pub(super) fn parse_poll(output: &str, project: &str) -> anyhow::Result<Vec<Cont
 }
 
 /// Fails if Compose is missing or too old. A version below 1.0 counts as unknown, and is accepted.
-fn check_compose_version(connection: &Connection) -> anyhow::Result<()> {
+fn compose_version(connection: &Connection) -> anyhow::Result<[u32; 3]> {
     let version = connection
         .user(&["compose", "/", "version", "--short"])
         .context("cannot run Compose; install its plugin")?;
@@ -401,5 +407,5 @@ fn check_compose_version(connection: &Connection) -> anyhow::Result<()> {
         !too_old.contains(&release(&version)),
         "it has Compose {version}; install {MIN_COMPOSE} or later"
     );
-    Ok(())
+    Ok(release(&version))
 }

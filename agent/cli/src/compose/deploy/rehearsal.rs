@@ -1,9 +1,15 @@
-//! Reads what `docker compose up --dry-run` would do. Performs no I/O.
+//! Asks Compose which containers `up` would replace.
 //!
 //! Only Compose knows all of its reasons to replace a container. Its older releases have no JSON
 //! for this, so the events come from lines such as `Container shop-web-1 Recreate`.
 
 use std::collections::BTreeSet;
+
+use super::{
+    connection::Connection,
+    container::Container,
+    host::{Host, UP},
+};
 
 #[derive(Default)]
 pub(super) struct Rehearsal {
@@ -11,10 +17,54 @@ pub(super) struct Rehearsal {
     replaced: BTreeSet<String>,
     /// Whether a network's settings have changed, which stops all of its containers.
     pub(super) replaces_network: bool,
+    /// The services whose dry run has failed.
+    unknown: BTreeSet<String>,
 }
 
 impl Rehearsal {
-    pub(super) fn parse(output: &str) -> Self {
+    /// Rehearses each host's services, on all hosts at the same time.
+    pub(super) fn run_all(requests: &[(&Host<'_>, BTreeSet<&str>)]) -> Vec<Self> {
+        let calls = requests
+            .iter()
+            .map(|(host, services)| (&host.connection, call(host, services.iter().copied())));
+        let outputs = Connection::user_on_each(&Vec::from_iter(calls));
+
+        let mut rehearsals = Vec::new();
+        for ((host, services), output) in requests.iter().zip(outputs) {
+            rehearsals.push(match output.unwrap_or_default().as_str() {
+                "" => Self::run_separately(host, services),
+                output => Self::parse(output),
+            });
+        }
+        rehearsals
+    }
+
+    /// Returns whether `up` may replace the container. Output that cannot be read leads to an
+    /// update, and never to stale code.
+    pub(super) fn is_outdated(&self, container: &Container) -> bool {
+        // Compose confirms only the containers that it finds running.
+        let is_unconfirmed =
+            container.state.status == "running" && !self.running.contains(container.name());
+        is_unconfirmed
+            || self.replaced.contains(container.name())
+            || self.unknown.contains(container.service())
+    }
+
+    /// A dry run can fail when it replaces a container with an inline config. That must not make
+    /// the host's other services look outdated.
+    fn run_separately(host: &Host<'_>, services: &BTreeSet<&str>) -> Self {
+        let mut outputs = String::new();
+        let mut unknown = BTreeSet::new();
+        for &service in services {
+            match host.run_call(&call(host, [service])).unwrap_or_default().as_str() {
+                "" => drop(unknown.insert(service.into())),
+                output => outputs += &format!("{output}\n"),
+            }
+        }
+        Self { unknown, ..Self::parse(&outputs) }
+    }
+
+    fn parse(output: &str) -> Self {
         let mut rehearsal = Self::default();
         let mut stopped = BTreeSet::new();
         for line in output.lines() {
@@ -39,40 +89,45 @@ impl Rehearsal {
         }
         rehearsal
     }
+}
 
-    pub(super) fn replaces(&self, container: &str) -> bool {
-        self.replaced.contains(container)
+fn call<'a>(host: &Host<'_>, services: impl IntoIterator<Item = &'a str>) -> Vec<String> {
+    let mut arguments = [&["--dry-run"], &UP[..], &["--no-start"]].concat();
+    if !host.hashes_dependencies {
+        arguments.push("--no-deps");
     }
-
-    /// Returns whether a running container is known to be up to date. Output that cannot be read
-    /// thus leads to an update, and never to stale code.
-    pub(super) fn keeps(&self, container: &str) -> bool {
-        self.running.contains(container) && !self.replaces(container)
-    }
+    arguments.extend(services);
+    host.compose_call("rehearse", &arguments)
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{from_value, json};
+
     use super::*;
 
     #[test]
-    fn only_a_confirmed_container_is_kept() {
+    fn running_container_is_kept_only_if_compose_confirms_it() {
         let rehearsal = Rehearsal::parse(
-            " DRY-RUN MODE -  Container shop-db-1  Running
-              Container shop-api-1 Recreate
-              Container shop-web-1 Stopping",
+            " DRY-RUN MODE -  Container db  Running
+              Container api Recreate
+              Container web Stopping",
         );
 
-        let kept =
-            ["db", "api", "web", "cron"].map(|name| rehearsal.keeps(&format!("shop-{name}-1")));
-        assert_eq!(kept, [true, false, true, false]);
+        let outdated = ["db", "api", "web", "cron"]
+            .map(|name| rehearsal.is_outdated(&container(name, "running")));
+        assert_eq!(outdated, [false, true, false, true]);
+        assert!(!rehearsal.is_outdated(&container("cron", "restarting")));
     }
 
     #[test]
     fn new_network_replaces_its_containers() {
-        let rehearsal =
-            Rehearsal::parse("Container shop-web-1 Stopping\nNetwork shop_default Removed");
+        let rehearsal = Rehearsal::parse("Container web Stopping\nNetwork shop_default Removed");
 
-        assert!(rehearsal.replaces_network && rehearsal.replaces("shop-web-1"));
+        assert!(rehearsal.replaces_network && rehearsal.is_outdated(&container("web", "running")));
+    }
+
+    fn container(name: &str, status: &str) -> Container {
+        from_value(json!({"Name": name, "State": {"Status": status}, "Mounts": []})).unwrap()
     }
 }

@@ -121,7 +121,11 @@ impl<'r, 'a> Rollout<'r, 'a> {
 
             let draining = self.draining.as_ref().map(|(index, _)| *index);
             match Schedule::new(self.settings.project, &self.units).next(draining) {
-                Step::Start(indices) => self.run_tasks(&indices)?,
+                Step::Start(indices) => {
+                    // The drained replica must not stop until these containers work.
+                    self.abandon_drain().await;
+                    self.run_tasks(&indices)?;
+                }
                 Step::Replace(index) if draining.is_none_or(|drained| drained == index) => {
                     self.replace(index, &backends).await?;
                 }
@@ -142,7 +146,7 @@ impl<'r, 'a> Rollout<'r, 'a> {
 
         for unit in &mut self.units {
             let mut own = Vec::from_iter(&containers[&unit.host]);
-            own.retain(|container| container.service() == unit.service);
+            own.retain(|container| unit.includes(container));
             unit.status = status(unit, &own, &backends, self.settings.baseline);
         }
 
@@ -169,7 +173,11 @@ impl<'r, 'a> Rollout<'r, 'a> {
             let mut endpoints = BTreeSet::new();
             for stopping in obstacles.chain([unit]) {
                 if stopping.task.is_some_and(|task| task.stops()) {
-                    endpoints.extend(backends.drainable(unit.host, &stopping.service));
+                    endpoints.extend(backends.drainable(
+                        unit.host,
+                        &stopping.service,
+                        stopping.container.as_deref(),
+                    ));
                 }
             }
             if !endpoints.is_empty() {
@@ -190,8 +198,9 @@ impl<'r, 'a> Rollout<'r, 'a> {
     }
 
     async fn abandon_drain(&mut self) {
-        self.draining = None;
-        drain::undo_all(self.settings.agent, self.fleet).await;
+        if self.draining.take().is_some() {
+            drain::undo_all(self.settings.agent, self.fleet).await;
+        }
     }
 
     fn run_tasks(&mut self, indices: &[usize]) -> anyhow::Result<()> {
@@ -203,7 +212,6 @@ impl<'r, 'a> Rollout<'r, 'a> {
         };
         self.refusals.extend(runner.run(indices)?);
 
-        self.draining.take_if(|(index, _)| indices.contains(index));
         self.last_step = Instant::now();
         self.reported.clear();
         Ok(())
@@ -263,17 +271,16 @@ fn status(
 ) -> Status {
     let mut status = Status {
         is_running: containers.iter().any(|container| container.is_running()),
-        is_healthy: containers
-            .iter()
-            .all(|container| container.is_healthy() || container.exit_code() == Some(0)),
+        is_healthy: true,
         has_completed: containers.iter().all(|container| container.exit_code() == Some(0)),
         is_standby: backends.is_standby(unit.host, &unit.service),
         ..Status::default()
     };
 
     for container in containers {
-        let health = backends.health(unit.host, container, &baseline.running);
+        let health = backends.health(unit.host, container, &baseline.servers);
         let has_failed = baseline.had_failed(container) && health.state != State::Works;
+        status.is_healthy &= container.is_healthy() || health.state == State::Works;
         status.is_protected |= container.is_running() && !has_failed;
 
         if health >= status.health {

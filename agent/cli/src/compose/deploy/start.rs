@@ -10,11 +10,11 @@ use weft_model::{CollectTree as _, NodeId, command, shell::ShellCommand};
 
 use super::{
     claims::Claims,
-    connection::Connection,
     container::Container,
     deployment::Deployment,
     fleet::Fleet,
-    host::{Host, UP},
+    health::State,
+    host::Host,
     preparation::Part,
     rehearsal::Rehearsal,
     release::Release,
@@ -103,27 +103,17 @@ fn rehearse(
     parts: &[Part],
     containers: &BTreeMap<NodeId, Vec<Container>>,
 ) -> BTreeMap<NodeId, Rehearsal> {
-    let mut hosts = Vec::new();
-    let mut calls = Vec::new();
+    let mut requests = Vec::new();
     for part in parts {
         let used = containers[&part.host].iter().filter(|container| container.has_run());
         let mut services: BTreeSet<&str> = used.map(Container::service).collect_tree();
         services
             .retain(|name| part.services.contains(*name) && deployment.release.scope.updates(name));
-        if services.is_empty() {
-            continue;
+        if !services.is_empty() {
+            requests.push((&fleet.hosts[&part.host], services));
         }
-
-        let host = &fleet.hosts[&part.host];
-        let mut arguments = [&["--dry-run"], &UP[..], &["--no-start", "--no-deps"]].concat();
-        arguments.extend(services);
-        hosts.push(part.host);
-        calls.push((&host.connection, host.compose_call("rehearse", &arguments)));
     }
-
-    // If a rehearsal fails, no container counts as up to date.
-    let outputs = Connection::user_on_each(&calls).into_iter().map(Result::unwrap_or_default);
-    hosts.into_iter().zip(outputs.map(|output| Rehearsal::parse(&output))).collect_tree()
+    requests.iter().map(|(host, _)| host.id).zip(Rehearsal::run_all(&requests)).collect_tree()
 }
 
 /// The facts from which one host's tasks follow.
@@ -197,8 +187,7 @@ impl Needs<'_> {
 
         if self.deployment.release.scope.updates(service) && !containers.is_empty() {
             let is_outdated = containers.len() > wanted_count
-                || containers.iter().any(|container| self.rehearsal.replaces(container.name()))
-                || self.running(service).any(|container| !self.rehearsal.keeps(container.name()));
+                || containers.iter().any(|container| self.rehearsal.is_outdated(container));
             if is_outdated {
                 return Some(Task::Update);
             }
@@ -308,8 +297,12 @@ fn advise(units: &[Unit], origins: &BTreeMap<String, Origin>, deploy: &ShellComm
         ));
     }
 
+    let is_slow = |unit: &Unit| is_broken(unit) && unit.state() != State::Stopped;
+    if units.iter().any(is_slow) {
+        output::report("if a container only starts slowly, raise --timeout");
+    }
     output::report(
         "to go back, restore the project's files, and deploy again. weft does not do that by \
-         itself, because it cannot undo a migration. If a container only starts slowly, raise --timeout",
+         itself, because it cannot undo a migration",
     );
 }

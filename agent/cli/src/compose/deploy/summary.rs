@@ -8,7 +8,7 @@ mod services;
 mod sections;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write as _},
 };
 
@@ -34,6 +34,7 @@ use crate::{
     },
     compose::{
         by_hand::steps,
+        place::placement::Placement,
         read::{program::Program, record::Hosts},
         review::advice::Advice,
         write::{Rendered, networks::will_encrypt},
@@ -110,7 +111,7 @@ impl<'a> Summary<'a> {
             sections.changes.append(&mut sections.routine);
             sections.changes.extend(context);
         }
-        sections.interruptions.splice(0..0, moves.iter().map(Move::sentence));
+        sections.interruptions.splice(0..0, describe_moves(deployment, &moves));
 
         let outcome = &circumstances.rendered.outcome;
         let advice = outcome.advice.iter().filter(|advice| advice.applies_to(&placement.record));
@@ -156,15 +157,32 @@ impl<'a> Summary<'a> {
     }
 }
 
-impl Move {
-    fn sentence(&self) -> String {
-        let Self { data, services, from, to, bytes } = self;
-        let services = join_with_and(services);
-        format!(
-            "{services} will stop while {data} ({}) is copied from {from} to {to}.",
-            size(*bytes)
-        )
+/// Returns one sentence for all copies that stop the same services between the same hosts.
+fn describe_moves(deployment: &Deployment<'_>, moves: &[Move]) -> Vec<String> {
+    let mut groups: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    for (transfer, Move { data, from, to, bytes, .. }) in deployment.transfers.iter().zip(moves) {
+        let services = &deployment.items[transfer.item].usage.group;
+        groups.entry((services, from, to)).or_default().push(format!("{data} ({})", size(*bytes)));
     }
+
+    let mut sentences = Vec::new();
+    for ((services, from, to), items) in groups {
+        let verb = if items.len() == 1 { "is" } else { "are" };
+        let items = join_with_and(items);
+        let running = services & &deployment.baseline.running;
+        sentences.push(if running.is_empty() {
+            format!(
+                "{} cannot start until {items} {verb} copied from {from} to {to}.",
+                join_with_and(services)
+            )
+        } else {
+            format!(
+                "{} will stop while {items} {verb} copied from {from} to {to}.",
+                join_with_and(running)
+            )
+        });
+    }
+    sentences
 }
 
 fn print_lines<'a>(
@@ -208,22 +226,26 @@ fn context(deployment: &Deployment<'_>, rendered: &Rendered<'_>) -> Vec<String> 
     if !scope.is_whole() {
         lines.push(format!("Only {} will be updated.", join_with_and(&scope.named)));
     }
-    if !deployment.placement.is_unchanged() {
-        lines.extend(encryption(rendered));
-    }
+    lines.extend(networks(deployment.placement, rendered));
     lines
 }
 
-/// States for each network that spans hosts whether it will be encrypted.
-fn encryption(rendered: &Rendered<'_>) -> Vec<String> {
+/// States whether each network is encrypted that is new, or whose services get other hosts.
+fn networks(placement: &Placement<'_>, rendered: &Rendered<'_>) -> Vec<String> {
     let layout = &rendered.layout;
     let mut lines = Vec::new();
-    for (key, network) in &layout.project.networks {
-        if !layout.spans_hosts(key) || layout.project.members(key).is_empty() {
-            continue;
+    for (key, network) in layout.project.networks.iter().filter(|(key, _)| layout.spans_hosts(key))
+    {
+        let name = network.cluster_name();
+        if placement.hosts.iter().any(|host| layout.bridges(host).contains(&&network.name)) {
+            lines.push(format!("The bridge {name} will become a weft network."));
         }
-        let state = if will_encrypt(layout, key) { "encrypted" } else { "not encrypted" };
-        lines.push(format!("Network {} is {state}.", network.cluster_name()));
+
+        let is_new = placement.earlier.record.is_none();
+        if layout.project.members(key).iter().any(|member| is_new || placement.is_moved(member)) {
+            let state = if will_encrypt(layout, key) { "encrypted" } else { "not encrypted" };
+            lines.push(format!("Network {name} is {state}."));
+        }
     }
     lines
 }
@@ -240,7 +262,7 @@ pub(super) fn report_running(fleet: &Fleet<'_>, backends: &Backends<'_>, baselin
         let mut serving = BTreeSet::new();
         let mut faults = BTreeSet::new();
         for container in &containers {
-            let Health { state, description } = backends.health(id, container, &baseline.running);
+            let Health { state, description } = backends.health(id, container, &baseline.servers);
             if state > State::Young {
                 faults.insert(format!("; {} {description}", container.service()));
             } else if container.is_running() {

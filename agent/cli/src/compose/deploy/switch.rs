@@ -2,6 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use anyhow::Context as _;
+
 use super::{
     attachment,
     container::Container,
@@ -9,7 +11,7 @@ use super::{
     fleet::Fleet,
     host::{Host, UP},
     overrides::Stage,
-    progress::step,
+    progress::{failed, report, step},
 };
 use crate::{common::output::join_with_and, compose::place::placement::Placement};
 
@@ -34,9 +36,15 @@ pub(super) fn switch(deployment: &Deployment<'_>, fleet: &mut Fleet<'_>) -> anyh
     // interim override. A plain `up` there may by then have removed the containers that hold the
     // moved anonymous volumes, so the services would start with empty ones.
     for id in fleet.ids().into_iter().rev() {
-        step(fleet.host_mut(id), "installing the override", |host| {
-            deployment.overrides.install(Stage::Final, host)
-        })?;
+        let host = &fleet.hosts[&id];
+        let activity = "installing the override";
+        if !placement.is_unchanged() {
+            report(&host.name, activity);
+        }
+        deployment
+            .overrides
+            .install(Stage::Final, host)
+            .with_context(|| failed(&host.name, activity))?;
     }
 
     // Attaching created containers with a temporary override, so recreate them with the final one.

@@ -257,7 +257,17 @@ fn lost_sight(placement: &Placement<'_>, name: &str) -> Option<Advice> {
         join_with_and(&lost)
     );
     let services = [&[name], &lost[..]].concat();
-    Some(Advice::note(id, &services, problem, "if it needs them, place them on the same host"))
+    // A user of the socket that shares no network with them is unlikely to need them.
+    let networks = &project.services[name].networks;
+    let shares_network = |other: &&str| {
+        project.services[*other].networks.keys().any(|key| networks.contains_key(key))
+    };
+    let is_unrelated = uses_socket && !networks.is_empty() && !lost.iter().any(shares_network);
+    let relevance = if is_unrelated { Relevance::Never } else { Relevance::Always };
+    Some(
+        Advice::note(id, &services, problem, "if it needs them, place them on the same host")
+            .relevant(relevance),
+    )
 }
 
 /// Returns whether `name` could reach `other` through their host, and a move now separates them.

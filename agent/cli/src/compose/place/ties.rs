@@ -53,8 +53,11 @@ impl<'a> Layout<'a> {
     pub(crate) fn separation(&self, group: &BTreeSet<&str>) -> &'static str {
         for name in group {
             for other in group.iter().filter(|other| *other != name) {
-                if self.local_shared_mount(name, other).is_some_and(|mount| !mount.is_socket()) {
-                    return "add :ro to those mounts or use network storage";
+                match self.local_shared_mount(name, other) {
+                    Some(mount) if mount.is_socket() => {}
+                    Some(mount) if mount.is_volume() => return "use network storage",
+                    Some(_) => return "add :ro to those mounts or use network storage",
+                    None => {}
                 }
             }
         }

@@ -294,6 +294,14 @@ impl Project {
         })
     }
 
+    /// Returns whether a service has the settings by which a proxy discovers it.
+    pub(crate) fn has_proxy_settings(&self, name: &str) -> bool {
+        let service = &self.services[name];
+        service.has_traefik_labels()
+            || service.labels.keys().any(|key| key.starts_with("caddy"))
+            || self.document["services"][name]["environment"]["VIRTUAL_HOST"].is_string()
+    }
+
     /// Returns whether another service waits for `name` to complete.
     pub(crate) fn is_awaited_job(&self, name: &str) -> bool {
         let mut dependencies =
@@ -383,7 +391,7 @@ impl Service {
             || self.has_traefik_labels()
     }
 
-    pub(crate) fn has_traefik_labels(&self) -> bool {
+    fn has_traefik_labels(&self) -> bool {
         let is_disabled = self.labels.get("traefik.enable").is_some_and(|value| value == "false");
         !is_disabled && self.labels.keys().any(|key| key.starts_with("traefik."))
     }

@@ -101,7 +101,7 @@ fn new_ranges(layout: &Layout<'_>, hosts: &BTreeSet<&String>) -> Option<Advice> 
     }
 
     let remedy = format!(
-        "if firewall rules or application settings trust only {DOCKER_RANGE}, add this to them"
+        "if firewall rules or application settings trust only {DOCKER_RANGE}, add the new addresses"
     );
     // Only a project that has run can have such rules.
     let has_run = layout.state.hosts.iter().any(|host| host.has_containers());

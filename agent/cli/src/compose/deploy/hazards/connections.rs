@@ -1,4 +1,4 @@
-//! Finds the containers outside the project that lose a service when it leaves their host.
+//! Finds the containers that lose a service when it leaves their host.
 //! Performs no I/O.
 
 use super::Hazard;
@@ -13,13 +13,13 @@ use crate::{
 pub(super) fn cut_neighbours(placement: &Placement<'_>, host: &Host<'_>) -> Vec<Hazard> {
     let mut hazards = Vec::new();
     for name in host.services_where(Container::is_running) {
-        let Some(service) = placement.layout.project.services.get(&name) else { continue };
-        if !placement.leaves(&name, host.member) {
+        if !placement.record.services.contains_key(&name) {
             continue;
         }
-
-        hazards.extend(bridge_neighbours(placement, host, &name));
-        if service.has_traefik_labels() {
+        if placement.leaves(&name, host.member) {
+            hazards.extend(bridge_neighbours(placement, host, &name));
+        }
+        if placement.layout.project.has_proxy_settings(&name) {
             hazards.extend(socket_proxy(placement, host, &name));
         }
     }
@@ -59,7 +59,8 @@ fn bridge_neighbours(placement: &Placement<'_>, host: &Host<'_>, name: &str) -> 
     hazards
 }
 
-/// Reports a container that may find the service `name` by its labels, through Docker's socket.
+/// Reports a container that may find the service `name` through Docker's socket, and that will no
+/// longer share a host with it.
 fn socket_proxy(placement: &Placement<'_>, host: &Host<'_>, name: &str) -> Option<Hazard> {
     let project = placement.layout.project;
     let networks =
@@ -67,22 +68,30 @@ fn socket_proxy(placement: &Placement<'_>, host: &Host<'_>, name: &str) -> Optio
     let proxy = host.containers.iter().find(|container| {
         let has_socket =
             container.mounts.iter().any(|mount| mount.source.ends_with("/run/docker.sock"));
-        let moves_along = container.belongs_to(&project.name)
-            && placement.record.services.get(container.service())
-                == placement.record.services.get(name);
+        let own_hosts = placement
+            .record
+            .services
+            .get(container.service())
+            .filter(|_| container.belongs_to(&project.name));
+        let is_separated = match own_hosts {
+            Some(hosts) => {
+                let is_moved = placement.is_moved(name) || placement.is_moved(container.service());
+                is_moved && hosts.is_disjoint(&placement.record.services[name])
+            }
+            None => placement.leaves(name, host.member),
+        };
         container.is_running()
             && has_socket
-            && !moves_along
+            && is_separated
             && networks.iter().any(|network| container.networks.contains(*network))
     })?;
 
     Some(Hazard {
         problem: format!(
-            "{} on {} reads Docker's socket, so it will no longer see the Traefik labels of {name}.",
-            proxy.name(),
-            host.name
+            "{} reads Docker's socket, so it will no longer find {name} on another host.",
+            proxy.name()
         ),
-        remedy: "If it is your proxy, give it weft's Docker API: see `weft network update --docker-api`."
+        remedy: "If it is your proxy, keep them together, or give it weft's Docker API: see `weft network update --docker-api`."
             .into(),
         needs_consent: true,
     })

@@ -61,7 +61,8 @@ pub(crate) fn check(
             // A move takes the data from the path that this host's Compose reports.
             let is_staying = placement.record.places(mount.service, host.id);
             let path = if is_staying { mount.path_for(&user) } else { mount.source.into() };
-            if let Some(filled) = mount.other_filled_path(&path, host)? {
+            let is_newcomer = placement.gains(mount.service, host.member) && host.id != fleet.here;
+            if !is_newcomer && let Some(filled) = mount.other_filled_path(&path, host)? {
                 bail!(
                     "{} has its files in {filled} on {}, but this command would use {path}, because \
                      the mount at {} depends on the user; write {filled} in its place in the Compose file",

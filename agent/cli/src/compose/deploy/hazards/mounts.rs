@@ -7,8 +7,12 @@ use weft_host::container::{engine, volumes::may_hold_data};
 use super::{Hazard, homes::UserPaths};
 use crate::compose::{
     deploy::{
-        deployment::Deployment, fleet::Fleet, host::Host, inventory::mounted_path,
-        planner::Content, records::Item,
+        deployment::Deployment,
+        fleet::Fleet,
+        host::Host,
+        inventory::mounted_path,
+        planner::{Action, Content},
+        records::Item,
     },
     read::{
         mounts::{holds_data, is_provided_by_host},
@@ -59,6 +63,88 @@ pub(super) fn dropped_data(
         }
     }
     Ok(hazards)
+}
+
+/// Reports the same loss for the services that have no container to compare with: one that was
+/// renamed and had an anonymous volume, and one whose mount has changed since a `down`.
+pub(super) fn data_without_heir(
+    deployment: &Deployment<'_>,
+    host: &Host<'_>,
+) -> anyhow::Result<Vec<Hazard>> {
+    let project = &deployment.release.views.of(host.id).project;
+    let mut hazards = Vec::new();
+    for name in &deployment.release.services[&host.id] - &host.services_where(|_| true) {
+        let mut candidates = orphaned_volumes(deployment, host, &project.services[&name]);
+        if deployment.placement.was_on(&name, host.member) && starts_empty(deployment, host, &name)
+        {
+            candidates.extend(unmounted_items(deployment, host));
+        }
+
+        for (data, path) in candidates {
+            if host.content_of(&path)? == Content::Filled {
+                hazards.push(Hazard {
+                    problem: format!("{name} will start empty on {}, and no service will use the data in {data}.", host.name),
+                    remedy: format!("The data stays there. If it belongs to {name}, mount it."),
+                    needs_consent: true,
+                });
+            }
+        }
+    }
+    Ok(hazards)
+}
+
+/// Returns the name and path of each anonymous volume of an orphan that resembles `service`.
+fn orphaned_volumes(
+    deployment: &Deployment<'_>,
+    host: &Host<'_>,
+    service: &Service,
+) -> Vec<(String, String)> {
+    let orphans = &deployment.orphans[&host.id];
+    let mut volumes = Vec::new();
+    for container in host.own_containers().filter(|container| orphans.contains(container.service()))
+    {
+        for old in container.mounts.iter().filter(|old| old.is_anonymous()) {
+            let has_same_target =
+                service.volumes.iter().any(|mount| mount.target == old.destination);
+            if has_same_target || container.tag == service.image {
+                volumes.push((format!("the volume {}", old.name), old.source.clone()));
+            }
+        }
+    }
+    volumes
+}
+
+/// Returns whether the service gets a volume or path that the host has never recorded as its data.
+fn starts_empty(deployment: &Deployment<'_>, host: &Host<'_>, service: &str) -> bool {
+    deployment.items.iter().any(|surveyed| {
+        surveyed.usage.services.contains(service)
+            && surveyed.usage.is_essential
+            && surveyed.plan.has(host.id, |action| action == Action::Open)
+            && !surveyed.situation.hosts[&host.id].copies.current
+    })
+}
+
+/// Returns the name and path of the host's recorded data that nothing mounts any more.
+fn unmounted_items(deployment: &Deployment<'_>, host: &Host<'_>) -> Vec<(String, String)> {
+    let mut items = Vec::new();
+    for (item, copies) in host.copies.iter().filter(|(_, copies)| copies.current) {
+        let path = match (item, &copies.volume) {
+            (Item::Volume(name), _) | (Item::Anonymous { .. }, Some(name)) => {
+                host.volume_path(name)
+            }
+            (Item::ProjectPath(path), _) => host.path(path),
+            (Item::OutsidePath(path), _) => path.clone(),
+            (Item::Anonymous { .. }, None) => continue,
+        };
+
+        let is_declared = deployment.items.iter().any(|surveyed| surveyed.item.contains(item))
+            || deployment.release.former_data.contains(item);
+        let mut mounts = host.containers.iter().flat_map(|container| &container.mounts);
+        if !is_declared && !mounts.any(|mount| mount.source == path) {
+            items.push((item.to_string(), path));
+        }
+    }
+    items
 }
 
 /// A service's new settings on one host.

@@ -8,7 +8,12 @@ use std::{
 use anyhow::{bail, ensure};
 
 use crate::compose::{
-    deploy::{claims::Claims, container::Container, deployment::Deployment, host::Host},
+    deploy::{
+        claims::{Claims, HostPort},
+        container::Container,
+        deployment::Deployment,
+        host::Host,
+    },
     read::project::{Project, Service},
 };
 
@@ -74,7 +79,10 @@ fn check_holders(
     let project = &deployment.placement.record.project;
     for container in host.containers.iter().filter(|container| container.is_running()) {
         if !container.belongs_to(project) {
-            if let Some(port) = claims.common_port(&container.claims) {
+            // A binding has no effect on an internal network, so trust the running service.
+            if let Some(port) =
+                claims.common_port(&container.claims).filter(|port| !holds(host, name, port))
+            {
                 bail!(
                     "{name} cannot start on {}, where {} has the port {port}; change the port, or name \
                      another host",
@@ -104,9 +112,7 @@ fn check_addresses(host: &Host<'_>, name: &str, claims: &Claims) -> anyhow::Resu
         else {
             continue;
         };
-        let has_port =
-            |container: &Container| container.is_running() && container.claims.ports.contains(port);
-        if host.services_where(has_port).contains(name) {
+        if holds(host, name, port) {
             continue;
         }
 
@@ -120,6 +126,13 @@ fn check_addresses(host: &Host<'_>, name: &str, claims: &Claims) -> anyhow::Resu
         );
     }
     Ok(())
+}
+
+/// Returns whether the service already runs with the port.
+fn holds(host: &Host<'_>, service: &str, port: &HostPort) -> bool {
+    let has_port =
+        |container: &Container| container.is_running() && container.claims.ports.contains(port);
+    host.services_where(has_port).contains(service)
 }
 
 /// Parses one address on each line. The kernel prints an IPv6 address as 32 hexadecimal digits.

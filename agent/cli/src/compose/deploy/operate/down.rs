@@ -57,6 +57,11 @@ impl Down {
         });
         services.extend(sidecars.into_iter().map(String::from));
 
+        let mut existing = BTreeSet::new();
+        existing.extend(
+            fleet.hosts.values().flat_map(|host| &host.services_where(|_| true) & &services),
+        );
+
         let mut hosts = Vec::from_iter(fleet.hosts.values_mut());
         for layer in layers(project, services.clone()) {
             hosts
@@ -69,8 +74,11 @@ impl Down {
         }
 
         failures.into_result()?;
-        let line = format!("Removed the containers of {}.", join_with_and(&services));
-        Ok(out.show_line(&json!({"removed": services}), line)?)
+        let line = match existing.is_empty() {
+            true => "No host had a container to remove.".into(),
+            false => format!("Removed the containers of {}.", join_with_and(&existing)),
+        };
+        Ok(out.show_line(&json!({"removed": existing}), line)?)
     }
 
     fn remove(
@@ -86,7 +94,7 @@ impl Down {
 
         if self.services.is_empty() {
             step(host, "removing the containers and networks", |host| {
-                host.compose_by_name(&["down"])
+                host.compose_by_name(&["--progress", "quiet", "down"])
             })?;
         } else {
             host.remove(&|container| services.contains(container.service()))?;

@@ -41,7 +41,8 @@ struct Row {
     host: String,
     container: Option<String>,
     image: Option<String>,
-    /// Docker's state, `missing` without a container, or `unknown` on an unreachable host.
+    /// Docker's state, or `unknown` on an unreachable host. Without a container, it is `inactive`
+    /// for a service with a profile, and otherwise `missing`.
     state: String,
     /// The state in words, with the results of Docker's and weft's checks.
     status: String,
@@ -64,7 +65,14 @@ impl Ps {
                 let is_expected = installation.places(service, host.id)
                     || (containers.is_none() && host.containers_of(service).next().is_some());
                 if own.is_empty() && is_expected {
-                    let state = if containers.is_some() { "missing" } else { "unknown" };
+                    let settings = installation.project.services.get(service);
+                    let has_profile =
+                        settings.is_some_and(|settings| !settings.profiles.is_empty());
+                    let state = match (&containers, has_profile) {
+                        (None, _) => "unknown",
+                        (Some(_), true) => "inactive",
+                        (Some(_), false) => "missing",
+                    };
                     rows.push(Row::without_container(service, host, state));
                 }
             }
@@ -90,7 +98,7 @@ impl Row {
             Some(code) => format!("exited with status {code}"),
             None if container.state.status != "running" => container.state.status.clone(),
             None if health.state > State::Young => {
-                format!("up {uptime}, but {}", health.description)
+                format!("up {uptime}, and {}", health.description)
             }
             None => format!("up {uptime}"),
         };

@@ -113,7 +113,18 @@ impl Restart {
                 if is_named(&name) && !is_orphan && (may_start || running.contains(&name)) {
                     unit.require(Task::Restart);
                 }
-                units.push(unit);
+
+                // Compose would restart a host's replicas together.
+                let containers = Vec::from_iter(
+                    host.own_containers().filter(|container| unit.includes(container)),
+                );
+                if containers.len() == 1 {
+                    units.push(unit);
+                    continue;
+                }
+                for container in containers {
+                    units.push(Unit { container: Some(container.name().into()), ..unit.clone() });
+                }
             }
         }
         units

@@ -110,7 +110,7 @@ impl<'a> Schedule<'a> {
         let can_progress = conditions.iter().any(|index| state(index) != State::Stopped)
             || awaited.iter().any(|index| state(index) == State::Young);
         match awaited.first() {
-            None => Step::Done,
+            None => next.first().map_or(Step::Done, |stuck| Step::Fail(*stuck)),
             Some(worst) if state(worst) == State::Stopped && !can_progress => Step::Fail(*worst),
             Some(_) => Step::Wait(awaited),
         }
@@ -138,7 +138,8 @@ impl<'a> Schedule<'a> {
 
             let is_skipped = self.urgent.contains(&index) && !self.is_free(other);
             // The replicas of a job run in turn, because two migrations would collide.
-            let is_earlier_job = is_replica && other < index && self.is_job(index);
+            let turn = |index: usize| (!self.urgent.contains(&index), index);
+            let is_earlier_job = is_replica && turn(other) < turn(index) && self.is_job(index);
             (self.depends_on(index, other) && !is_skipped)
                 || (is_earlier_job && !self.units[other].is_leaving())
         };

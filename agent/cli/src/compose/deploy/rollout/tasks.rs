@@ -11,7 +11,8 @@ use crate::{
             container::Container,
             fleet::Fleet,
             host::{Host, UP},
-            progress::{failed, step},
+            progress::{failed, report, step},
+            scope::with_dependencies,
         },
         read::project::Project,
     },
@@ -54,7 +55,9 @@ impl Runner<'_, '_> {
             let Unit { host, task, .. } = self.units[first];
             let batch;
             (batch, indices) = indices.into_iter().partition(|index| {
-                self.units[*index].host == host && self.units[*index].task == task
+                let unit = &self.units[*index];
+                let are_whole = unit.container.is_none() && self.units[first].container.is_none();
+                *index == first || (are_whole && unit.host == host && unit.task == task)
             });
 
             let Some(task) = task else { continue };
@@ -185,12 +188,35 @@ impl Runner<'_, '_> {
 
         // Every deployment runs the completed jobs again. The plan says so, and that is enough.
         let is_routine = |index: &usize| self.units[*index].status.has_completed;
-        if task == Task::Rerun && indices.iter().all(is_routine) {
-            let host = &self.fleet.hosts[&id];
-            let quiet = [&["--progress", "quiet"], &UP[..], &["-d"]].concat();
-            return compose(host, &quiet, &services).with_context(|| failed(&host.name, &activity));
+        let batch = Batch {
+            task,
+            services: &services,
+            container: self.units[indices[0]].container.clone(),
+            is_quiet: task == Task::Rerun && indices.iter().all(is_routine),
+            has_current_dependencies: indices
+                .iter()
+                .all(|index| self.has_current_dependencies(*index)),
+        };
+
+        let host = self.fleet.host_mut(id);
+        if !batch.is_quiet {
+            report(&host.name, &activity);
         }
-        step(self.fleet.host_mut(id), &activity, |host| perform(host, task, &services))
+        batch.perform(host).with_context(|| failed(&host.name, &activity))
+    }
+
+    /// Returns whether all that the unit depends on is up to date on its host.
+    fn has_current_dependencies(&self, index: usize) -> bool {
+        let unit = &self.units[index];
+        let needed = with_dependencies(self.project, [unit.service.clone()].into());
+        let mut neighbours = self
+            .units
+            .iter()
+            .filter(|other| other.host == unit.host && other.service != unit.service);
+        neighbours.all(|other| {
+            !needed.contains(&other.service)
+                || (other.role == Role::Required && !other.is_pending())
+        })
     }
 
     fn mark_done(&mut self, index: usize) {
@@ -208,22 +234,46 @@ impl Runner<'_, '_> {
     }
 }
 
-fn perform(host: &mut Host<'_>, task: Task, services: &[String]) -> anyhow::Result<()> {
-    let up = |options: &[&str]| compose(host, &[&UP, options].concat(), services);
-    match task {
-        Task::Start => up(&["-d", "--no-recreate"]),
-        Task::Rerun | Task::Update => up(&["-d"]),
-        Task::Recreate => up(&["-d", "--force-recreate"]),
-        Task::Restart => host.compose_existing(&["restart", "--no-deps"], services),
-        Task::Remove => host.remove(&|container| is_of(container, services)),
-    }
+/// One task for some of a host's services.
+struct Batch<'a> {
+    task: Task,
+    services: &'a [String],
+    /// The only container to restart, if a service has several.
+    container: Option<String>,
+    is_quiet: bool,
+    has_current_dependencies: bool,
 }
 
-/// Runs `up` without dependencies, because the schedule orders the services across all hosts.
-fn compose(host: &Host<'_>, up: &[&str], services: &[String]) -> anyhow::Result<()> {
-    let mut arguments = [up, &["--no-deps"]].concat();
-    arguments.extend(services.iter().map(String::as_str));
-    host.compose(&arguments).map(drop)
+impl Batch<'_> {
+    fn perform(&self, host: &mut Host<'_>) -> anyhow::Result<()> {
+        match (self.task, &self.container) {
+            (Task::Start, _) => self.up(host, &["--no-recreate"]),
+            (Task::Rerun | Task::Update, _) => self.up(host, &[]),
+            (Task::Recreate, _) => self.up(host, &["--force-recreate"]),
+            (Task::Restart, None) => {
+                host.compose_existing(&["restart", "--no-deps"], self.services)
+            }
+            (Task::Restart, Some(name)) => host.connection.docker(&["restart", name]).map(drop),
+            (Task::Remove, _) => host.remove(&|container| is_of(container, self.services)),
+        }
+    }
+
+    /// Runs `up` without the dependencies, because the schedule orders them across all hosts.
+    fn up(&self, host: &Host<'_>, options: &[&str]) -> anyhow::Result<()> {
+        let progress: &[&str] = if self.is_quiet { &["--progress", "quiet"] } else { &[] };
+        let services = Vec::from_iter(self.services.iter().map(String::as_str));
+        let up = |mode: &[&str], options: &[&str]| {
+            host.compose(&[progress, &UP, mode, options, &services].concat()).map(drop)
+        };
+
+        // An older Compose must see the dependencies when it creates a container, or the next `up`
+        // would replace it again. That is harmless once they are up to date.
+        if host.hashes_dependencies && self.has_current_dependencies {
+            up(&["--no-start"], options)?;
+            return up(&["-d", "--no-deps"], &["--no-recreate"]);
+        }
+        up(&["-d", "--no-deps"], options)
+    }
 }
 
 fn is_of(container: &Container, services: &[String]) -> bool {

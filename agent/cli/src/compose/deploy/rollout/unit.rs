@@ -2,12 +2,17 @@
 
 use weft_model::NodeId;
 
-use crate::compose::deploy::health::{Health, State};
+use crate::compose::deploy::{
+    container::Container,
+    health::{Health, State},
+};
 
 #[derive(Clone, Debug)]
 pub(crate) struct Unit {
     pub(crate) host: NodeId,
     pub(crate) service: String,
+    /// The name of a container that forms a unit by itself, as it can for a restart.
+    pub(crate) container: Option<String>,
     pub(crate) role: Role,
     /// `None` if nothing is left to do.
     pub(crate) task: Option<Task>,
@@ -65,6 +70,7 @@ impl Unit {
         Self {
             host,
             service: service.into(),
+            container: None,
             role,
             task,
             is_replaced: false,
@@ -72,6 +78,11 @@ impl Unit {
             obstacles: Vec::new(),
             status: Status::default(),
         }
+    }
+
+    pub(crate) fn includes(&self, container: &Container) -> bool {
+        container.service() == self.service
+            && self.container.as_ref().is_none_or(|name| name == container.name())
     }
 
     pub(crate) fn state(&self) -> State {

@@ -13,8 +13,8 @@ compose() {
   cd "$1"
   # A build prints its log on standard output, which the operator would not see.
   [[ " $* " == *" config "* || $2 == version ]] || exec >&2
-  # shellcheck disable=SC2086 # The command can have two words.
-  $WEFT_SUDO $WEFT_COMPOSE --ansi never "${@:2}"
+  # shellcheck disable=SC2086 # The command can have two words. The plan names the orphans itself.
+  COMPOSE_IGNORE_ORPHANS=1 $WEFT_SUDO $WEFT_COMPOSE --ansi never "${@:2}"
 }
 
 # PROJECT ARGUMENT...: becomes Compose, on the project's containers and without its files.
@@ -26,15 +26,22 @@ by_name() {
 
 # PROJECT ARGUMENT...: prints logs. Ends with its input, or it would follow a quiet log for ever.
 logs() {
-  { cat && kill $$; } <&0 >/dev/null 2>&1 &
-  by_name "$1" logs --no-color "${@:2}" </dev/null
+  local job
+  # Compose may run as root, and then survive the signal. SSH would wait for its output to close, so
+  # both streams pass through cat.
+  set -m
+  { { by_name "$1" logs --no-color "${@:2}" 2>&1 >&3 3>&- | cat >&2 3>&-; } 3>&1 | cat; } </dev/null &
+  job=$!
+  { cat && kill -- "-$job"; } <&0 >/dev/null 2>&1 &
+  set +m
+  wait "$job"
 }
 
 # DIRECTORY ARGUMENT...: prints the events of a dry run, unless it fails.
 rehearse() {
   local output
   output=$(compose "$@" 2>&1) || return 0
-  echo "$output"
+  echo "${output:-no events}"
 }
 
 # DIRECTORY ARGUMENT...: prints a word if the Compose command succeeds.

@@ -14,7 +14,7 @@ use crate::{
 
 pub(super) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &Fleet<'_>) {
     for surveyed in &deployment.items {
-        add_steps(sections, surveyed, fleet);
+        add_steps(sections, surveyed, deployment, fleet);
         add_copies_left(sections, surveyed, fleet);
     }
 
@@ -28,12 +28,18 @@ pub(super) fn add(sections: &mut Sections, deployment: &Deployment<'_>, fleet: &
     }
 }
 
-fn add_steps(sections: &mut Sections, surveyed: &Surveyed, fleet: &Fleet<'_>) {
+fn add_steps(
+    sections: &mut Sections,
+    surveyed: &Surveyed,
+    deployment: &Deployment<'_>,
+    fleet: &Fleet<'_>,
+) {
     let Surveyed { item, situation, plan, usage, places } = surveyed;
     for step in &plan.steps {
         let host = fleet.name(step.host);
         let observation = &situation.hosts[&step.host];
         let place = &places[&step.host];
+        let is_started = !usage.services.is_disjoint(&deployment.release.services[&step.host]);
 
         match step.action {
             Action::Adopt(slot) if slot != Slot::Place => {
@@ -53,7 +59,7 @@ fn add_steps(sections: &mut Sections, surveyed: &Surveyed, fleet: &Fleet<'_>) {
                     .changes
                     .push(format!("{host} shares {item} with {others}, so it needs no copy."));
             }
-            Action::Open if !is_already_empty(observation) => {
+            Action::Open if is_started && !is_already_empty(observation) => {
                 sections.changes.push(format!("{item} will start empty on {host}."));
             }
             Action::HandOver(_)

@@ -52,12 +52,9 @@ fn origin(supply: &Supply, fleet: &Fleet<'_>) -> String {
                 cause(*reason)
             )
         }
-        Origin::Pull(_) => format!("{receivers} will get the latest {tag}, for {services}."),
+        Origin::Pull(_) => format!("{receivers} will get the latest {tag}."),
         Origin::Existing { host, .. } => {
-            format!(
-                "{receivers} will get the version of {tag} that {} has, for {services}.",
-                fleet.name(*host)
-            )
+            format!("{receivers} will get the version of {tag} that {} has.", fleet.name(*host))
         }
     }
 }

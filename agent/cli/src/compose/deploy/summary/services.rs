@@ -207,7 +207,7 @@ impl Services<'_> {
             _ => "while",
         };
 
-        let has_public_ports = service.ports.iter().any(|port| port.address().is_none());
+        let has_ports = !service.ports.is_empty();
         let use_label = "use the label weft.publish in place of `ports:`";
         let has_one_host = placement.record.services[name].len() == 1;
         // A second host would split a service's data.
@@ -216,16 +216,19 @@ impl Services<'_> {
         let down = format!("{name} will be down {when} it restarts.");
         let closed =
             format!("The ports of {name} will close on each host {when} it restarts there.");
-        Some(match (has_one_host, has_public_ports) {
-            (true, _) if !can_spread => down,
+        Some(match (has_one_host, has_ports) {
+            (true, _) if !can_spread => {
+                format!(
+                    "{down} It cannot simply get a second host, because it has {}.",
+                    if service.has_fixed_address() { "a fixed address" } else { "data" }
+                )
+            }
             (true, true) => {
                 format!("{down} To avoid that, place it on a second host, and {use_label}.")
             }
             (true, false) => format!("{down} To avoid that, place it on a second host."),
             (false, true) => format!("{closed} To avoid that, {use_label}."),
-            (false, false) if service.ports.is_empty() && !service.uses_host_network() => {
-                return None;
-            }
+            (false, false) if !service.uses_host_network() => return None,
             (false, false) => closed,
         })
     }

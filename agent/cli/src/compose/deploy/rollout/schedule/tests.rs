@@ -76,6 +76,21 @@ fn replicas_of_a_job_run_in_turn() {
 }
 
 #[test]
+fn failed_replica_of_a_job_runs_first() {
+    let services = json!({
+        "db": {},
+        "job": {"depends_on": {"db": {}}},
+        "web": {"depends_on": {"job": {"condition": COMPLETED}}},
+    });
+    let mut site = Site::new(services, &["db", "job", "job"]);
+    site.units[1].status = Status { has_completed: true, ..Status::default() };
+    site.fail(2);
+    site.units[2].is_replaced = true;
+
+    assert_eq!(site.run(), ["start job@2", "replace db@0", "start job@1"]);
+}
+
+#[test]
 fn service_leaves_its_host_only_once_its_successor_works() {
     for (old_name, broken, expected) in [
         ("web", vec![], "replace web@0"),
@@ -97,7 +112,7 @@ fn service_leaves_its_host_only_once_its_successor_works() {
 #[test]
 fn good_release_always_finishes() {
     const NAMES: [&str; 4] = ["a", "b", "c", "d"];
-    for seed in 0..3000 {
+    for seed in 0..20_000 {
         let mut random = StdRng::seed_from_u64(seed);
         let mut services = json!({});
         for (position, name) in NAMES.iter().enumerate() {
@@ -113,13 +128,14 @@ fn good_release_always_finishes() {
         let names = Vec::from_iter((0..7).map(|_| *NAMES.choose(&mut random).unwrap()));
         let mut site = Site::new(services, &names);
         for index in 0..names.len() {
-            match random.random_range(0..7) {
+            match random.random_range(0..8) {
                 0 => site.fail(index),
                 1 => site.units[index].status = Status::default(),
                 2 => site.units[index].task = Some(Task::Remove),
                 // It worked before the command, and fails since its database has stopped.
                 3 => site.units[index].status.health = Health::new(State::Failing, ""),
                 4 => site.units[index].obstacles.push((index + 1) % names.len()),
+                5 => site.units[index].status = Status { has_completed: true, ..Status::default() },
                 _ => {}
             }
             site.units[index].is_replaced = random.random_ratio(1, 3);

@@ -55,7 +55,7 @@ use crate::{
     dns::Listeners,
     engines::docker::{self, Docker},
     findings::Findings,
-    host::{restart, state_dir::StateLock, underlay},
+    host::{disk_space, restart, state_dir::StateLock, underlay},
     observe::{
         denied_requests,
         diagnosis::Diagnosis,
@@ -358,7 +358,8 @@ struct Monitors {
 }
 
 impl Monitors {
-    /// Starts the three monitors, and the task that reports denied requests for address space.
+    /// Starts the three monitors, and the tasks that report denied requests for address space and a
+    /// full disk.
     fn start(
         env: &Environment,
         control: &Control,
@@ -377,6 +378,9 @@ impl Monitors {
 
         let denials = denied_requests::report(snapshots.clone(), env.findings.reporter());
         env.spawn(|stop| stop.run_until_cancelled_owned(denials));
+
+        let disk = disk_space::report(state_dir.clone(), env.findings.reporter());
+        env.spawn(|stop| stop.run_until_cancelled_owned(disk));
 
         let recorder =
             Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());

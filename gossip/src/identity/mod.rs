@@ -185,8 +185,12 @@ impl Identity {
     }
 
     /// Persists `generation` as the node's current generation.
+    ///
+    /// This also works on most full disks, because an agent cannot start without it. If peers knew a
+    /// generation that the disk lacks, the next start would look like a restored backup.
     pub fn keep_generation(&self, generation: u32) -> Result<(), IdentityError> {
-        self.keep_number(GENERATION, generation.into())
+        let path = self.directory.join(GENERATION);
+        Ok(file::write_or_overwrite(&path, format!("{generation}\n").as_bytes())?)
     }
 
     /// Returns the persisted state marker, or zero if there is none. Comparing the marker with the
@@ -196,7 +200,7 @@ impl Identity {
     }
 
     pub fn keep_mark(&self, mark: u64) -> Result<(), IdentityError> {
-        self.keep_number(MARK, mark)
+        Ok(write_atomic(&self.directory.join(MARK), format!("{mark}\n").as_bytes())?)
     }
 
     /// Reads the number in the file `name`. Returns `None` if the file does not exist.
@@ -206,11 +210,6 @@ impl Identity {
         let text = std::str::from_utf8(&bytes).ok();
         let number = text.and_then(|text| text.trim().parse().ok());
         number.map(Some).ok_or_else(|| IdentityError::content(path, &"not a number"))
-    }
-
-    fn keep_number(&self, name: &str, number: u64) -> Result<(), IdentityError> {
-        let path = self.directory.join(name);
-        Ok(write_atomic(&path, format!("{number}\n").as_bytes())?)
     }
 
     pub fn cluster(&self) -> ClusterId {

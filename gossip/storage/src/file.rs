@@ -3,16 +3,18 @@
 use std::{
     fs::{DirBuilder, File, OpenOptions},
     io::{self, Write},
-    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
 
 /// An IO error on a file or directory in the agent's state directory.
 #[derive(Debug, thiserror::Error)]
-#[error("failed to {op} {}", path.display())]
+#[error("failed to {op} {}{}", path.display(), describe_disk(full_disk.as_deref()))]
 pub struct FileError {
     op: &'static str,
     path: PathBuf,
+    /// The mount point of the file system, if the operation failed for lack of space.
+    full_disk: Option<PathBuf>,
     #[source]
     source: io::Error,
 }
@@ -20,7 +22,10 @@ pub struct FileError {
 impl FileError {
     fn new(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         let path = path.to_owned();
-        move |source| Self { op, path, source }
+        move |source| {
+            let full_disk = if lacks_space(&source) { mount_point(&path) } else { None };
+            Self { op, path, full_disk, source }
+        }
     }
 
     /// Returns the kind of the underlying IO error.
@@ -43,6 +48,44 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     sync_directory(parent(path))
 }
 
+/// Like [`write_atomic`], but overwrites the file in place if the disk has no room for a new one.
+///
+/// Use it only for a few bytes. They lie in one sector, which a power cut does not tear.
+///
+/// # Errors
+/// On a full disk, fails unless the file exists, is no longer than `bytes`, and can be overwritten
+/// without new blocks. A copy-on-write file system may need those.
+pub fn write_or_overwrite(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    // A longer file would have to be truncated in a second step, which a crash could prevent.
+    let is_covered = || path.metadata().is_ok_and(|file| file.len() <= bytes.len() as u64);
+
+    match write_atomic(path, bytes) {
+        Err(error) if lacks_space(&error.source) && is_covered() => {
+            overwrite(path, bytes).map_err(FileError::new("overwrite", path))?;
+            // The failed attempt may have renamed its file, without making the new name durable.
+            sync_directory(parent(path))
+        }
+        outcome => outcome,
+    }
+}
+
+fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new().write(true).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
+
+/// Checks that `directory` has room for a new file of `length` bytes.
+///
+/// The file is deleted without an fsync, so the kernel reserves its blocks but need not write them.
+pub fn check_room(directory: &Path, length: usize) -> Result<(), FileError> {
+    let temporary = temporary_for(&directory.join("room"));
+    let created = create_new(&temporary, &vec![0; length]).map(drop);
+    // Ignore a failure, because a leftover temporary file is harmless.
+    let _ = std::fs::remove_file(&temporary);
+    created.map_err(FileError::new("write to", directory))
+}
+
 /// Like [`write_atomic`], but does not wait for the disk, so a power cut can leave the file
 /// outdated, empty or missing. Skips the write if the content is unchanged, to avoid that risk.
 pub(crate) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
@@ -59,10 +102,7 @@ fn replace(
     path: &Path,
     write: impl FnOnce(&Path) -> Result<(), FileError>,
 ) -> Result<(), FileError> {
-    let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary =
-        path.with_file_name(format!(".{name}.{}", hex::encode(rand::random::<[u8; 6]>())));
-
+    let temporary = temporary_for(path);
     let written = write(&temporary)
         .and_then(|()| std::fs::rename(&temporary, path).map_err(FileError::new("replace", path)));
     if written.is_err() {
@@ -70,6 +110,11 @@ fn replace(
         let _ = std::fs::remove_file(&temporary);
     }
     written
+}
+
+fn temporary_for(path: &Path) -> PathBuf {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    path.with_file_name(format!(".{name}.{}", hex::encode(rand::random::<[u8; 6]>())))
 }
 
 /// Creates `path` with `bytes` and fsyncs the file, but not the parent directory.
@@ -132,6 +177,24 @@ fn parent(path: &Path) -> &Path {
     }
 }
 
+fn lacks_space(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}
+
+/// Returns the topmost directory above `path` that is on the same device.
+fn mount_point(path: &Path) -> Option<PathBuf> {
+    let directory = path.ancestors().find(|ancestor| ancestor.is_dir())?.canonicalize().ok()?;
+    let device = directory.metadata().ok()?.dev();
+    let is_on_device = |ancestor: &&Path| ancestor.metadata().is_ok_and(|dir| dir.dev() == device);
+    directory.ancestors().take_while(is_on_device).last().map(Path::to_owned)
+}
+
+fn describe_disk(mount_point: Option<&Path>) -> String {
+    mount_point
+        .map(|path| format!(" on the disk mounted at {}", path.display()))
+        .unwrap_or_default()
+}
+
 #[cfg(test)]
 mod tests {
     use std::os::unix::fs::PermissionsExt;
@@ -140,7 +203,7 @@ mod tests {
 
     #[test]
     fn writes_replace_file_with_mode_0600() {
-        for write in [write_atomic, write_unsynced] {
+        for write in [write_atomic, write_unsynced, write_or_overwrite] {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("state");
             write(&path, b"old and long").unwrap();
@@ -150,6 +213,25 @@ mod tests {
             assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
             assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
         }
+    }
+
+    #[test]
+    fn check_for_room_leaves_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        check_room(dir.path(), 10_000).unwrap();
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn only_lack_of_space_names_the_disk() {
+        let message = |kind: io::ErrorKind| {
+            FileError::new("write", Path::new("/proc/self/state"))(kind.into()).to_string()
+        };
+        assert_eq!(
+            message(io::ErrorKind::StorageFull),
+            "failed to write /proc/self/state on the disk mounted at /proc"
+        );
+        assert_eq!(message(io::ErrorKind::PermissionDenied), "failed to write /proc/self/state");
     }
 
     #[test]

@@ -3,7 +3,9 @@
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually};
+use weft_testbed::{
+    Disk, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const GATE: &str = "/run/stalled";
@@ -99,6 +101,68 @@ fn failed_backends_leave_despite_a_read_only_disk() -> anyhow::Result<()> {
     let fault = "mount --bind -o ro /var/lib/weft /var/lib/weft";
 
     check_failed_backends(&lab, fault, "umount --lazy /var/lib/weft")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn agent_restarts_on_a_full_disk() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let host = lab.host(2);
+    host.stop_agent(Stop::Gracefully)?;
+    host.sh("cp -a /var/lib/weft /run/copy; mount -t tmpfs -o size=8m tmpfs /var/lib/weft
+             cp -a /run/copy/. /var/lib/weft")?;
+    host.start_agent()?;
+    lab.create_network("app --encrypted")?;
+    let web = lab.host(1).container("web")?;
+    let client = host.container("client")?;
+    for container in [&web, &client] {
+        container.attach("app", "")?;
+    }
+    client.reaches("web", TIMEOUT)?;
+
+    // The subject tells the periodic check from a write that happens to fail.
+    let is_reported = || host.finding("state-unwritable", &["store changes", "at /var/lib/weft"]);
+    host.sh("! cat /dev/zero >/var/lib/weft/filler")?;
+    eventually(TIMEOUT, "the idle agent reports its disk", is_reported)?;
+
+    // A second start would look like a restored backup if the first had not been stored.
+    let generation =
+        || anyhow::Ok(host.sh("cat /var/lib/weft/identity/generation")?.parse::<u32>()?);
+    for stop in [Stop::Gracefully, Stop::Killed] {
+        let before = generation()?;
+        host.stop_agent(stop)?;
+        host.sh("! cat /dev/zero >>/var/lib/weft/filler")?;
+        host.start_agent()?;
+
+        ensure!(generation()? > before, "the generation is not stored");
+        client.reaches("web", TIMEOUT)?;
+        web.reaches("client", TIMEOUT)?;
+        eventually(TIMEOUT, "the new agent reports its disk", is_reported)?;
+    }
+
+    host.sh("rm /var/lib/weft/filler")?;
+    host.weft("status --all --wait 60s")?.ok()?;
+    host.container("late")?.attach("app", "")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn agent_names_a_disk_that_cannot_overwrite_either() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    host.stop_agent(Stop::Gracefully)?;
+    Disk::install(&lab)?;
+
+    Disk::Full.set_on(host)?;
+    let error = host.start_agent().err().context("the agent runs without a stored generation")?;
+    for words in ["exit status: 1", "free disk space", "generation on the disk mounted at /"] {
+        ensure!(error.to_string().contains(words), "{error}");
+    }
+
+    Disk::Good.set_on(host)?;
+    host.start_agent()?;
     lab.finish();
     Ok(())
 }

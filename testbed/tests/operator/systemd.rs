@@ -1,5 +1,6 @@
 //! Runs the binary under the shipped unit on systemd hosts. Run with `make test-systemd`.
 
+mod full_disk;
 mod logins;
 mod node_upgrade;
 mod restarts;

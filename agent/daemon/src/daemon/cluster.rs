@@ -6,6 +6,7 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::Context as _;
 use time::OffsetDateTime;
 use tokio::sync::watch;
 use weft_control::{Controller, records::peer_cache::PeerCache};
@@ -106,7 +107,9 @@ impl Cluster {
 
         // Start gossip, with the stored statements and the core's records.
         let previous_generation = identity.last_generation()?;
-        let generation = identity.next_generation(OffsetDateTime::now_utc())?;
+        let generation = identity.next_generation(OffsetDateTime::now_utc()).context(
+            "cannot record the agent's start (free disk space or make the state directory writable)",
+        )?;
         let roster = local.roster.clone();
         let mut gossip_config =
             weft_gossip::config_with_roster(carrier.identities(), generation, dismissed, roster);

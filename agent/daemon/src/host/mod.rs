@@ -4,6 +4,7 @@
 //! [`control`](crate::control) task as events.
 
 pub(crate) mod alias_range;
+pub(crate) mod disk_space;
 pub(crate) mod http;
 pub(crate) mod netns_state;
 pub mod orphans;

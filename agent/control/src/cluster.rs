@@ -7,6 +7,7 @@
 mod changes;
 mod docker;
 mod identity;
+mod joint_failover;
 mod listings;
 mod lost_changes;
 mod metrics;
@@ -30,7 +31,7 @@ use self::{changes::Changes, reference::Reference};
 use crate::{
     addresses::floating_claim::ASSIGNED,
     policies::view::{Policies, merge_policies},
-    reachability::{Impaired, Reachability},
+    reachability::{Outages, Reachability},
     services::view::{Services, derive_services},
 };
 #[doc(hidden)]
@@ -70,7 +71,7 @@ pub struct Cluster {
 pub(crate) struct NetworkState {
     /// The endpoints whose addresses are confirmed, sorted by id.
     endpoints: Vec<GrantedEndpoint>,
-    impaired: Impaired,
+    outages: Outages,
     has_floating: bool,
     pub(crate) services: Services,
     pub(crate) policies: Arc<Policies>,
@@ -156,29 +157,42 @@ impl Cluster {
         let networks = networks(&view, known, &removed);
         let (names, conflicts) = resolve_conflicts(&networks);
 
-        // Derive the state of each network. Reuse the previous state if its definition, conflict,
-        // reachability and records are all unchanged.
+        // Reuse the previous state of a network if its definition, conflict, outages and records are
+        // all unchanged.
         let changes = Changes::between(&self.view, &view);
-        let mut parts = BTreeMap::new();
-        for network in networks.values() {
+        let derive = |network: &Arc<Network>, outages: Outages| {
             let before = self.parts.get(&network.id);
-            let impaired = reachability.impaired_in(&view, network);
             let unchanged = before.filter(|before| {
                 let winner = conflicts.get(&network.id).map(|id| &networks[id]);
                 let is_same_network = self.network(network.id) == Some(network)
                     && self.conflict(network.id) == winner;
-                is_same_network && before.impaired == impaired && !changes.affect(network.id)
+                is_same_network && before.outages == outages && !changes.affect(network.id)
             });
 
-            let state = match unchanged {
+            match unchanged {
                 Some(state) => Arc::clone(state),
                 None => {
                     let before = before.map(AsRef::as_ref);
-                    Arc::new(derive_network_state(&view, network, impaired, before, &changes))
+                    Arc::new(derive_network_state(&view, network, outages, before, &changes))
                 }
-            };
-            parts.insert(network.id, state);
+            }
+        };
+
+        // Derive the plain networks first, because their services affect the failovers on the
+        // encrypted ones.
+        let mut parts = BTreeMap::new();
+        for network in networks.values().filter(|network| !network.encrypted) {
+            let impaired = reachability.impaired_in(&view, network);
+            parts.insert(network.id, derive(network, Outages { impaired, joint: BTreeSet::new() }));
         }
+
+        let mut encrypted_parts = Vec::new();
+        for network in networks.values().filter(|network| network.encrypted) {
+            let impaired = reachability.impaired_in(&view, network);
+            let joint = joint_failover::endpoints(&view, network, &impaired, &parts);
+            encrypted_parts.push((network.id, derive(network, Outages { impaired, joint })));
+        }
+        parts.extend(encrypted_parts);
 
         let cluster = Self { view, networks, removed, unused, names, conflicts, parts };
         cluster.award_declared_ports().award_label_ports()
@@ -426,7 +440,7 @@ impl Cluster {
 fn derive_network_state(
     view: &ClusterView,
     network: &Network,
-    impaired: Impaired,
+    outages: Outages,
     before: Option<&NetworkState>,
     changes: &Changes<'_>,
 ) -> NetworkState {
@@ -446,7 +460,7 @@ fn derive_network_state(
         _ => None,
     };
     let mut services =
-        derive_services(view, network, &ipam_records, &endpoint_keys, &impaired, reusable_services);
+        derive_services(view, network, &ipam_records, &endpoint_keys, &outages, reusable_services);
     if let Some(before) = before {
         // A host that has just become unreachable may still be serving. During its grace period,
         // keep using its backends where no other replica is ready, so that the service stays up.
@@ -462,7 +476,7 @@ fn derive_network_state(
 
     NetworkState {
         endpoints,
-        impaired,
+        outages,
         has_floating,
         services,
         policies,

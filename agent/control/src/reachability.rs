@@ -16,7 +16,7 @@ use std::{
 };
 
 use weft_model::{
-    AgentLiveness, Capability, ClusterView, CollectTree as _, Liveness, Network, NodeId,
+    AgentLiveness, Capability, ClusterView, CollectTree as _, EndpointId, Liveness, Network, NodeId,
 };
 
 /// The time for which a suspect host's backends stay in use if their service has no others.
@@ -86,6 +86,15 @@ impl Reach {
 
 /// The peers whose state is not [`Reach::Works`].
 pub(crate) type Impaired = BTreeMap<NodeId, Reach>;
+
+/// The failures that affect the backends of one network.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Outages {
+    pub(crate) impaired: Impaired,
+    /// The unreachable endpoints of an encrypted network whose container also backs an
+    /// active/standby service on a plain one.
+    pub(crate) joint: BTreeSet<(NodeId, EndpointId)>,
+}
 
 /// The [`Reach`] of every member over both transports.
 #[derive(Clone, Debug, Default)]
@@ -187,7 +196,7 @@ impl Reachability {
         // The tunnel follows the same transitions as VXLAN, except in one case: the peer's agent is
         // stopped and its tunnel does not work. Even then, every member must support failing over.
         let is_unserved = agent == AgentLiveness::Stopped && path != Some(PathState::Works);
-        if !is_unserved || !has_encrypted_failover(view) {
+        if !is_unserved || !is_supported(view, Capability::EncryptedFailover) {
             return previous.next(agent, path, now);
         }
 
@@ -225,12 +234,12 @@ pub(crate) fn tunnel_id(node: NodeId) -> NodeId {
     NodeId::from(*digest.first_chunk::<16>().expect("SHA-256 has 32 bytes"))
 }
 
-/// Returns whether every member supports failover from a stopped agent on encrypted networks. That
-/// failover is used only if all do, or hosts would elect different active backends.
-fn has_encrypted_failover(view: &ClusterView) -> bool {
+/// Returns whether every member has `capability`. A rule that affects the choice of backends applies
+/// only then, or hosts would elect different active backends.
+pub(crate) fn is_supported(view: &ClusterView, capability: Capability) -> bool {
     view.members
         .values()
         .filter(|member| member.liveness != Liveness::Left)
         .filter_map(|member| member.node.as_ref())
-        .all(|node| node.supports(Capability::EncryptedFailover))
+        .all(|node| node.supports(capability))
 }

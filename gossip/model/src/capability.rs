@@ -128,6 +128,9 @@ capabilities! {
     EncryptedFailover = "encrypted-failover", "failover from a stopped agent on an encrypted network";
     /// Serves metrics and scrape targets to the containers of a network that allows it.
     NetworkMetrics = "network-metrics", "--metrics on networks";
+    /// Does not fail over from a stopped agent's container that also backs an active/standby
+    /// service on a plain network.
+    JointFailover = "joint-failover", "one active backend across plain and encrypted networks";
 }
 
 /// The capabilities that are assumed for a node that runs the later of the two builds of version

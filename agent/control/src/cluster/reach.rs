@@ -11,7 +11,7 @@ impl Cluster {
     /// Returns whether this host's traffic arrives at the containers that `node` has in `network`.
     #[doc(hidden)]
     pub fn reach(&self, network: NetworkId, node: NodeId) -> Reach {
-        match self.part(network).and_then(|part| part.impaired.get(&node)) {
+        match self.part(network).and_then(|part| part.outages.impaired.get(&node)) {
             Some(reach) => *reach,
             None if self.is_alive(node) => Reach::Works,
             None => Reach::Unreachable,
@@ -22,7 +22,7 @@ impl Cluster {
     /// in `network`.
     #[doc(hidden)]
     pub fn is_impaired(&self, network: NetworkId) -> bool {
-        self.part(network).is_some_and(|part| !part.impaired.is_empty())
+        self.part(network).is_some_and(|part| !part.outages.impaired.is_empty())
     }
 
     /// Returns the nodes that share an encrypted network with `me`.
@@ -45,7 +45,7 @@ impl Cluster {
     pub(crate) fn lost_tunnels(&self) -> impl Iterator<Item = NodeId> {
         self.parts
             .values()
-            .flat_map(|part| &part.impaired)
+            .flat_map(|part| &part.outages.impaired)
             .filter(|(node, reach)| {
                 let is_alive_in_grace = reach.is_in_grace() && self.is_alive(**node);
                 **reach == Reach::AgentStopped || is_alive_in_grace

@@ -52,7 +52,7 @@ pub use self::{
 use super::{options::Options, weight::weight};
 use crate::{
     cluster::{Cluster, EndpointKey, Placed},
-    reachability::{Impaired, Reach},
+    reachability::{Outages, Reach},
     records::merge::merge,
 };
 
@@ -182,7 +182,8 @@ impl<'a> ServiceView<'a> {
         backend: &Backend<'_>,
         is_remembered: impl Fn(&Backend<'_>) -> bool,
     ) -> bool {
-        if !self.is_usable(backend, &is_remembered) {
+        if backend.derived.reach == Reach::AgentStopped || !self.is_usable(backend, &is_remembered)
+        {
             return false;
         }
 
@@ -213,20 +214,21 @@ impl<'a> ServiceView<'a> {
         !is_preceded
     }
 
-    /// Returns whether `backend` would get connections if it had no replica.
+    /// Returns whether `backend` would get connections if it had no replica. A joint backend counts
+    /// even without its agent, because it still gets them on a plain network.
     fn could_serve(
         &self,
         backend: &Backend<'_>,
         is_remembered: &impl Fn(&Backend<'_>) -> bool,
     ) -> bool {
-        let DerivedBackend { reach, is_fallback, .. } = *backend.derived;
+        let DerivedBackend { reach, is_fallback, is_joint, .. } = *backend.derived;
         match backend.state {
             BackendState::Ready | BackendState::Standby => true,
             BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => {
                 is_fallback
             }
             BackendState::Unreachable => {
-                reach != Reach::AgentStopped
+                (reach != Reach::AgentStopped || is_joint)
                     && is_remembered(backend)
                     && (is_fallback || self.is_ready_if_reachable(backend))
             }
@@ -350,6 +352,9 @@ struct DerivedBackend {
     prefer: Prefer,
     /// The backend's place in an active/standby group.
     rank: Option<standby::Rank>,
+    /// Whether the backend takes part in its group's election although this host cannot reach it,
+    /// because its container also backs an active/standby service on a plain network.
+    is_joint: bool,
     /// Whether the backend is draining, but still receives connections while no more preferred
     /// backend is ready.
     is_fallback: bool,
@@ -515,7 +520,7 @@ pub(crate) fn derive_services(
     network: &Network,
     ipam_records: &weft_ipam::View<'_>,
     places: &[EndpointKey],
-    impaired: &Impaired,
+    outages: &Outages,
     merged: Option<&Services>,
 ) -> Services {
     let mut services = Services::default();
@@ -529,17 +534,18 @@ pub(crate) fn derive_services(
 
     backends::add(view, network, places, &mut services);
 
-    // Adjust the backends' states. Each step depends on the previous one: mark the unreachable
-    // backends, let draining backends serve where no other is ready, and then elect the active
-    // backend of each active/standby group.
+    // Adjust the backends' states. Each step depends on the previous one: rank the active/standby
+    // groups, mark the unreachable backends, let draining backends serve where no other is ready,
+    // and then elect the active backend of each group.
     for (name, derived) in &mut services.current {
-        choice::apply_reach(&mut derived.backends, impaired);
         let is_declared = definition(view, network.id, name, derived).is_some();
         let short = derived.scope.as_ref().map_or(name, |scope| &scope.service);
-        fallback::restore(view, network.id, short, &mut derived.backends, is_declared);
-        standby::elect(&mut derived.backends, is_declared, |key| {
-            endpoint_at(view, network.id, key)
-        });
+        let backends = &mut derived.backends;
+
+        standby::rank(backends, is_declared, |key| endpoint_at(view, network.id, key));
+        choice::apply_reach(backends, outages);
+        fallback::restore(view, network.id, short, backends, is_declared);
+        standby::elect(backends);
     }
 
     if !services.current.is_empty() {

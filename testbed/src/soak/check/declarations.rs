@@ -133,7 +133,11 @@ fn choose_active(
     for group in model.groups(network, name) {
         if group.prefer == Prefer::Standby {
             let candidates = model.oldest(network, &group.ready).into_iter();
-            active.extend(candidates.max_by_key(|it| listed.contains(&it.spec.name)));
+            let is_cut_off = |backend: &Container| model.is_cut_off(network, backend.host);
+            // A backend that is cut off may have won if no other is listed.
+            let elected = candidates
+                .max_by_key(|backend| (listed.contains(&backend.spec.name), is_cut_off(backend)));
+            active.extend(elected.filter(|backend| !is_cut_off(backend)));
         } else {
             active.extend(group.ready);
         }

@@ -9,6 +9,7 @@ use crate::soak::declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Serv
 #[derive(Debug)]
 pub(in crate::soak) struct Group<'a> {
     pub(in crate::soak) prefer: Prefer,
+    /// In a standby group, this includes a backend that is cut off but prevents a failover.
     pub(in crate::soak) ready: Vec<&'a Container>,
     /// The number of backends that fail their check and are not drained.
     pub(super) sick: usize,
@@ -70,11 +71,12 @@ impl Model {
         let declared = self.service(network, name);
         let mut groups = BTreeMap::new();
         for backend in self.backends(network, name) {
-            if self.is_cut_off(network, backend.host) {
+            let prefer = self.preference(network, name, backend);
+            let keeps_its_place = || prefer == Prefer::Standby && self.prevents_failover(backend);
+            if self.is_cut_off(network, backend.host) && !keeps_its_place() {
                 continue;
             }
             let project = backend.spec.project.as_ref().filter(|_| declared.is_none());
-            let prefer = self.preference(network, name, backend);
             let group = groups.entry(project).or_insert_with(|| Group {
                 prefer,
                 ready: Vec::new(),
@@ -99,6 +101,17 @@ impl Model {
             group.ready.append(&mut group.fallbacks);
         }
         groups.into_values().collect()
+    }
+
+    /// Returns whether `container` stays in its elections without an agent, because it backs a
+    /// standby service on a plain network.
+    fn prevents_failover(&self, container: &Container) -> bool {
+        let Some(name) = &container.spec.service else { return false };
+        let is_plain_standby = |id: &NetworkId| {
+            self.network(id).is_some_and(|network| !network.encrypted)
+                && self.preference(id, name, container) == Prefer::Standby
+        };
+        !self.has_previous_release && self.networks_of(container).iter().any(is_plain_standby)
     }
 
     pub(super) fn fails_check(&self, network: &str, name: &str, backend: &Container) -> bool {

@@ -28,6 +28,7 @@ const V0_4: Release = Release(0, 4);
 const V0_5: Release = Release(0, 5);
 pub(super) const V0_6: Release = Release(0, 6);
 pub(super) const V0_7: Release = Release(0, 7);
+const V0_8: Release = Release(0, 8);
 
 impl Release {
     pub(super) fn of(version: &str) -> Option<Self> {
@@ -222,6 +223,41 @@ mod tests {
         let [impact] = &impacts[..] else { panic!("{impacts:?}") };
         assert!(!impact.opens);
         assert_eq!(impact.commands, ["weft network update monitornet --no-metrics"]);
+    }
+
+    #[test]
+    fn release_0_7_0_elects_a_second_writer_beside_a_stopped_agent() {
+        let id = "0a".repeat(16);
+        let node = json!({
+            "id": id, "name": "h2", "state": "alive", "this": false, "address": "192.0.2.2:6790",
+            "vtep": "192.0.2.2", "version": "0.8.0", "underlay_mtu": 1500, "endpoints": 1,
+        });
+        let nodes = &[from_value(node).unwrap()];
+        let problems = |states: [&str; 2], to| {
+            let backends = states.map(|state| {
+                json!({"id": id, "name": "db", "node": "h2", "node_id": id, "addresses": [],
+                    "state": state, "weight": 0})
+            });
+            let service = json!({
+                "name": "db", "network": "app", "network_id": id, "mode": "dnsrr", "vips": [],
+                "ports": [], "spread": "hash", "published": [], "backends": backends, "revision": 1,
+            });
+            let network = &NetworkUse {
+                name: "app".parse().unwrap(),
+                host: None,
+                label_ports: Vec::new(),
+                metrics: false,
+                endpoints: Vec::new(),
+                services: vec![from_value(service).unwrap()],
+                policies: Vec::new(),
+            };
+            let impacts = Rollback { from: V0_8, to, nodes, network, networks: &[] }.impacts();
+            String::from_iter(impacts.into_iter().map(|impact| impact.problem))
+        };
+
+        assert!(problems(["unreachable", "standby"], V0_7).contains("two active backends"));
+        assert_eq!(problems(["unreachable", "ready"], V0_7), "");
+        assert!(!problems(["unreachable", "standby"], V0_6).contains("two active backends"));
     }
 
     #[test]

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use serde_json::json;
 use weft_desired::NetworkBalance;
 use weft_model::{
-    Capabilities, Condition, Endpoint, Network, Prefer, Service,
-    reserved::container_state::paused_entry,
+    Capabilities, Capability, Condition, Endpoint, Network, Prefer, Service, ServiceState,
+    reserved::container_state::{host_drain_entry, paused_entry},
 };
 use weft_zone::{Asker, Directory, Reply, Transport};
 
@@ -262,10 +262,122 @@ fn host_that_returns_without_its_agent_stays_down_on_encrypted_networks() {
     }
 }
 
+#[test]
+fn joint_container_causes_an_outage_instead_of_a_failover() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+
+    site.stop_agent(2);
+    site.wait(15);
+    site.assert_uses(PLAIN, &[2]);
+    site.assert_uses(ENCRYPTED, &[]);
+    assert_eq!([2, 3].map(|host| site.state(ENCRYPTED, host)), ["unreachable", "standby"]);
+
+    site.set_liveness(2, Liveness::Suspect);
+    site.assert_uses(PLAIN, &[3]);
+    site.assert_uses(ENCRYPTED, &[3]);
+}
+
+#[test]
+fn joint_container_stays_active_across_a_restart() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+    site.stop_agent(2);
+    site.wait(15);
+
+    site.restart();
+
+    // During the warm-up, a query without an answer waits, so check the names only afterwards.
+    for _ in 0..20 {
+        site.assert_uses(PLAIN, &[2]);
+        site.assert_balances(ENCRYPTED, &[]);
+        site.gossip();
+        site.wait(1);
+    }
+    site.assert_uses(ENCRYPTED, &[]);
+}
+
+#[test]
+fn joint_container_ends_the_failover_when_its_host_returns_without_an_agent() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+
+    site.set_liveness(2, Liveness::Suspect);
+    site.stop_agent(2);
+    site.set_liveness(2, Liveness::Alive);
+
+    for _ in 0..20 {
+        site.assert_uses(PLAIN, &[2]);
+        site.assert_uses(ENCRYPTED, &[]);
+        site.wait(1);
+    }
+}
+
+#[test]
+fn joint_standby_without_its_agent_disturbs_nothing() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+
+    site.stop_agent(3);
+    site.wait(15);
+
+    site.assert_uses(PLAIN, &[2]);
+    site.assert_uses(ENCRYPTED, &[2]);
+    assert_eq!(site.state(ENCRYPTED, 3), "unreachable");
+}
+
+#[test]
+fn joint_container_keeps_a_drained_standby_unused() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+    site.drain_host(3);
+
+    site.stop_agent(2);
+    site.wait(15);
+
+    site.assert_uses(PLAIN, &[2]);
+    site.assert_uses(ENCRYPTED, &[]);
+}
+
+#[test]
+fn failover_needs_the_plain_network_to_have_no_standby_service() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+    site.stop_agent(2);
+    site.wait(15);
+
+    site.set_preference(PLAIN, Prefer::None);
+    site.assert_uses(ENCRYPTED, &[3]);
+
+    site.set_preference(PLAIN, Prefer::Standby);
+    site.assert_uses(ENCRYPTED, &[]);
+}
+
+#[test]
+fn replicas_take_over_from_a_joint_container() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+    site.set_preference(ENCRYPTED, Prefer::None);
+    site.drain_host(3);
+
+    site.stop_agent(2);
+    site.wait(15);
+
+    site.assert_uses(ENCRYPTED, &[3]);
+}
+
+/// Hosts of release 0.7.0 elect the standby, so the others must too.
+#[test]
+fn joint_container_fails_over_beside_an_older_member() {
+    let mut site = Site::joint(&[2, 3], Prefer::Standby);
+    let older = Capability::ALL.iter().copied().filter(|known| *known != Capability::JointFailover);
+    site.change(4, |member| member.node.as_mut().unwrap().capabilities = older.collect());
+
+    site.stop_agent(2);
+    site.wait(15);
+
+    site.assert_uses(PLAIN, &[2]);
+    site.assert_uses(ENCRYPTED, &[3]);
+}
+
 /// The controller of host 1, with a plain and an encrypted network that host 4 defines.
 ///
 /// Each has the service `web`, with a VIP and a published port. Its backend on host N is `webN`,
-/// and has the alias `alias`. The backend on the lowest host is the oldest.
+/// and has the alias `alias`. The backend on the lowest host is the oldest. Each network has its own
+/// containers, unless the site is [`joint`](Self::joint).
 struct Site {
     core: Controller,
     uptime: Duration,
@@ -297,6 +409,15 @@ impl Site {
         site
     }
 
+    /// Creates a site in which each host's two backends are one container.
+    fn joint(hosts: &[u8], prefer: Prefer) -> Self {
+        let mut site = Self::new(hosts, prefer);
+        for &host in hosts {
+            site.change_endpoint(host, |endpoint| endpoint.sandbox = sandbox(ENCRYPTED));
+        }
+        site
+    }
+
     /// Starts a new agent from the disk and the peer cache. It has heard no peer yet.
     fn restart(&mut self) {
         let mut peers = PeerCache::default();
@@ -324,6 +445,28 @@ impl Site {
 
     fn set_liveness(&mut self, host: u8, liveness: Liveness) {
         self.change(host, |member| member.liveness = liveness);
+    }
+
+    fn set_preference(&mut self, network: u8, prefer: Prefer) {
+        self.change(4, |member| {
+            let services = member.services.get_mut(&network_id(network)).unwrap();
+            let record = services.values_mut().next().unwrap();
+            let ServiceState::Defined(service) = &mut record.state else { unreachable!() };
+            service.prefer = prefer;
+            record.revision += 1;
+        });
+    }
+
+    fn drain_host(&mut self, host: u8) {
+        self.change(host, |member| {
+            member.node.as_mut().unwrap().draining = true;
+            for (network, endpoints) in &member.endpoints {
+                let endpoint = *endpoints.keys().next().unwrap();
+                let verdicts = [host_drain_entry()].into();
+                let condition = Condition { endpoint, draining: true, verdicts };
+                member.conditions.entry(*network).or_default().insert(endpoint, condition);
+            }
+        });
     }
 
     /// Changes the backend that `host` has in the plain network.
@@ -384,7 +527,11 @@ impl Site {
     #[track_caller]
     fn assert_uses(&self, network: u8, hosts: &[u8]) {
         assert_eq!(self.resolve(network, "tasks.web"), hosts, "DNS");
+        self.assert_balances(network, hosts);
+    }
 
+    #[track_caller]
+    fn assert_balances(&self, network: u8, hosts: &[u8]) {
         let frontends = &self.balance(network).frontends;
         assert_eq!(frontends.len(), 3, "the VIP has TCP and UDP, and one port is published");
         for (frontend, pool) in frontends {
@@ -436,6 +583,7 @@ fn add_network(mut cluster: Builder, number: u8, hosts: &[u8], prefer: Prefer) -
             endpoint.service = "web".parse().ok();
             endpoint.aliases = vec!["alias".parse().unwrap()];
             endpoint.seq = host.into();
+            endpoint.sandbox = sandbox(number);
         });
     }
 
@@ -463,6 +611,11 @@ fn controller(state: LocalState, peers: PeerCache) -> Controller {
     let mut core = Controller::restore(config, start, Now::default()).unwrap();
     core.compare_outputs();
     core
+}
+
+/// Returns the ID of the container in `network`. It is unique only on one host.
+fn sandbox(network: u8) -> String {
+    format!("sandbox-{network}")
 }
 
 fn address(network: u8, host: u8) -> IpAddr {

@@ -188,6 +188,7 @@ impl Matcher<'_> {
             check: check.map(Box::new),
             prefer: definition.map(|definition| definition.prefer).or(prefer).unwrap_or_default(),
             rank: None,
+            is_joint: false,
             is_fallback: fallback_tier.is_some(),
             is_withdrawn: false,
             tier: fallback_tier.unwrap_or_default(),

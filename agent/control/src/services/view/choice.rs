@@ -20,7 +20,8 @@ use super::{
     endpoint_at, fallback::Tier,
 };
 use crate::{
-    reachability::{Impaired, Reach},
+    cluster::EndpointKey,
+    reachability::{Outages, Reach},
     services::weight::weight,
 };
 
@@ -133,11 +134,13 @@ impl<'a> ServiceView<'a> {
 }
 
 /// Records whether this host can reach each backend, and marks the backends on peers that are down
-/// as unreachable.
-pub(super) fn apply_reach(backends: &mut [DerivedBackend], impaired: &Impaired) {
+/// as unreachable. A joint backend keeps its state until the [election](super::standby::elect).
+pub(super) fn apply_reach(backends: &mut [DerivedBackend], outages: &Outages) {
     for backend in backends {
-        backend.reach = impaired.get(&backend.key.node).copied().unwrap_or_default();
-        if !backend.reach.is_up() {
+        let EndpointKey { node, endpoint } = backend.key;
+        backend.reach = outages.impaired.get(&node).copied().unwrap_or_default();
+        backend.is_joint = backend.rank.is_some() && outages.joint.contains(&(node, endpoint));
+        if !backend.reach.is_up() && !backend.is_joint {
             backend.state = BackendState::Unreachable;
         }
     }

@@ -12,8 +12,7 @@ use std::{
 };
 
 use weft_model::{
-    Capability, ClusterView, CollectTree as _, Condition, EndpointId, Label, Liveness, NetworkId,
-    NodeId,
+    Capability, ClusterView, CollectTree as _, Condition, EndpointId, Label, NetworkId, NodeId,
 };
 
 use super::{
@@ -24,6 +23,7 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
+    reachability::is_supported,
     services::marks::{DrainCause, Marks},
 };
 
@@ -64,11 +64,6 @@ pub fn is_withdrawn(id: EndpointId, successors: &BTreeMap<EndpointId, EndpointId
     // Limit the walk, because the chain may enter a cycle that does not include `id`.
     let is_in_cycle = chain.take(successors.len()).any(|next| *next == id);
     !is_in_cycle
-}
-
-fn is_supported(view: &ClusterView, capability: Capability) -> bool {
-    let present = view.members.values().filter(|member| member.liveness != Liveness::Left);
-    present.filter_map(|member| member.node.as_ref()).all(|node| node.supports(capability))
 }
 
 /// Marks the fallbacks as ready in each group that has no backend in an earlier tier. All backends

@@ -1,7 +1,8 @@
 //! Chooses the active backend of each active/standby service.
 //!
 //! The choice depends only on the backends' records and states, so all hosts agree without
-//! negotiating. Hosts of different releases must agree too, so the rule must not change.
+//! negotiating. Hosts of different releases must agree too, so the rule cannot change without a
+//! capability.
 
 use std::{
     cmp::Reverse,
@@ -10,7 +11,7 @@ use std::{
 
 use weft_model::{CollectTree as _, Endpoint, EndpointId, Liveness, NodeId, Prefer};
 
-use super::{BackendState, Cluster, DerivedBackend, EndpointKey};
+use super::{Backend, BackendState, Cluster, DerivedBackend, EndpointKey, ServiceView, Services};
 use crate::services::weight::weight;
 
 /// A backend's place among those that can replace each other.
@@ -30,12 +31,12 @@ impl DerivedBackend {
     }
 }
 
-/// Determines the `prefer` setting of each group of `backends`. In an active/standby group, marks
-/// all ready backends but one as standbys.
+/// Determines the `prefer` setting of each group of `backends`, and ranks the members of the
+/// active/standby groups.
 ///
 /// All backends of a declared service form one group. Otherwise each project forms a group, which
 /// takes the most restrictive preference in its containers' labels.
-pub(super) fn elect<'a>(
+pub(super) fn rank<'a>(
     backends: &mut [DerivedBackend],
     is_declared: bool,
     endpoint: impl Fn(EndpointKey) -> &'a Endpoint,
@@ -50,22 +51,52 @@ pub(super) fn elect<'a>(
         groups.entry(project).or_default().push(backend);
     }
 
-    for (group, mut members) in groups.into_values().enumerate() {
+    for (group, members) in groups.into_values().enumerate() {
         let prefer = members.iter().map(|backend| backend.prefer).max().unwrap_or_default();
-        for backend in &mut members {
+        for backend in members {
             let record = endpoint(backend.key);
             // The highest weight ranks greatest, then the oldest endpoint. The ids break ties.
             let order = (weight(record), Reverse((record.seq, record.id, backend.key.node)));
             backend.prefer = prefer;
             backend.rank = (prefer == Prefer::Standby).then_some(Rank { group, order });
         }
+    }
+}
 
-        // The ready backend of the greatest rank stays active.
-        members.retain(|backend| backend.rank.is_some() && backend.state.is_ready());
-        members.sort_by_key(|backend| backend.rank.map(|rank| rank.order));
-        for backend in members.into_iter().rev().skip(1) {
+/// Marks all ready backends of each active/standby group as standbys, except the one of the greatest
+/// rank. If that is a joint backend, the group is left without a ready one.
+pub(super) fn elect(backends: &mut [DerivedBackend]) {
+    let mut greatest = BTreeMap::new();
+    for backend in backends.iter().filter(|backend| backend.state.is_ready()) {
+        if let Some(Rank { group, order }) = backend.rank {
+            let greatest = greatest.entry(group).or_insert(order);
+            *greatest = order.max(*greatest);
+        }
+    }
+
+    for backend in backends {
+        let Some(Rank { group, order }) = backend.rank else { continue };
+        if backend.is_joint {
+            backend.state = BackendState::Unreachable;
+        } else if backend.state.is_ready() && order < greatest[&group] {
             backend.state = BackendState::Standby;
         }
+    }
+}
+
+impl Services {
+    /// Returns the backends of all active/standby services, whatever their state.
+    pub(crate) fn standby_backends(&self) -> impl Iterator<Item = EndpointKey> {
+        let backends = self.current.values().flat_map(|service| &service.backends);
+        backends.filter(|backend| backend.rank.is_some()).map(|backend| backend.key)
+    }
+}
+
+impl ServiceView<'_> {
+    /// Returns whether no standby replaces `backend` while its host is up without an agent.
+    #[doc(hidden)]
+    pub fn prevents_failover(&self, backend: &Backend<'_>) -> bool {
+        backend.derived.is_joint && self.is_ready_if_reachable(backend)
     }
 }
 

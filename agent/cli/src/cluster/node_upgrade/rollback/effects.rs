@@ -2,7 +2,9 @@
 
 use weft_model::{Capability, command};
 
-use super::{Impact, Release, Rollback, V0_4, V0_5, V0_6, V0_7, policies, selectors, services};
+use super::{
+    Impact, Release, Rollback, V0_4, V0_5, V0_6, V0_7, V0_8, policies, selectors, services,
+};
 
 type Check = fn(&Rollback<'_>) -> Vec<Impact>;
 
@@ -31,6 +33,7 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::FramePieces, V0_7, |_| Vec::new()),
     (Capability::EncryptedFailover, V0_7, services::behind_stopped_agents),
     (Capability::NetworkMetrics, V0_7, network_metrics),
+    (Capability::JointFailover, V0_8, services::awaiting_stopped_agents),
 ];
 
 /// The checks for features that have no capability because hosts need not agree on them. Each is

@@ -12,7 +12,7 @@ use weft_model::{
     command, reserved::OverriddenPorts, shell::ShellCommand,
 };
 
-use super::{Impact, NetworkUse, Rollback, V0_5};
+use super::{Impact, NetworkUse, Rollback, V0_5, V0_7};
 use crate::{common::output, networks::manifest::definition, services::declaration::with_keys};
 
 /// Finds the services that are declared as `SERVICE.PROJECT`, which release 0.3.0 cannot serve.
@@ -318,19 +318,7 @@ pub(super) fn withdrawn(&Rollback { network, nodes, to, .. }: &Rollback<'_>) -> 
 pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
     let mut impacts = Vec::new();
     for service in &rollback.network.services {
-        let unreachable = service.backends.iter().filter(|backend| backend.state == "unreachable");
-        let hosts: Vec<_> = rollback
-            .nodes
-            .iter()
-            .filter(|node| node.state == NodeLiveness::Alive)
-            .filter(|node| unreachable.clone().any(|backend| backend.node_id == node.id))
-            .map(|node| &node.name)
-            .collect();
-        if hosts.is_empty() {
-            continue;
-        }
-
-        let hosts = output::list(&hosts);
+        let Some(hosts) = hosts_without_agent(rollback, service) else { continue };
         let problem = format!("connections would return to {hosts}, where no agent receives them");
         impacts.push(Impact::stops(
             object(service),
@@ -339,6 +327,42 @@ pub(super) fn behind_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
         ));
     }
     impacts
+}
+
+/// Finds the active/standby services whose standby waits for a stopped agent. Release 0.7.0 would
+/// elect it on the encrypted network alone, and earlier releases elect none.
+pub(super) fn awaiting_stopped_agents(rollback: &Rollback<'_>) -> Vec<Impact> {
+    if rollback.undoes(V0_7) {
+        return Vec::new();
+    }
+
+    let mut impacts = Vec::new();
+    for service in &rollback.network.services {
+        let has = |state| service.backends.iter().any(|backend| backend.state == state);
+        if has("standby")
+            && !has("ready")
+            && let Some(hosts) = hosts_without_agent(rollback, service)
+        {
+            let problem = "its standby would take over on this network but not on a plain one, \
+                           which leaves two active backends";
+            let remedy = format!("start the agent on {hosts}");
+            impacts.push(Impact::stops(object(service), problem, remedy));
+        }
+    }
+    impacts
+}
+
+/// Lists the hosts that are up, but whose backends of `service` are unreachable.
+fn hosts_without_agent(rollback: &Rollback<'_>, service: &ServiceDetails) -> Option<String> {
+    let unreachable = service.backends.iter().filter(|backend| backend.state == "unreachable");
+    let hosts: Vec<_> = rollback
+        .nodes
+        .iter()
+        .filter(|node| node.state == NodeLiveness::Alive)
+        .filter(|node| unreachable.clone().any(|backend| backend.node_id == node.id))
+        .map(|node| &node.name)
+        .collect();
+    (!hosts.is_empty()).then(|| output::list(&hosts))
 }
 
 /// Finds the DNS names that would become ambiguous because a project has the same name as the

@@ -349,7 +349,12 @@ fn outage<'a>(
     let reason = if lacks_agent { AGENT_STOPPED } else { explain(readiness)? };
     let problem = format!("no backend is ready ({name} on {node}: {reason}{others})");
 
-    let remedy = if lacks_agent {
+    let remedy = if lacks_agent && service.prevents_failover(backend) {
+        format!(
+            "start the agent on {node}, or shut that host down; until then no standby takes over, \
+             because {name} also backs a standby service on a plain network"
+        )
+    } else if lacks_agent {
         format!("start the agent on {node}, or a replica on another host")
     } else {
         unready_remedy(network, service, backend, &node)

@@ -24,3 +24,6 @@ networks:
     driver: weft
     ipam:
       driver: weft
+      # With the network's name, hosts that start at the same time choose the same subnet.
+      options:
+        weft.network: ${COMPOSE_PROJECT_NAME:-shop}_default

@@ -131,6 +131,9 @@ capabilities! {
     /// Does not fail over from a stopped agent's container that also backs an active/standby
     /// service on a plain network.
     JointFailover = "joint-failover", "one active backend across plain and encrypted networks";
+    /// Derives the subnet of a Docker pool from the IPAM option `weft.network`, provided that every
+    /// node has this capability.
+    NamedPools = "named-pools", "Docker subnets that follow from the network's name";
 }
 
 /// The capabilities that are assumed for a node that runs the later of the two builds of version

@@ -14,7 +14,7 @@ use crate::common::output::Output;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft docker setup
-  docker network create -d weft --ipam-driver weft appnet")]
+  docker network create -d weft --ipam-driver weft --ipam-opt weft.network=appnet appnet")]
 pub(crate) struct Setup {
     /// Install the Swarm plugin even if this host is not in a swarm yet
     #[arg(long)]
@@ -39,9 +39,12 @@ const SWARM_PLUGIN_CONFIG: &str = r#"{
 
 /// The hint printed after setup. Docker uses its own IPAM unless each network selects weft's.
 const IPAM_HINT: &str = "Docker cannot set a default IPAM driver, so select it for each network:
-  docker network create -d weft --ipam-driver weft appnet
+  docker network create -d weft --ipam-driver weft --ipam-opt weft.network=appnet appnet
 In a Compose file:
-  networks: {default: {driver: weft, ipam: {driver: weft}}}
+  networks:
+    default:
+      driver: weft
+      ipam: {driver: weft, options: {weft.network: '${COMPOSE_PROJECT_NAME}_default'}}
 Or create the network in Docker on all hosts at once:
   weft network create appnet --docker --encrypted
 Leave out --encrypted on a private network or VPN that you trust.";

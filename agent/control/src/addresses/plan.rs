@@ -166,15 +166,21 @@ impl AddressPlan {
 /// Hosts may create networks at the same time. With this rule, different names rarely get the same
 /// subnet, and one name gets the same subnet on every host.
 pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> {
-    let has_peers = Carriers::All.nodes(cluster).nth(1).is_some();
-    if !has_peers
-        || !Carriers::All.nodes(cluster).all(|node| node.supports(Capability::SpreadSubnets))
-    {
+    if !is_shared_rule(cluster, Capability::SpreadSubnets) {
         return None;
     }
+    AddressPlan::of(cluster, Carriers::All).subnet(cluster, Carriers::All, first_candidate(name))
+}
 
-    let start = usize::from(NetworkId::from([0; 16]).digest(name.as_str().as_bytes())[0]);
-    AddressPlan::of(cluster, Carriers::All).subnet(cluster, Carriers::All, start % HALF_OF_POOL)
+/// Returns whether the cluster has several nodes, and all of them have `capability`.
+pub(crate) fn is_shared_rule(cluster: &Cluster, capability: Capability) -> bool {
+    let has_peers = Carriers::All.nodes(cluster).nth(1).is_some();
+    has_peers && Carriers::All.nodes(cluster).all(|node| node.supports(capability))
+}
+
+/// Returns the index of the subnet at which the search for the network `name` starts.
+pub(crate) fn first_candidate(name: &Label) -> usize {
+    usize::from(NetworkId::from([0; 16]).digest(name.as_str().as_bytes())[0]) % HALF_OF_POOL
 }
 
 impl Carriers {

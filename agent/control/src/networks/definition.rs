@@ -89,7 +89,7 @@ pub fn define(
     }
 }
 
-fn derived_id(parts: &[&[u8]]) -> NetworkId {
+pub(super) fn derived_id(parts: &[&[u8]]) -> NetworkId {
     let digest = NetworkId::from([0; 16]).digest(&parts.concat());
     NetworkId::from(*digest.first_chunk::<16>().expect("a SHA-256 digest has 32 bytes"))
 }

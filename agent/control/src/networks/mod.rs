@@ -5,5 +5,6 @@ pub mod encryption;
 pub(crate) mod projection;
 pub(crate) mod probes;
 pub(crate) mod host_context;
+pub mod named_pool;
 pub mod definition;
 pub mod settings;

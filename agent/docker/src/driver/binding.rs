@@ -192,7 +192,7 @@ pub(super) async fn find_or_create(
         }
 
         // Create the network. If it has been removed again before it can be read, try again.
-        let wanted = with_free_subnets(cx, wanted, &snapshot.cluster)?;
+        let wanted = with_free_subnets(cx, wanted, &name, &snapshot.cluster)?;
         match cx.control_network(Request::CreateNetwork(wanted.definition(name.clone()))).await {
             Ok(id) => {
                 let snapshot = latest_snapshot(cx).await?;
@@ -215,10 +215,12 @@ pub(super) async fn find_or_create(
     ))
 }
 
-/// Replaces each automatically chosen subnet that overlaps an existing weft network.
+/// Replaces each automatically chosen subnet that overlaps an existing weft network. `name` is the
+/// name of the new network.
 fn with_free_subnets(
     cx: &Context,
     wanted: &DesiredNetwork,
+    name: &Label,
     cluster: &Cluster,
 ) -> Result<DesiredNetwork, Refusal> {
     let mut wanted = wanted.clone();
@@ -228,7 +230,15 @@ fn with_free_subnets(
             let family = range.subnet.family();
             let prefix_len = range.sized.then(|| range.subnet.prefix_len());
             let random = cx.random();
-            range.subnet = pools::fresh(&cx.registry(), cluster, family, prefix_len, random)?;
+
+            // Use the name only if Docker's request for this subnet had it.
+            let known = cx.registry();
+            let is_named = known
+                .pools
+                .values()
+                .any(|pool| pool.range.subnet == range.subnet && pool.name.as_ref() == Some(name));
+            let name = is_named.then_some(name);
+            range.subnet = pools::fresh(&known, cluster, name, family, prefix_len, random)?;
             range.gateway = None;
         }
     }

@@ -3,6 +3,7 @@
 //! Docker requests a pool before it identifies the network, and records the response as the
 //! network's subnet. If the user specifies no subnet and exactly one weft network is not yet in the
 //! local Docker daemon, weft offers that network's subnet. Otherwise it offers a free subnet.
+//! The IPAM option `weft.network` names the network in advance, so that all hosts offer one subnet.
 //! Containers always get addresses from the weft network's real subnet, whatever Docker recorded.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +11,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use weft_control::{
     cluster::Cluster,
-    networks::definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
+    networks::{
+        definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
+        named_pool::NamedPool,
+    },
     refusal::{Refusal, RefusalKind, refuse},
 };
 use weft_model::{CollectTree as _, Driver, Family, Label, Network, NetworkId, Subnet};
@@ -104,29 +108,40 @@ pub(super) fn by_name<'a>(
 }
 
 /// Returns a subnet that no weft network or Docker pool uses, with the prefix length `len` if that
-/// is given.
+/// is given. If possible, it is derived from the network's `name`.
 pub(super) fn fresh(
     known: &RegistryState,
     cluster: &Cluster,
+    name: Option<&Label>,
     family: Family,
     len: Option<u8>,
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
     let pooled = known.pools.values().map(|pool| pool.range.subnet);
     let pooled: Vec<Subnet> = pooled.chain(declined_ranges(known)).collect();
-    let random_v6 = unique_local(NetworkId::from(random));
+    let named = name.and_then(|name| NamedPool::new(cluster, name));
 
-    match (family, len) {
-        (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
-        (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
-        (Family::V6, None) => Ok(random_v6),
-        (Family::V6, Some(len)) => {
-            // Resize the random subnet. Keep its size if `len` is not a valid prefix length.
-            let net = IpNet::new(random_v6.net().addr(), len)
-                .map_or_else(|_| random_v6.net(), |net| net.trunc());
-            Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
+    match family {
+        Family::V4 => {
+            // Make the choice without a name first, because it validates `len` and explains a failure.
+            let first_free = match len {
+                None => free_subnet(Carriers::All, cluster, &pooled)?,
+                Some(len) => free_subnet_of_size(Carriers::All, cluster, &pooled, len)?,
+            };
+            Ok(named.and_then(|named| named.ipv4(&pooled, len)).unwrap_or(first_free))
+        }
+        Family::V6 => {
+            let subnet = named.and_then(|named| named.ipv6(&pooled));
+            resize(subnet.unwrap_or_else(|| unique_local(NetworkId::from(random))), len)
         }
     }
+}
+
+/// Gives `subnet` the prefix length `len`. Keeps its size if `len` is missing or not a prefix length.
+fn resize(subnet: Subnet, len: Option<u8>) -> Result<Subnet, Refusal> {
+    let resized = len.and_then(|len| IpNet::new(subnet.net().addr(), len).ok());
+    let Some(net) = resized else { return Ok(subnet) };
+    Subnet::try_from(net.trunc()).map_err(|error| Refusal::field("subnets", error.to_string()))
 }
 
 /// Returns the ranges of automatic subnets to avoid. Many unused pools in one range show that
@@ -210,13 +225,14 @@ fn pick(
 
     match (candidates.next(), candidates.next()) {
         (Some(only), None) if name.is_none() => Ok(only),
-        _ => fresh(known, cluster, family, len, random),
+        _ => fresh(known, cluster, name, family, len, random),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use weft_control::fixture::{Builder, network};
+    use weft_model::Capability;
 
     use super::*;
 
@@ -228,6 +244,61 @@ mod tests {
         ask(
             serde_json::json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": null, "V6": false}),
         )
+    }
+
+    fn named(name: &str, pool: &str) -> RequestPool {
+        let options = serde_json::json!({"weft.network": name});
+        ask(serde_json::json!({"Pool": pool, "V6": pool.contains(':'), "Options": options}))
+    }
+
+    /// Returns the subnets that a new host grants for `requests`, in order.
+    fn offers<const N: usize>(cluster: &Cluster, requests: [RequestPool; N]) -> [String; N] {
+        let mut known = RegistryState::default();
+        let mut random = 0;
+        requests.map(|request| {
+            random += 1;
+            grant(&mut known, cluster, &request, [random; 16], 0).unwrap().1.to_string()
+        })
+    }
+
+    /// Hosts that create one name at once must agree, so these subnets are wire format.
+    #[test]
+    fn named_pool_is_the_same_in_any_order() {
+        let cluster = Builder::default().node(1).node(2).build();
+        for (pool, front, back) in [
+            ("", "10.36.160.0/20", "10.38.176.0/20"),
+            ("0.0.0.0/24", "10.32.74.0/24", "10.32.107.0/24"),
+            ("::/64", "fd0c:4964:f4c1:3581::/64", "fdca:5da0:28d:7644::/64"),
+        ] {
+            let request = |name| named(name, pool);
+            assert_eq!(offers(&cluster, ["front", "back"].map(request)), [front, back]);
+            assert_eq!(offers(&cluster, ["back", "front"].map(request)), [back, front]);
+        }
+    }
+
+    #[test]
+    fn declined_named_pool_is_not_offered_again() {
+        let cluster = Builder::default().node(1).node(2).build();
+        for pool in ["", "0.0.0.0/24", "::/64"] {
+            let [declined, next] = offers(&cluster, [named("front", pool), named("front", pool)]);
+            assert_ne!(declined, next);
+        }
+    }
+
+    #[test]
+    fn first_free_subnet_is_offered_unless_all_hosts_use_the_name() {
+        let pair = || Builder::default().node(1).node(2);
+        let older =
+            Capability::ALL.iter().copied().filter(|known| *known != Capability::NamedPools);
+        let mixed = pair().change_node(2, |node| node.capabilities = older.collect());
+
+        for (cluster, request) in [
+            (pair(), any()),
+            (mixed, named("front", "")),
+            (Builder::default().node(1), named("front", "")),
+        ] {
+            assert_eq!(offers(&cluster.build(), [request]), ["10.32.0.0/20"]);
+        }
     }
 
     #[test]

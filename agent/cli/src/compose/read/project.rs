@@ -171,6 +171,16 @@ impl Project {
             .context("cannot parse the output of `docker compose config`")
     }
 
+    /// Returns the cluster's name for the network `key`, as a value for a Compose file. A default
+    /// name follows the project's, so that the file also works under another project name.
+    pub(crate) fn portable_network_name(&self, key: &str) -> String {
+        let name = self.networks[key].cluster_name();
+        if name == format!("{}_{key}", self.name) {
+            return format!("${{COMPOSE_PROJECT_NAME}}_{key}");
+        }
+        name.into()
+    }
+
     pub(crate) fn from_document(document: Value) -> serde_json::Result<Self> {
         let mut project = Self::deserialize(&document)?;
         project.document = document;

@@ -64,7 +64,9 @@ pub(super) fn invalid_settings(project: &Project, key: &str) -> Vec<Advice> {
         let problem = format!(
             "network {key} does not use weft's IPAM driver, so hosts allocate the same addresses"
         );
-        let remedy = "add `ipam: {driver: weft}`";
+        let name = project.portable_network_name(key);
+        let remedy =
+            format!(r#"add `ipam: {{driver: weft, options: {{weft.network: "{name}"}}}}`"#);
         advice.push(Advice::problem("network-ipam", &members, problem, remedy));
     }
 
@@ -145,4 +147,23 @@ fn create_command(network: &Network, state: &HostState) -> ShellCommand {
         .flag("encrypted", declared_encryption(network).unwrap_or(state.has_public_paths))
         .option("opt", network.driver_opts.get(MTU_OPTION).map(|mtu| format!("mtu={mtu}")))
         .option("opt", binding.map(|address| format!("{BINDING_OPTION}={address}")))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::compose::fixture::project;
+
+    #[test]
+    fn advice_for_the_ipam_driver_passes_the_name() {
+        let mut project = project(json!({"web": {}}));
+        project.networks.get_mut("default").unwrap().driver = Some("weft".into());
+
+        let advice = invalid_settings(&project, "default");
+
+        let options = r#"options: {weft.network: "${COMPOSE_PROJECT_NAME}_default"}"#;
+        assert_eq!(advice[0].remedy, format!("add `ipam: {{driver: weft, {options}}}`"));
+    }
 }

@@ -170,12 +170,7 @@ fn name_for_ipam(layout: &Layout<'_>, key: &str) -> Option<String> {
     if !was_named && !is_new(layout, key) {
         return None;
     }
-
-    let name = layout.project.networks[key].cluster_name();
-    if name == format!("{}_{key}", layout.project.name) {
-        return Some(format!("${{COMPOSE_PROJECT_NAME}}_{key}"));
-    }
-    Some(name.into())
+    Some(layout.project.portable_network_name(key))
 }
 
 /// Returns the network's IPAM pools, with allocation ranges added and unused IPv6 subnets removed.

@@ -34,6 +34,8 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::EncryptedFailover, V0_7, services::behind_stopped_agents),
     (Capability::NetworkMetrics, V0_7, network_metrics),
     (Capability::JointFailover, V0_8, services::awaiting_stopped_agents),
+    // This affects only the subnets of later networks.
+    (Capability::NamedPools, V0_8, |_| Vec::new()),
 ];
 
 /// The checks for features that have no capability because hosts need not agree on them. Each is

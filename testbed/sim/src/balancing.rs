@@ -3,20 +3,25 @@
 //! An [incident](incidents) changes the simulated hosts, and records in the [`Site`](site::Site) what
 //! really works. Four times a second, a [client](clients) on each host finds the replicas that its
 //! connections would go to. The [oracle] compares the two, and reads no agent's opinion.
+//!
+//! Some seeds run a project on [two networks](two_networks) instead.
 
+mod two_networks;
 mod incidents;
 mod scenario;
+mod requests;
 mod tasks;
 mod oracle;
 mod clients;
 mod site;
 
-use self::{incidents::INCIDENTS, scenario::Scenario, site::Transport};
+use self::{incidents::INCIDENTS, scenario::Scenario, site::Transport, two_networks::OUTAGES};
 use crate::simulation::{Fault, Options, Simulation};
 
-/// The number of consecutive seeds that cover every incident on both kinds of network.
+/// The number of consecutive seeds that cover every incident on both kinds of network, and every
+/// outage of the project with two networks.
 #[doc(hidden)]
-pub const BALANCING_SEEDS: u64 = 2 * INCIDENTS.len() as u64;
+pub const BALANCING_SEEDS: u64 = (2 * INCIDENTS.len() + OUTAGES.len()) as u64;
 
 /// Runs one simulation of drains and balancing.
 ///
@@ -42,6 +47,10 @@ fn simulate(simulation: &mut Simulation, options: Options) -> Result<(), Fault> 
     }
 
     let variant = (options.seed % BALANCING_SEEDS) as usize;
+    if let Some(index) = variant.checked_sub(2 * INCIDENTS.len()) {
+        return two_networks::run(simulation, OUTAGES[index]);
+    }
+
     let transport = [Transport::Plain, Transport::Encrypted][variant % 2];
     let mut scenario = Scenario::deploy(simulation, transport)?;
     scenario.run(INCIDENTS[variant / 2])?;

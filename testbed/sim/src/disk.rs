@@ -18,7 +18,7 @@ pub(crate) struct Disk {
     state: Arc<LocalState>,
     writing: Option<Arc<LocalState>>,
     /// The generation of the agent's last start.
-    generation: Option<u32>,
+    pub(crate) generation: Option<u32>,
     /// The mark published to peers, which lets them detect a restored old copy of the disk.
     mark: u64,
     peers: PeerCache,
@@ -116,9 +116,10 @@ impl Disk {
     }
 
     /// Loads the state for an agent that starts at `unix`. Returns `None` if the disk cannot record
-    /// the new generation.
+    /// the new generation. A full disk can, because the agent overwrites the file in place.
     pub(crate) fn start(&mut self, me: NodeId, unix: u64) -> Option<Found> {
-        if !self.is_writable() {
+        let can_overwrite = self.condition == Condition::Full && self.generation.is_some();
+        if !self.is_writable() && !can_overwrite {
             return None;
         }
         // Compute the generation in the same way as the real node identity.

@@ -108,7 +108,7 @@ impl Simulation {
         }
     }
 
-    fn heal_network(&mut self) {
+    pub(crate) fn heal_network(&mut self) {
         note!(self.world, "*", "network faults cleared");
         self.world.network.heal();
         self.world.network.set_loss(0.0);

@@ -131,7 +131,7 @@ impl Host {
     }
 
     /// Starts the agent if it is stopped, and returns whether it is running. The start fails if the
-    /// host is off, the agent must stay stopped, or its state directory is not writable.
+    /// host is off, the agent must stay stopped, or its disk cannot store the generation.
     pub(crate) fn start(&mut self, world: &mut World) -> bool {
         if self.agent.is_some() || self.is_off || self.is_stopped {
             return self.agent.is_some();
@@ -140,6 +140,9 @@ impl Host {
             note!(world, self.index, "agent failed to start: disk is not writable");
             return false;
         };
+        if world.is(Mutant::SkipsGeneration) && !self.disk.is_writable() {
+            self.disk.generation = found.previous;
+        }
         Mutant::forget(world.mutant, &mut found.state);
         if world.is(Mutant::ForgetsEncryption) {
             found.peers = <_>::default();

@@ -6,7 +6,7 @@ use clap::ValueEnum;
 use serde_json::json;
 use weft_control::state::LocalState;
 use weft_desired::{Desired, RemoteEndpoint};
-use weft_model::{ClusterView, Key, Liveness, NodeId, Record, Revised};
+use weft_model::{Capability, ClusterView, Key, Liveness, NodeId, Record, Revised};
 
 use crate::{identity::DAY_SECONDS, world::World};
 
@@ -106,6 +106,15 @@ pub enum Mutant {
     /// Lose a drained host's withdrawals on restart.
     #[doc(hidden)]
     ForgetsWithdrawals,
+    /// Start on a full disk without storing the new generation.
+    #[doc(hidden)]
+    SkipsGeneration,
+    /// Fail over on an encrypted network, whatever the container does on a plain one.
+    #[doc(hidden)]
+    ElectsPerNetwork,
+    /// Give a new network the first free subnet.
+    #[doc(hidden)]
+    IgnoresNetworkNames,
 }
 
 impl Mutant {
@@ -124,6 +133,9 @@ impl Mutant {
                 | Self::AcknowledgesEarly
                 | Self::TrustsNewSuccessor
                 | Self::ForgetsWithdrawals
+                | Self::SkipsGeneration
+                | Self::ElectsPerNetwork
+                | Self::IgnoresNetworkNames
         )
     }
 
@@ -165,6 +177,14 @@ impl Mutant {
         if world.is(Self::TakesHostForAgent) {
             let ClusterView { members, stopped, .. } = Arc::make_mut(&mut view);
             Arc::make_mut(stopped).retain(|node| !members.contains_key(node));
+        }
+        if world.is(Self::ElectsPerNetwork) {
+            let others =
+                Capability::ALL.iter().filter(|known| **known != Capability::JointFailover);
+            let members = Arc::make_mut(&mut view).members.values_mut().map(Arc::make_mut);
+            for node in members.filter_map(|member| member.node.as_mut()) {
+                node.capabilities = others.clone().copied().collect();
+            }
         }
         if world.is(Self::IgnoresOldTombstones) {
             for member in Arc::make_mut(&mut view).members.values_mut().map(Arc::make_mut) {

@@ -212,10 +212,20 @@ impl Workload {
         &mut self,
         host: &mut Host,
         world: &mut World,
-        mut fields: serde_json::Value,
+        fields: serde_json::Value,
     ) {
         self.containers += 1;
-        let sandbox = format!("/run/netns/c{}", self.containers);
+        self.attach_sandbox(host, world, format!("/run/netns/c{}", self.containers), fields);
+    }
+
+    /// Like [`attach_with`](Self::attach_with), for a `sandbox` that may be on other networks too.
+    pub(crate) fn attach_sandbox(
+        &mut self,
+        host: &mut Host,
+        world: &mut World,
+        sandbox: SandboxId,
+        mut fields: serde_json::Value,
+    ) {
         host.kernel.sandboxes.insert(sandbox.clone());
 
         fields["sandbox"] = serde_json::json!(Sandbox::Path(sandbox.clone().into()));

@@ -65,6 +65,9 @@ fn planted_balancing_bugs_are_found() {
         (Mutant::AcknowledgesEarly, 18, "before applying it"),
         (Mutant::TrustsNewSuccessor, 4, "leads to only []"),
         (Mutant::ForgetsWithdrawals, 4, "was replaced"),
+        (Mutant::SkipsGeneration, 22, "has no agent"),
+        (Mutant::ElectsPerNetwork, 24, "has its writer on"),
+        (Mutant::IgnoresNetworkNames, 24, "share a subnet"),
     ] {
         let found = (first..first + 200).find(|&seed| {
             let outcome = run_balancing(Options { seed, hosts: 3, mutant: Some(mutant) });

@@ -28,9 +28,10 @@ pub(super) enum Incident {
     SlowDisk,
     ContainerDrain,
     LateSuccessor,
+    StartOnFullDisk,
 }
 
-pub(super) const INCIDENTS: [Incident; 11] = [
+pub(super) const INCIDENTS: [Incident; 12] = [
     Incident::ShortOutage,
     Incident::Lasting(FailureKind::LinkDown),
     Incident::Lasting(FailureKind::PowerLoss),
@@ -42,6 +43,7 @@ pub(super) const INCIDENTS: [Incident; 11] = [
     Incident::SlowDisk,
     Incident::ContainerDrain,
     Incident::LateSuccessor,
+    Incident::StartOnFullDisk,
 ];
 
 impl Scenario<'_> {
@@ -61,6 +63,7 @@ impl Scenario<'_> {
             Incident::SlowDisk => self.publish_on_slow_disk(host)?,
             Incident::ContainerDrain => self.drain_container(replica)?,
             Incident::LateSuccessor => self.late_successor(host)?,
+            Incident::StartOnFullDisk => self.start_on_full_disk(replica)?,
         }
 
         for index in 0..self.site.replicas.len() {
@@ -126,8 +129,30 @@ impl Scenario<'_> {
         if condition == Condition::Hanging {
             self.watch(WRITE_TIMEOUT)?;
         }
+        self.end_bad_disk(host)
+    }
 
-        let agent = self.sim.hosts[host].agent.as_ref().expect("the agent is running");
+    /// Restarts an agent on a full disk, before and after its replica breaks.
+    fn start_on_full_disk(&mut self, replica: usize) -> Result<(), Fault> {
+        self.maybe_drain_a_host()?;
+        let host = self.site.replicas[replica].host;
+        self.sim.hosts[host].disk.condition = Condition::Full;
+
+        self.restart_agent(host)?;
+        self.break_replica(replica);
+        self.settle()?;
+
+        // The new agent starts from the stored health, until it has checked its containers again.
+        self.allow(RECORD_BOUND);
+        self.restart_agent(host)?;
+        self.end_bad_disk(host)
+    }
+
+    /// Checks that `host` reports its disk, and repairs it.
+    fn end_bad_disk(&mut self, host: usize) -> Result<(), Fault> {
+        let Some(agent) = &self.sim.hosts[host].agent else {
+            return Err(self.sim.fault(format!("n{host} has no agent on a bad disk")));
+        };
         if agent.core.snapshot().disk_failure.is_none() {
             return Err(self.sim.fault(format!("n{host} does not report its disk")));
         }
@@ -143,22 +168,22 @@ impl Scenario<'_> {
         let ports = ports.expect("the JSON is a valid list of ports");
 
         self.sim.hosts[host].disk.condition = Condition::Hanging;
-        let request = self.send(host, Request::Ports(container, Some(ports)));
+        let request = self.sim.send(host, Request::Ports(container, Some(ports)));
         self.watch(6 * SECOND)?;
         if self.sim.world.is(Mutant::AbandonsSlowPorts) {
-            self.send(host, Request::Ports(container, None));
+            self.sim.send(host, Request::Ports(container, None));
         }
         if self.sim.world.chance(0.2) {
             self.watch(84 * SECOND)?;
         }
 
         self.sim.hosts[host].disk.condition = Condition::Fine;
-        self.response(host, request)?;
+        self.sim.wait_for_success(host, request)?;
         self.watch(SECOND)?;
         if self.sim.hosts[host].kernel.published_backends(HOST_PORT).is_empty() {
             return Err(self.sim.fault(format!("n{host} has not opened a port on a slow disk")));
         }
-        self.request(host, Request::Ports(container, None)).map(drop)
+        self.sim.perform(host, Request::Ports(container, None)).map(drop)
     }
 
     /// Drains one replica. A host must have stopped using it by the time of its acknowledgement.
@@ -171,8 +196,8 @@ impl Scenario<'_> {
         let peer = self.pick_other_host(host);
         self.sim.hosts[peer].is_slow = true;
         self.site.replicas[replica].is_drained = true;
-        self.request(host, drain(true))?;
-        self.wait_for(&format!("n{peer} acknowledges the drain"), |sim| {
+        self.sim.perform(host, drain(true))?;
+        self.sim.wait_for(&format!("n{peer} acknowledges the drain"), |sim| {
             let member = sim.hosts[host].agent.as_ref()?.cluster.member(node_id(peer))?;
             member.drained.get(&network)?.contains(&endpoint).then_some(())
         })?;
@@ -187,7 +212,7 @@ impl Scenario<'_> {
         self.restart_agent(restarted)?;
 
         self.site.replicas[replica].is_drained = false;
-        self.request(host, drain(false))?;
+        self.sim.perform(host, drain(false))?;
         self.allow(RECORD_BOUND);
         Ok(())
     }
@@ -209,7 +234,7 @@ impl Scenario<'_> {
         self.start_containers()?;
         self.settle()?;
         if self.sim.world.is(Mutant::TrustsNewSuccessor) {
-            self.request(host, Request::Drain { target: DrainTarget::Node, draining: true })?;
+            self.sim.perform(host, Request::Drain { target: DrainTarget::Node, draining: true })?;
         }
 
         let lasts = self.sim.world.chance(0.5);

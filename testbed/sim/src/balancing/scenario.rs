@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use rand::seq::SliceRandom as _;
 use serde_json::{from_value, json};
-use weft_control::request::{Answer, DrainTarget, Request, RequestId, ServiceOrder};
+use weft_control::request::{DrainTarget, Request, ServiceOrder};
 use weft_model::EndpointId;
 
 use super::{
@@ -47,7 +47,7 @@ impl<'a> Scenario<'a> {
         };
         let network = json!({"name": NETWORK, "encrypted": transport == Transport::Encrypted});
         let network = from_value(network).expect("the JSON is a valid network request");
-        scenario.request(0, Request::CreateNetwork(network))?;
+        scenario.sim.perform(0, Request::CreateNetwork(network))?;
 
         for service in SERVICES {
             scenario.declare(service)?;
@@ -74,7 +74,7 @@ impl<'a> Scenario<'a> {
             definition["prefer"] = json!("standby");
         }
         let definition = from_value(definition).expect("the JSON is a valid service");
-        self.request(0, Request::Service(ServiceOrder::Create(definition)))?;
+        self.sim.perform(0, Request::Service(ServiceOrder::Create(definition)))?;
 
         let mut hosts = self.sim.present();
         hosts.shuffle(&mut self.sim.world.random);
@@ -175,7 +175,7 @@ impl<'a> Scenario<'a> {
             json!({"network": NETWORK, "name": name, "service": service.map(Service::label)});
         world.audit.latest = None;
         users.attach_with(&mut hosts[host], world, fields);
-        self.wait_for(&format!("{name} is attached"), |sim| sim.world.audit.latest)
+        self.sim.wait_for(&format!("{name} is attached"), |sim| sim.world.audit.latest)
     }
 
     /// Lets the replica with `index` exit, without a detach.
@@ -199,7 +199,7 @@ impl<'a> Scenario<'a> {
     }
 
     pub(super) fn drain_host(&mut self, host: usize) -> Result<(), Fault> {
-        self.request(host, Request::Drain { target: DrainTarget::Node, draining: true })?;
+        self.sim.perform(host, Request::Drain { target: DrainTarget::Node, draining: true })?;
         self.site.drain = Some(HostDrain { host, since: self.sim.world.now });
         self.oracle.uninformed = self.site.failure.map(|failure| failure.host);
         self.allow(RECORD_BOUND);
@@ -208,7 +208,8 @@ impl<'a> Scenario<'a> {
 
     pub(super) fn undo_host_drain(&mut self) -> Result<(), Fault> {
         if let Some(HostDrain { host, .. }) = self.site.drain.take() {
-            self.request(host, Request::Drain { target: DrainTarget::Node, draining: false })?;
+            self.sim
+                .perform(host, Request::Drain { target: DrainTarget::Node, draining: false })?;
             self.allow(RECORD_BOUND);
         }
         self.settle()
@@ -270,41 +271,7 @@ impl<'a> Scenario<'a> {
             self.allow(DETECTION_BOUND);
         }
     }
-
-    /// Sends a request that must succeed.
-    pub(super) fn request(&mut self, host: usize, request: Request) -> Result<Answer, Fault> {
-        let id = self.send(host, request);
-        self.response(host, id)
-    }
-
-    pub(super) fn send(&mut self, host: usize, request: Request) -> RequestId {
-        self.sim.hosts[host].ask(&mut self.sim.world, request).expect("the agent is running")
-    }
-
-    pub(super) fn response(&mut self, host: usize, id: RequestId) -> Result<Answer, Fault> {
-        let what = format!("n{host} answers request {}", id.0);
-        let answer = self.wait_for(&what, |sim| sim.users.other_answers.remove(&(host, id)))?;
-        answer.map_err(|refusal| self.sim.fault(format!("n{host} refused a request: {refusal}")))
-    }
-
-    /// Processes one event at a time until `probe` returns a value.
-    pub(super) fn wait_for<T>(
-        &mut self,
-        what: &str,
-        mut probe: impl FnMut(&mut Simulation) -> Option<T>,
-    ) -> Result<T, Fault> {
-        let deadline = self.sim.world.now + REQUEST_TIMEOUT;
-        loop {
-            if let Some(value) = probe(self.sim) {
-                return Ok(value);
-            }
-            if !self.sim.step(deadline)? {
-                return Err(self.sim.fault(format!("timed out waiting until {what}")));
-            }
-        }
-    }
 }
 
 const NETWORK: &str = "shop";
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_millis(250);

@@ -33,7 +33,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("shop --subnet 10.40.0.0/24")?;
     let web = lab.host(2).container("web-on-h2")?;
-    web.attach("shop", "--service storefront --label tier=<b>front</b>")?;
+    web.attach("shop", "--service storefront --label tier=<b>front</b> -p 8000:80")?;
     let host = lab.host(1);
 
     let (dashboard, address) = start(host)?;
@@ -55,7 +55,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     browser.open(&format!("{address}#/container/{id}"))?;
     browser.shows("body", &["No problems", "h2", "web-on-h2", "storefront", "10.40.0.0/24"])?;
     // The label's markup is shown as text.
-    browser.shows("aside", &["tier=<b>front</b>", "Path"])?;
+    browser.shows("aside", &["tier=<b>front</b>", "Path", "8000 to 80/tcp"])?;
     ensure!(code("", &address)? == "401", "the one-time key was accepted twice");
 
     browser.activate("nav a", "Service map")?;

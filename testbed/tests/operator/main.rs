@@ -15,6 +15,7 @@ mod install;
 mod json_output;
 mod limits;
 mod network_move;
+mod ports;
 mod silent_faults;
 mod strict_api;
 mod systemd;

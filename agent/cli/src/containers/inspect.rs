@@ -3,6 +3,7 @@ use serde_json::{Value, json};
 use weft_api::types::{EndpointStatus, NetworkDetails, NodeStatus, ServiceDetails};
 use weft_control::cluster::lookup::Reference;
 
+use super::host_ports::HostPorts;
 use crate::{
     Client,
     common::{docker_format, output::Output},
@@ -40,6 +41,7 @@ enum Kind {
 
 struct Objects {
     endpoints: Vec<EndpointStatus>,
+    host_ports: HostPorts,
     networks: Vec<NetworkDetails>,
     services: Vec<ServiceDetails>,
     nodes: Vec<NodeStatus>,
@@ -47,8 +49,11 @@ struct Objects {
 
 impl Inspect {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let objects = Objects::fetch(agent, self.network.as_deref()).await?;
+        let mut objects = Objects::fetch(agent, self.network.as_deref()).await?;
         let kinds = self.kind.as_ref().map_or_else(Kind::value_variants, std::slice::from_ref);
+        if kinds.contains(&Kind::Container) {
+            objects.read_host_ports(agent, &self.names).await;
+        }
 
         let mut shown = Vec::new();
         for name in &self.names {
@@ -82,6 +87,7 @@ impl Objects {
     async fn fetch(agent: &Client, network: Option<&str>) -> anyhow::Result<Self> {
         let mut objects = Self {
             endpoints: agent.endpoints().await?,
+            host_ports: HostPorts::default(),
             networks: agent.detailed_networks().await?,
             services: agent.services(None).await?,
             nodes: agent.nodes().await?,
@@ -94,16 +100,23 @@ impl Objects {
         Ok(objects)
     }
 
+    /// Reads the ports of the containers that `names` refer to, without querying any other host.
+    async fn read_host_ports(&mut self, agent: &Client, names: &[String]) {
+        let named = Vec::from_iter(names.iter().flat_map(|name| self.containers(name)).cloned());
+        self.host_ports = HostPorts::read(agent, &self.nodes, &named).await;
+    }
+
+    fn containers(&self, name: &str) -> impl Iterator<Item = &EndpointStatus> {
+        let wanted = Reference::new(name);
+        self.endpoints.iter().filter(move |endpoint| wanted.matches(&endpoint.name, endpoint.id))
+    }
+
     /// Returns the JSON of each object of this `kind` that `name` refers to.
     fn named(&self, kind: Kind, name: &str) -> Vec<Value> {
         let wanted = Reference::new(name);
         match kind {
             Kind::Container => {
-                let matching = self
-                    .endpoints
-                    .iter()
-                    .filter(|endpoint| wanted.matches(&endpoint.name, endpoint.id));
-                matching.map(|endpoint| json!(endpoint)).collect()
+                self.containers(name).map(|endpoint| self.host_ports.describe(endpoint)).collect()
             }
             Kind::Network => {
                 let matching: Vec<_> = self

@@ -12,3 +12,4 @@ mod resolver_files;
 mod supervisor;
 pub(crate) mod drain;
 mod unattached;
+mod host_ports;

@@ -2,12 +2,16 @@ use std::{io::Write, net::SocketAddr, num::NonZeroU16};
 
 use clap::Args;
 use weft_api::types::PublishedPort;
-use weft_control::projection::host_ports;
+use weft_control::{cluster::lookup::Reference, projection::host_ports};
 use weft_model::Protocol;
 
+use super::host_ports::{HostPorts, ranges};
 use crate::{
     Client, Format,
-    common::{output::Output, parse},
+    common::{
+        output::{self, Output},
+        parse,
+    },
 };
 
 /// List a container's published ports
@@ -26,7 +30,14 @@ pub(crate) struct Port {
 
 impl Port {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut ports = agent.endpoint_ports(&self.container).await?;
+        let mut ports = match agent.endpoint_ports(&self.container).await {
+            Err(error) if error.is_missing() => {
+                self.refuse_remote(agent).await?;
+                return Err(error.into());
+            }
+            ports => ports?,
+        };
+
         if let Some((port, protocol)) = self.port {
             ports.retain(|mapping| {
                 mapping.container_port == port.get() && mapping.protocol == protocol
@@ -53,4 +64,42 @@ impl Port {
         }
         Ok(())
     }
+
+    /// Fails with the hosts and the ports of the container, if other hosts have it. Printing those
+    /// ports as a result would make a script connect to this host.
+    async fn refuse_remote(&self, agent: &Client) -> anyhow::Result<()> {
+        let wanted = Reference::new(&self.container);
+        let mut nodes = agent.nodes().await?;
+        nodes.retain(|node| !node.this);
+        let mut endpoints = agent.endpoints().await?;
+        endpoints.retain(|endpoint| wanted.matches(&endpoint.name, endpoint.id));
+        let host_ports = HostPorts::read(agent, &nodes, &endpoints).await;
+
+        let mut places = Vec::new();
+        for node in &nodes {
+            let hosted = endpoints.iter().filter(|endpoint| endpoint.node_id == node.id);
+            let ports: Option<Vec<_>> = hosted.map(|endpoint| host_ports.of(endpoint)).collect();
+            let summary = match ports {
+                Some(by_endpoint) if by_endpoint.is_empty() => continue,
+                Some(by_endpoint) => describe(by_endpoint.concat()),
+                None => "did not report its ports".to_owned(),
+            };
+            places.push(format!("on {}, which {summary}", node.name));
+        }
+
+        anyhow::ensure!(
+            places.is_empty(),
+            "container {} is not on this host, but {}",
+            self.container,
+            places.join(", and ")
+        );
+        Ok(())
+    }
+}
+
+fn describe(ports: Vec<PublishedPort>) -> String {
+    if ports.is_empty() {
+        return "publishes no port for it".to_owned();
+    }
+    format!("publishes {}", output::list(ranges(ports)))
 }

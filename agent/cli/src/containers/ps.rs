@@ -9,7 +9,7 @@ use weft_control::cluster::lookup::{self, Reference};
 use weft_model::NetworkId;
 
 use self::ports::Ports;
-use super::{container, run::UNATTACHED, unattached::Unattached};
+use super::{container, host_ports::HostPorts, run::UNATTACHED, unattached::Unattached};
 use crate::{
     Client,
     common::{
@@ -66,8 +66,18 @@ impl Ps {
             return Ok(out.show(&ids, |out| ids.iter().try_for_each(|id| writeln!(out, "{id}")))?);
         }
 
+        // A table gets the PORTS column only on a terminal, because scripts rely on the released
+        // columns. Without it, there is no need to wait for the other hosts.
+        let has_ports_column = out.format == Format::Table && io::stdout().is_terminal();
+        let host_ports = if has_ports_column || out.format == Format::Json {
+            HostPorts::read(agent, &nodes, &endpoints).await
+        } else {
+            HostPorts::default()
+        };
+
         // Commands without an endpoint are local, so omit them if --node selects another host.
-        let mut entries: Vec<_> = endpoints.iter().map(|endpoint| json!(endpoint)).collect();
+        let mut entries =
+            Vec::from_iter(endpoints.iter().map(|endpoint| host_ports.describe(endpoint)));
         let mut unattached_rows = Vec::new();
         if let Some(local) = nodes.iter().find(|node| node.this) {
             for command in &unattached {
@@ -76,9 +86,8 @@ impl Ps {
             }
         }
 
-        // Add the PORTS column only on a terminal, because scripts rely on the released columns.
-        if out.format == Format::Table && io::stdout().is_terminal() {
-            let ports = Ports::read(agent, &nodes, &endpoints).await?;
+        if has_ports_column {
+            let ports = Ports::read(agent, host_ports).await?;
             let rows = endpoints.iter().map(|endpoint| append(row(endpoint), ports.of(endpoint)));
             let unattached_rows = unattached_rows.into_iter().map(|row| append(row, "-".into()));
             return Ok(out.table(append(HEADINGS, "PORTS"), rows.chain(unattached_rows))?);
@@ -157,6 +166,7 @@ fn describe_unattached(command: &Unattached, node: &NodeStatus) -> Value {
         "addresses": [],
         "aliases": [],
         "labels": {},
+        "host_ports": [],
         "reachable": true,
     })
 }

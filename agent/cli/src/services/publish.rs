@@ -168,6 +168,13 @@ impl Publish {
         if is_labelled {
             warn_of_declaration(&status);
         }
+        if status.backends.is_empty() {
+            let name = status.name.as_service();
+            output::warn(format_args!(
+                "service {name} matches no container on network {}",
+                status.network
+            ));
+        }
         if let Some(warning) = spanning_warning(&status) {
             output::warn(warning);
         }

@@ -6,6 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
 };
 
+use nix::unistd::geteuid;
 use weft_model::Chain;
 use weft_vxlan::{Namespace, Preflight, Underlay, is_own_vxlan_port};
 
@@ -66,6 +67,9 @@ fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
 
     if taken.is_empty() {
         steps.passed("ports", format!("UDP ports {} are free", list(ports)))
+    } else if !geteuid().is_root() {
+        // Only root can reach the agent and its networks, which are the likely users of the ports.
+        steps.unknown("ports", "UDP ports are in use; run as root to check whether weft has them")
     } else {
         steps.failed(
             "ports",

@@ -223,6 +223,22 @@ function Answers({ name, network }) {
   return html`<span>${answers ?? "…"}</span>`;
 }
 
+/** The ports that a container on another host publishes. Only that host knows them. */
+function RemotePorts({ endpoint: { id, node_id } }) {
+  const [text, setText] = useState();
+  useEffect(() => {
+    let isCurrent = true;
+    setText();
+    get(`/v1/nodes/${node_id}/endpoints?here=true`)
+      .then((endpoints) => portsOf(endpoints.find((endpoint) => endpoint.id === id)) || "none", () => "unknown, because its host does not respond")
+      .then((found) => isCurrent && setText(found));
+    return () => (isCurrent = false);
+  }, [id, node_id]);
+  return html`<span>${text ?? "…"}</span>`;
+}
+
+const portsOf = (endpoint) => (endpoint?.ports ?? []).map((port) => `${port.host_port} to ${port.container_port}/${port.protocol}`).join(", ");
+
 function ContainerDetails({ state, id }) {
   const endpoint = state.endpoints.find((endpoint) => endpoint.id === id);
   if (!endpoint) return null;
@@ -235,7 +251,7 @@ function ContainerDetails({ state, id }) {
     ["Aliases", endpoint.aliases.join(", ")],
     ["Project", endpoint.project],
     ["Service", serviceLinks(state, [endpoint])],
-    ["Ports", (endpoint.ports ?? []).map((port) => `${port.host_port} to ${port.container_port}/${port.protocol}`).join(", ")],
+    ["Ports", node?.this ? portsOf(endpoint) : html`<${RemotePorts} endpoint=${endpoint} />`],
     ["DNS answer", html`<${Answers} name=${endpoint.name} network=${endpoint.network} />`],
     ["Path", node && path(state, node)],
     ["Labels", Object.entries(endpoint.labels ?? {}).map(([key, value]) => html`<div><code>${key}=${value}</code></div>`)],

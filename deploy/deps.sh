@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that building, running and showing weft need, if they are missing, and
 # those for each word that is given:
+#   alerts        node-exporter, and what makes a small file system
 #   applications  PostgreSQL, Redis and their Python clients
 #   bpf           to compile the fast path's programs
 #   browser       to try the dashboard
@@ -67,6 +68,10 @@ for word in "$@"; do
       need clang-14 clang-14
       need llvm-strip-14 llvm-14
       [ -e /usr/include/bpf/bpf_helpers.h ] || missing="$missing libbpf-dev"
+      ;;
+    alerts)
+      need prometheus-node-exporter prometheus-node-exporter
+      need mke2fs e2fsprogs
       ;;
     browser)
       need chromium chromium

@@ -140,6 +140,7 @@ test-dashboard: deps lab-build ## Test the dashboard in Chromium
 	testbed/suite test-dashboard
 
 test-alerts: deps web-deps lab-build ## Raise every shipped alert in Prometheus, with real agents
+	@deploy/deps.sh alerts
 	testbed/suite test-alerts
 
 test-systemd: deps engine-deps current-programs lab-build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade

@@ -51,6 +51,28 @@ groups:
         annotations:
           summary: "The weft agent on {{ $labels.instance }} is down"
           description: "Unencrypted traffic between running containers continues, but the host has no weft DNS or encrypted networks and receives no cluster updates. Run `systemctl status weft` on the host."
+      - alert: WeftNoTargets
+        # WeftAgentDown needs a target. The second part covers a job with another name.
+        expr: absent(up{job="weft"}) unless on () weft_gossip_nodes
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Prometheus scrapes no weft agent"
+          description: "No other alert for weft can fire. Check the discovery URL of the job, and run `systemctl status weft` on the host that serves it."
+      - alert: WeftDiskFillsUp
+        # This needs node-exporter. Once a disk is full, WeftError reports state-unwritable.
+        expr: >-
+          min by (instance, device) (
+            node_filesystem_avail_bytes{fstype!~"tmpfs|ramfs|overlay"} / node_filesystem_size_bytes
+            and node_filesystem_readonly == 0
+          ) < 0.1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.device }} on {{ $labels.instance }} has {{ $value | humanizePercentage }} of its space left"
+          description: "Free some space. If the disk of /var/lib/weft is full, no container can join a network on that host."
       - alert: WeftCertificateEnds
         expr: weft_certificate_expiry_timestamp_seconds - time() < 7 * 86400
         for: 1h

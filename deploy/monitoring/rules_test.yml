@@ -154,3 +154,66 @@ tests:
             exp_annotations:
               summary: h2:9480 has been drained for a day
               description: "If the maintenance is over, run `weft drain NODE --undo`."
+
+  # The discovery stops listing the agents after 10 minutes.
+  - interval: 1m
+    input_series:
+      - series: up{job="weft", instance="h1"}
+        values: 1x10 stale
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: WeftNoTargets
+      - eval_time: 17m
+        alertname: WeftNoTargets
+        exp_alerts:
+          - exp_labels: {severity: critical, job: weft}
+            exp_annotations:
+              summary: Prometheus scrapes no weft agent
+              description: "No other alert for weft can fire. Check the discovery URL of the job, and run `systemctl status weft` on the host that serves it."
+
+  # A job with another name counts too.
+  - interval: 1m
+    input_series:
+      - series: weft_gossip_nodes{job="overlay", instance="h1", state="alive"}
+        values: 3x20
+    alert_rule_test:
+      - eval_time: 17m
+        alertname: WeftNoTargets
+
+  # A disk with two mount points fires once. Roomy and read-only ones do not.
+  - interval: 1m
+    input_series:
+      - series: node_filesystem_avail_bytes{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/"}
+        values: 5x20
+      - series: node_filesystem_size_bytes{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/"}
+        values: 100x20
+      - series: node_filesystem_readonly{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/"}
+        values: 0x20
+      - series: node_filesystem_avail_bytes{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/var/lib/docker"}
+        values: 5x20
+      - series: node_filesystem_size_bytes{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/var/lib/docker"}
+        values: 100x20
+      - series: node_filesystem_readonly{instance="h1", device="/dev/sda1", fstype="ext4", mountpoint="/var/lib/docker"}
+        values: 0x20
+      - series: node_filesystem_avail_bytes{instance="h1", device="/dev/sdb1", fstype="xfs", mountpoint="/srv"}
+        values: 50x20
+      - series: node_filesystem_size_bytes{instance="h1", device="/dev/sdb1", fstype="xfs", mountpoint="/srv"}
+        values: 100x20
+      - series: node_filesystem_readonly{instance="h1", device="/dev/sdb1", fstype="xfs", mountpoint="/srv"}
+        values: 0x20
+      - series: node_filesystem_avail_bytes{instance="h1", device="/dev/loop0", fstype="squashfs", mountpoint="/snap/core"}
+        values: 0x20
+      - series: node_filesystem_size_bytes{instance="h1", device="/dev/loop0", fstype="squashfs", mountpoint="/snap/core"}
+        values: 100x20
+      - series: node_filesystem_readonly{instance="h1", device="/dev/loop0", fstype="squashfs", mountpoint="/snap/core"}
+        values: 1x20
+    alert_rule_test:
+      - eval_time: 14m
+        alertname: WeftDiskFillsUp
+      - eval_time: 16m
+        alertname: WeftDiskFillsUp
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: h1, device: /dev/sda1}
+            exp_annotations:
+              summary: /dev/sda1 on h1 has 5% of its space left
+              description: "Free some space. If the disk of /var/lib/weft is full, no container can join a network on that host."

@@ -59,6 +59,7 @@ set -- remove
 /usr/share/zsh/vendor-completions/_weft
 /usr/share/fish/vendor_completions.d/weft.fish
 /usr/share/man/man1/weft*.1*
+/usr/share/weft
 %doc /usr/share/doc/weft
 %license /usr/share/licenses/weft
 

@@ -44,19 +44,21 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     let rules = RULES.lines().filter(|line| !line.trim_start().starts_with("for:"));
     let dir = one.dir().display();
     fs::write(one.dir().join("rules.yml"), rules.collect::<Vec<_>>().join("\n"))?;
-    // The file adds h3, which will be in another cluster.
+    // The files add h3, which will be in another cluster, and a node-exporter.
     let configuration = format!(
         "global: {{evaluation_interval: 1s}}\nrule_files: [rules.yml]\n\
-         {}        refresh_interval: 1s\n    file_sd_configs: [{{files: [targets.json]}}]\n",
+         {}        refresh_interval: 1s\n    file_sd_configs: [{{files: [targets.json]}}]\n  \
+         - {{job_name: node, scrape_interval: 1s, file_sd_configs: [{{files: [nodes.json]}}]}}\n",
         SCRAPE.replace("15s", "1s")
     );
     fs::write(one.dir().join("prometheus.yml"), configuration)?;
     fs::write(one.dir().join("targets.json"), "[]")?;
+    fs::write(one.dir().join("nodes.json"), "[]")?;
     let command = format!(
         "cd {dir}; exec prometheus --config.file=prometheus.yml \
                            --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:9090"
     );
-    let _prometheus = Daemon::start(one, "prometheus", &["sh", "-c", &command])?;
+    let prometheus = Daemon::start(one, "prometheus", &["sh", "-c", &command])?;
     eventually(TIMEOUT, "both agents are scraped and no alert fires", || {
         ensure!(query(one, "weft_ipam_subnet_addresses{network='roomy'}")?.len() == 2);
         is_quiet(one)
@@ -128,6 +130,32 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     fs::write(one.dir().join("targets.json"), format!("[{{\"targets\": [\"{third}\"]}}]"))?;
     expect("WeftCertificateEnds", &format!("instance='{third}'"), &wait)?;
     ensure!(query(one, "ALERTS{alertname='WeftCertificateEnds'}")?.len() == 1);
+
+    // Give node-exporter a small disk of its own, so that the build machine's do not matter.
+    one.sh(&format!(
+        "cd {dir}; truncate -s 16M disk.img; mkfs.ext4 -q disk.img
+         mount --mkdir -o loop disk.img /run/disk"
+    ))?;
+    let exporter = "exec prometheus-node-exporter --web.listen-address=127.0.0.1:9100 \
+        --collector.disable-defaults --collector.filesystem \
+        --collector.filesystem.mount-points-exclude='^/($|[^r]|r[^u])'";
+    let _exporter = Daemon::start(one, "node-exporter", &["sh", "-c", exporter])?;
+    fs::write(one.dir().join("nodes.json"), r#"[{"targets": ["127.0.0.1:9100"]}]"#)?;
+    eventually(TIMEOUT, "the empty disk raises no alert", || {
+        ensure!(query(one, "node_filesystem_avail_bytes{mountpoint='/run/disk'}")?.len() == 1);
+        ensure!(query(one, "ALERTS{alertname=~'WeftDiskFillsUp|WeftNoTargets'}")?.is_empty());
+        Ok(())
+    })?;
+    one.sh("! cat /dev/zero >/run/disk/filler")?;
+    expect("WeftDiskFillsUp", "instance='127.0.0.1:9100'", &wait)?;
+
+    // Prometheus restarts while the agent that lists its targets is down.
+    drop(prometheus);
+    one.stop_agent(Stop::Gracefully)?;
+    fs::write(one.dir().join("targets.json"), "[]")?;
+    let command = command.replace("=tsdb", "=second-tsdb");
+    let _prometheus = Daemon::start(one, "second-prometheus", &["sh", "-c", &command])?;
+    expect("WeftNoTargets", "job='weft'", &wait)?;
 
     let shipped = RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     ensure!(tested == shipped.collect(), "rules.yml has other alerts than {tested:?}");

@@ -88,6 +88,8 @@ fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
 
     ensure!(machines[0].sh("weft nodes | grep -c alive")? == "3", "expected three alive nodes");
     machines[0].sh("man -w weft-network-create")?;
+    machines[0]
+        .sh("test -s $(dirname $(command -v weft))/../share/weft/monitoring/compose.yaml")?;
     lab.finish();
     Ok(())
 }

@@ -18,7 +18,7 @@ const SERVICES_DOWN: &str = "Services without a ready backend";
 const FAULT_PANELS: [&str; 2] = ["Findings", "Firing alerts"];
 
 /// Shortens the intervals, and removes the alerts' waiting times, which rules_test.yml covers.
-const HURRY: &str = "cd weft/deploy/monitoring
+const HURRY: &str = "cd /usr/local/share/weft/monitoring
     sed -i 's/15s/10s/; s/- url:.*/&\\n        refresh_interval: 10s/' stack/prometheus.yml
     sed -i '/^ *for:/d' rules.yml";
 
@@ -79,7 +79,7 @@ fn start_applications(site: &Tutorial) -> anyhow::Result<()> {
 
 fn follow_guide(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, HURRY)?;
-    let unset = site.sh(1, "cd weft/deploy/monitoring; ! docker compose config 2>&1")?;
+    let unset = site.sh(1, "cd /usr/local/share/weft/monitoring; ! docker compose config 2>&1")?;
     ensure!(unset.contains("GRAFANA_PASSWORD"), "{unset}");
 
     follow(site, &block_with(GUIDE, "--place node-exporter")?)?;

@@ -83,7 +83,7 @@ fn monitor_with_podman(site: &Tutorial) -> anyhow::Result<()> {
         let services = if index == 1 { "" } else { "node-exporter" };
         let script = format!(
             "podman network create -d weft monitornet
-             cd weft/deploy/monitoring
+             cp -r /usr/local/share/weft/monitoring .; cd monitoring
              sed -i 's/unless-stopped/always/; /^ *ports:/d' compose.yaml
              GRAFANA_PASSWORD=secret docker compose up -d {services}"
         );

@@ -88,13 +88,11 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     Ok(())
 }
 
-/// Boots h1 to h3, with weft's binary and monitoring project in /root/weft.
+/// Boots h1 to h3, with weft's binary in /root/weft.
 pub(super) fn provision(site: &mut Tutorial) -> anyhow::Result<()> {
     site.lab.host(1).sh(&format!(
-        "cd {}; mkdir -p weft/deploy
-         strip -o weft/weft $(command -v weft); cp -r {}/../deploy/monitoring weft/deploy",
-        site.given.display(),
-        env!("CARGO_MANIFEST_DIR")
+        "cd {}; mkdir -p weft; strip -o weft/weft $(command -v weft)",
+        site.given.display()
     ))?;
     (1..=3).try_for_each(|index| site.provision(index))?;
     // The CA connects to a host whose own Traefik is a standby.

@@ -17,7 +17,7 @@ use serde_json::json;
 use weft_host::config::AgentConfig;
 use weft_model::CollectTree as _;
 
-use super::completion;
+use super::{completion, monitoring_stack};
 use crate::common::output::{self, Output};
 
 /// Install weft on this host
@@ -152,6 +152,7 @@ impl Uninstall {
         for path in files.chain(layout.links()).chain([layout.binary()]) {
             remove(&layout.under_root(&path))?;
         }
+        layout.remove_empty_directories();
         if layout.root.is_none() {
             systemctl(&["daemon-reload"])?;
         }
@@ -246,6 +247,10 @@ impl Layout {
             (share("fish/vendor_completions.d/weft.fish"), completion::script(Shell::Fish)),
         ];
 
+        for (path, text) in monitoring_stack::FILES {
+            files.push((share(monitoring_stack::DIRECTORY).join(path), text.as_bytes().into()));
+        }
+
         let mut command = crate::Cli::command();
         command.build();
         files.extend(
@@ -254,6 +259,15 @@ impl Layout {
                 .map(|(page, text)| (share("man/man1").join(page), text)),
         );
         files
+    }
+
+    /// Removes weft's own directories below `share`. One that has other files in it stays.
+    fn remove_empty_directories(&self) {
+        let share = self.under_root(&self.prefix.join("share"));
+        let deepest = share.join(monitoring_stack::DIRECTORY).join("stack");
+        for directory in deepest.ancestors().take_while(|directory| *directory != share) {
+            let _ = fs::remove_dir(directory);
+        }
     }
 
     /// Returns the symlinks that install the binary as a CNI plugin and as a netavark plugin. The
@@ -443,9 +457,12 @@ mod tests {
             let man_pages = layout().under_root(&Path::new(prefix).join("share/man/man1"));
             let pages = fs::read_dir(&man_pages).unwrap().count();
             assert!(pages > 30 && man_pages.join("weft-network-create.1").exists(), "{pages}");
+            let own_files = layout().under_root(&Path::new(prefix).join("share/weft"));
+            assert!(own_files.join("monitoring/stack/prometheus.yml").exists());
 
             Uninstall { purge: false, layout: layout() }.run(out).unwrap();
             assert_eq!(below(root.path()), [configuration.display().to_string()]);
+            assert!(!own_files.exists());
             assert_eq!(fs::read_to_string(&configuration).unwrap(), "domain = \"mine\"\n");
         }
     }

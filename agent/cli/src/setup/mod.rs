@@ -8,3 +8,4 @@ pub(crate) mod completion;
 pub(crate) mod join;
 pub(crate) mod redundancy;
 pub(crate) mod version;
+mod monitoring_stack;

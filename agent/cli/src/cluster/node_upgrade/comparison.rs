@@ -1,9 +1,11 @@
 //! Collects the inputs of the [`rollback`](super::rollback) checks, and prints their result.
 
-use std::io::Write as _;
+use std::{collections::BTreeSet, io::Write as _};
 
 use anyhow::Context as _;
 use weft_api::types::{NetworkStatus, NodeLiveness, NodeStatus};
+use weft_host::container::naming::PROJECT;
+use weft_model::CollectTree as _;
 
 use super::{
     host::Host,
@@ -37,6 +39,9 @@ pub(super) async fn compare(
         .flat_map(|network| Rollback { from, to, nodes, network, networks: &networks }.impacts())
         .collect();
     impacts.extend(compare_hosts(to, nodes, agent).await?);
+    if to < V0_7 && V0_7 <= from {
+        impacts.extend(compare_projects(nodes, agent).await?);
+    }
 
     let (opening, stopping): (Vec<_>, Vec<_>) = impacts.iter().partition(|impact| impact.opens);
     for (listed, heading) in [(opening, "allow more"), (stopping, "stop working")] {
@@ -114,6 +119,31 @@ async fn compare_paths(
         })
         .filter_map(|status| hosts::narrow_paths(node, &encryption.peers, status))
         .collect()
+}
+
+/// Returns an impact for each running Compose project that one of its hosts has deployment records
+/// of. Prints a warning for each host that cannot tell.
+async fn compare_projects(nodes: &[NodeStatus], agent: &Client) -> anyhow::Result<Vec<Impact>> {
+    let endpoints = agent.endpoints().await?;
+
+    let mut deployed = BTreeSet::new();
+    for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
+        let hosted = endpoints.iter().filter(|endpoint| endpoint.node_id == node.id);
+        let projects: BTreeSet<_> =
+            hosted.filter_map(|endpoint| endpoint.labels.get(PROJECT)).collect_tree();
+
+        for name in &projects - &deployed {
+            match agent.project_on(node, name, None).await {
+                Ok(project) if project.deployed => drop(deployed.insert(name)),
+                Ok(_) => {}
+                Err(why) => {
+                    output::warn(format_args!("cannot check the projects of {}: {why}", node.name));
+                    break;
+                }
+            }
+        }
+    }
+    Ok(deployed.into_iter().map(|name| hosts::deployed_project(name)).collect())
 }
 
 /// Reads the networks that the local agent knows, and the bridge networks of the other `hosts`.

@@ -30,6 +30,16 @@ pub(in crate::cluster::node_upgrade) fn other_address(
     )
 }
 
+/// Reports a project of `weft compose deploy`, which releases before 0.7.0 lack.
+pub(in crate::cluster::node_upgrade) fn deployed_project(name: &str) -> Impact {
+    Impact::stops(
+        format!("moves of project {name}"),
+        "that release cannot move data back onto a placeholder, which `weft compose deploy` leaves \
+         where a volume or directory has moved away",
+        "finish such moves first, or later delete the placeholder before you copy the data",
+    )
+}
+
 /// Reports the `tunnels` from `node` whose MTU is too small for the encrypted `network`, because
 /// releases before 0.7.0 cannot split packets. Only peers with a container on that network count.
 /// Returns `None` if no tunnel is known to be too small.

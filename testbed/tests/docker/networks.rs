@@ -18,6 +18,37 @@ pub(crate) fn with_clock() -> anyhow::Result<(Lab, [Docker; 2], Clock)> {
     Ok((lab, dockers, clock))
 }
 
+#[test]
+fn named_networks_created_in_opposite_orders_get_their_own_subnets() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let [one, two] = &dockers[..] else { unreachable!() };
+    let create = |docker: &Docker, name: &str| {
+        docker.create_network(&format!(
+            "--ipam-opt weft.network={name} -o weft.network={name} {name}"
+        ))
+    };
+
+    // The partition makes the race certain.
+    lab.partition(&[1], &[2])?;
+    create(one, "front")?;
+    create(two, "back")?;
+    lab.heal()?;
+    eventually(TIMEOUT, "each host has the other's network", || {
+        ensure!(has(one.host(), "back")? && has(two.host(), "front")?);
+        Ok(())
+    })?;
+    create(one, "back")?;
+    create(two, "front")?;
+
+    for docker in &dockers {
+        let subnets = docker.run("network inspect -f {{.IPAM.Config}} front back")?;
+        let expected = ["10.36.160.0/20", "10.38.176.0/20"];
+        ensure!(expected.iter().all(|subnet| subnets.contains(subnet)), "{subnets}");
+    }
+    lab.finish();
+    Ok(())
+}
+
 /// Returns whether `network` exists according to the agent on `host`.
 fn has(host: &Host, network: &str) -> anyhow::Result<bool> {
     Ok(host.weft(&format!("network inspect {network}"))?.code == 0)

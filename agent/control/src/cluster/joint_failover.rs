@@ -14,7 +14,7 @@ use std::{
 
 use weft_model::{Capability, ClusterView, EndpointId, Network, NetworkId, NodeId};
 
-use super::NetworkState;
+use super::{Cluster, NetworkState};
 use crate::reachability::{Impaired, is_supported};
 
 /// Returns the endpoints of joint containers in the encrypted `network`, on the peers that are down
@@ -25,22 +25,45 @@ pub(super) fn endpoints(
     impaired: &Impaired,
     plain: &BTreeMap<NetworkId, Arc<NetworkState>>,
 ) -> BTreeSet<(NodeId, EndpointId)> {
-    let mut joint = BTreeSet::new();
     let is_down = |node| impaired.get(&node).is_some_and(|reach| !reach.is_up());
-    if !impaired.keys().copied().any(is_down) || !is_supported(view, Capability::JointFailover) {
-        return joint;
+    if !impaired.keys().copied().any(is_down) {
+        return BTreeSet::new();
     }
 
+    let mut joint = all_endpoints(view, network.id, plain);
+    joint.retain(|(node, _)| is_down(*node));
+    joint
+}
+
+impl Cluster {
+    /// Returns the hosts of the joint containers in the encrypted `network`. Each host of that
+    /// network must be able to tell whether they are up, even without their agents.
+    pub(crate) fn joint_hosts(&self, network: NetworkId) -> impl Iterator<Item = NodeId> {
+        let plain = self.parts.iter().filter(|(id, _)| !self.networks[id].encrypted);
+        all_endpoints(&self.view, network, plain).into_iter().map(|(node, _)| node)
+    }
+}
+
+fn all_endpoints<'a>(
+    view: &ClusterView,
+    network: NetworkId,
+    plain: impl IntoIterator<Item = (&'a NetworkId, &'a Arc<NetworkState>)>,
+) -> BTreeSet<(NodeId, EndpointId)> {
+    let mut joint = BTreeSet::new();
     for (plain_id, state) in plain {
-        for backend in state.services.standby_backends().filter(|backend| is_down(backend.node)) {
+        for backend in state.services.standby_backends() {
             let by_network = &view.members[&backend.node].endpoints;
             let sandbox = &by_network[plain_id][&backend.endpoint].sandbox;
 
-            let encrypted = by_network.get(&network.id).into_iter().flat_map(BTreeMap::values);
+            let encrypted = by_network.get(&network).into_iter().flat_map(BTreeMap::values);
             for endpoint in encrypted.filter(|endpoint| endpoint.sandbox == *sandbox) {
                 joint.insert((backend.node, endpoint.id));
             }
         }
+    }
+
+    if !joint.is_empty() && !is_supported(view, Capability::JointFailover) {
+        joint.clear();
     }
     joint
 }

@@ -16,7 +16,7 @@ use super::host_context::HostContext;
 use crate::cluster::Cluster;
 
 /// Returns the internal VXLAN network that carries path probes. Returns `None` if this host has no
-/// unencrypted overlay network, or if no peer supports probes.
+/// unencrypted overlay network and probes no peer, or if no peer supports probes.
 ///
 /// The network includes every peer that supports probes, not only the peers that this host probes.
 /// A peer may learn earlier that the two hosts share a network, and its probes must then be
@@ -25,10 +25,11 @@ pub(super) fn probe_network(
     context: HostContext,
     cluster: &Cluster,
     networks: &BTreeMap<NetworkId, Arc<OverlayNetwork>>,
+    probed: &BTreeMap<NodeId, ProbedHost>,
     kept: Option<Arc<OverlayNetwork>>,
 ) -> Option<Arc<OverlayNetwork>> {
     let has_plain_network = plain(networks).next().is_some();
-    if !has_plain_network {
+    if !has_plain_network && probed.is_empty() {
         return None;
     }
     kept.or_else(|| network_of_peers(context, cluster).map(Arc::new))
@@ -77,8 +78,8 @@ fn network_of_peers(context: HostContext, cluster: &Cluster) -> Option<OverlayNe
     })
 }
 
-/// Returns the peers to probe: those that share an unencrypted overlay network with this host and
-/// support probes.
+/// Returns the peers to probe, of those that support probes: each that shares an unencrypted
+/// overlay network with this host, or has a joint container in one of its encrypted networks.
 pub(super) fn probed_hosts(
     context: HostContext,
     cluster: &Cluster,
@@ -89,8 +90,14 @@ pub(super) fn probed_hosts(
         let port = context.vxlan_port;
         Some((node, ProbedHost { vtep, port, interface_mtu: interface_mtu? }))
     };
+    let is_encrypted =
+        |id: &NetworkId| cluster.network(*id).is_some_and(|network| network.encrypted);
+    let joint =
+        networks.keys().copied().filter(is_encrypted).flat_map(|id| cluster.joint_hosts(id));
+
     plain(networks)
         .flat_map(forwarded_to)
+        .chain(joint.filter(|node| *node != context.me))
         .collect_tree::<BTreeSet<_>>()
         .into_iter()
         .filter_map(probed)

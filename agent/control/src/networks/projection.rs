@@ -60,7 +60,7 @@ pub(crate) fn desired_state_reusing(
     }
 
     let probed = probed_hosts(context, cluster, &networks);
-    let probes = probe_network(context, cluster, &networks, kept(PROBE_NETWORK));
+    let probes = probe_network(context, cluster, &networks, &probed, kept(PROBE_NETWORK));
     networks.extend(probes.map(|probes| (probes.id, probes)));
 
     let peers = cluster.members().filter(|member| member.id != context.me);

@@ -1,7 +1,8 @@
 //! A project with a plain and an encrypted network, which all hosts start at once.
 //!
-//! Each container is on both networks. Two of them form an active/standby service on each, and
-//! every host has a client. While one host fails, the clients of the others must have one writer.
+//! Two containers are on both networks, and form an active/standby service on each. Every host has
+//! a client, which on one host is only on the encrypted network. While one host fails, the clients
+//! of the others must have one writer.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -160,7 +161,7 @@ impl<'a> Project<'a> {
 
         let mut hosts = sim.present();
         hosts.shuffle(&mut sim.world.random);
-        let [primary, standby] = [hosts[0], hosts[1]];
+        let [primary, standby, encrypted_only] = [hosts[0], hosts[1], hosts[2]];
         let mut clients = Vec::new();
         for transport in TRANSPORTS {
             for (host, weight) in [(primary, "2"), (standby, "1")] {
@@ -168,6 +169,9 @@ impl<'a> Project<'a> {
                 attach(sim, host, &format!("db-n{host}"), transport, fields)?;
             }
             for &host in &hosts {
+                if (host, transport) == (encrypted_only, Transport::Plain) {
+                    continue;
+                }
                 let endpoint = attach(sim, host, &format!("client-n{host}"), transport, json!({}))?;
                 clients.push(Client { endpoint, transport, tasks: Tasks::default() });
             }

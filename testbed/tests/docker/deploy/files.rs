@@ -140,11 +140,15 @@ fn uncommitted_edits_are_named_and_a_submodule_keeps_its_secrets() -> anyhow::Re
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn changed_directory_is_named_until_a_deployment_succeeds() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
-    site.write_project(&format!("services: {{web: {{{IDLE}, volumes: ['./html:/html:ro']}}}}"))?;
+    site.write_project(&format!(
+        "services:
+  web: {{{IDLE}, volumes: ['./html:/html:ro']}}
+  worker: {{{IDLE}, labels: [release=1]}}"
+    ))?;
     site.sh(1, "mkdir html; echo 1 >html/page")?;
-    site.deploy("--place web=h2")?.ok()?;
+    site.deploy("--place web=h2 --place worker=h2")?.ok()?;
 
-    site.sh(1, "echo 2 >html/page")?;
+    site.sh(1, "echo 2 >html/page; sed -i s/release=1/release=2/ compose.yaml")?;
     site.deploy_with_fault("", Fault { kind: "fail", step: "up on", destination: 2 })?
         .refused(1, &["incomplete"])?;
     assert_eq!(site.sh(2, "cat html/page")?, "2");

@@ -51,7 +51,8 @@ fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
             let output =
                 site.sh(host.into(), &format!("echo y | script -qec '{command}' /dev/null"))?;
             ensure!(output.contains("Continue?"), "the command did not ask: {output}");
-            block.check_output(&output)?;
+            // A slow step shows its progress on a line that it then erases.
+            block.check_output(&output.replace("\r\x1b[K", "\n"))?;
             continue;
         }
 

@@ -25,5 +25,6 @@ networks:
     ipam:
       driver: weft
       # With the network's name, hosts that start at the same time choose the same subnet.
+      # Compose passes it on from 5.5.1.
       options:
         weft.network: ${COMPOSE_PROJECT_NAME:-shop}_default

@@ -165,8 +165,9 @@ fn pools_of(
                 "options",
                 format!(
                     "subnet {net} uses Docker's default IPAM driver, which would allocate \
-                     the same addresses on every host; add --ipam-driver weft, or `ipam: \
-                     {{driver: weft}}` in a Compose file"
+                     the same addresses on every host; add --ipam-driver weft --ipam-opt \
+                     weft.network=NAME, or `ipam: {{driver: weft, options: {{weft.network: \
+                     NAME}}}}` in a Compose file"
                 ),
             );
         }

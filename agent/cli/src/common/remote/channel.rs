@@ -249,6 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "needs bash and util-linux: run `make test`"]
     fn commands_stream_through_one_login() {
         let mut channel = Channel::open(&Shell::local(), "echo banner; export A=1", &[]).unwrap();
 
@@ -262,6 +263,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bash and util-linux: run `make test`"]
     fn cancelled_command_leaves_the_channel_usable() {
         let mut channel = Channel::open(&Shell::local(), "", &[]).unwrap();
         channel.start("yes", OnInterrupt::Cancel).unwrap();
@@ -275,6 +277,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bash and util-linux: run `make test`"]
     fn lock_lasts_as_long_as_the_lease_is_renewed() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().display().to_string();
@@ -300,6 +303,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs bash and util-linux: run `make test`"]
     fn failed_setup_is_explained() {
         let open = |setup| Channel::open(&Shell::local(), setup, &[(80, "busy")]).err().unwrap();
 

@@ -47,7 +47,8 @@ while true; do
     cancel) cancel ;;
     *)
       kind=${line%% *}
-      exec 3> >(run "${line#* }" 9<&-)
+      # A redirection of run itself would keep a copy of the descriptor, and so the lock.
+      exec 3> >(exec 9<&- && run "${line#* }")
       runner=$!
       ;;
   esac

@@ -1,4 +1,4 @@
-//! What the commands say about ports, on a host or to a user that cannot see them directly.
+//! Tests the messages about ports, on a host or for a user that cannot see them directly.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[test]
 fn commands_name_the_ports_of_other_hosts() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
-    let (one, two) = (lab.host(1), lab.host(2));
+    let one = lab.host(1);
+    let two = lab.host(2);
     lab.create_network("app")?;
     let web = two.container("web")?;
     web.attach("app", "-p 8000:80")?;

@@ -214,6 +214,7 @@ impl Channel {
 }
 
 /// Renews the lease in a thread, until the channel is closed.
+#[expect(clippy::disallowed_methods, reason = "renewals are periodic")]
 fn keep_renewing(requests: Weak<Mutex<ChildStdin>>, lease: Duration) {
     thread::spawn(move || {
         loop {

@@ -28,7 +28,7 @@ cancel() {
 
 # Gives a command that should finish the time to do so, after the client has gone.
 await_runner() {
-  local end=$((SECONDS + lease))
+  local end=$((SECONDS + ${lease:?}))
   while [[ $kind == finish ]] && ((SECONDS < end)) && kill -0 "$runner" 2>/dev/null; do sleep 0.05; done
 }
 

@@ -278,7 +278,8 @@ impl Connection {
         // Finish the command even if writing its input fails, so that the channel is ready for the
         // next command.
         let written = write(&mut Input(&mut channel));
-        let output = written.and(channel.finish());
+        let finished = channel.finish();
+        let output = written.and(finished);
         if output.is_err() {
             interrupt::check()?;
         }

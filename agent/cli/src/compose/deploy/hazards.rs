@@ -3,8 +3,8 @@
 //! A plan that cannot work is refused. One that the operator may have intended is a [`Hazard`].
 
 mod connections;
-pub(super) mod homes;
 mod mounts;
+pub(super) mod homes;
 mod ports;
 
 use anyhow::bail;

@@ -1,7 +1,7 @@
 //! Refuses to point a service away from its data because another user runs Compose.
 //!
-//! Compose expands `~`, `$HOME` and `$USER` for whoever runs it. That changes with `sudo` and with
-//! the SSH user, and the service would silently restart on a new, empty directory.
+//! Compose expands `~`, `$HOME` and `$USER` for the current user. That changes with `sudo` and
+//! with the SSH user, and the service would silently restart on a new, empty directory.
 
 use std::{collections::BTreeMap, env, os::unix::fs::symlink};
 

@@ -62,11 +62,10 @@ fn add_steps(
             Action::Open if is_started && !is_already_empty(observation) => {
                 sections.changes.push(format!("{item} will start empty on {host}."));
             }
-            Action::HandOver(_)
-                if step.host == fleet.here && matches!(item, Item::ProjectPath(_)) =>
-            {
-                // Nobody edits a database's directory, but a single file may be configuration.
-                if place.probe.is_file || !usage.is_essential {
+            Action::HandOver(_) if step.host == fleet.here => {
+                // A database's directory is not edited by hand, but a single file may be.
+                let may_be_configuration = place.probe.is_file || !usage.is_essential;
+                if matches!(item, Item::ProjectPath(_)) && may_be_configuration {
                     sections.risks.push(format!(
                         "{item} counts as data, and leaves this directory. If you edit it here, add \
                          :ro to its mount instead."

@@ -6,8 +6,8 @@ use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::{Daemon, Docker, Host, Lab, eventually};
 
-/// Commands that print no result: two servers, and a shell script.
-const WITHOUT_RESULT: [&str; 3] = ["agent", "docker relay", "completion"];
+/// Commands that print no result: two servers, a shell script, and another program's output.
+const WITHOUT_RESULT: [&str; 4] = ["agent", "docker relay", "completion", "compose exec"];
 
 /// Each command and its arguments, in an order in which all succeed. `$DIR` is a scratch directory.
 const COMMANDS: &[(&str, &str)] = &[
@@ -113,8 +113,14 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     tested.insert("purge");
     // `docker::compose` checks this one, which needs Compose 2.
     tested.insert("compose check");
-    // `docker::deploy` checks this one, which also needs SSH.
-    tested.insert("compose deploy");
+    // `docker::deploy` checks these, which also need SSH.
+    tested.extend([
+        "compose deploy",
+        "compose down",
+        "compose logs",
+        "compose ps",
+        "compose restart",
+    ]);
     // `systemd::node_upgrade` checks this one, which needs systemd.
     tested.insert("node upgrade");
 

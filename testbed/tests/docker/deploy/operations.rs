@@ -1,7 +1,7 @@
 //! `weft compose ps`, `logs`, `exec`, `restart` and `down`. The SSH user's login prints a banner.
 
 use anyhow::ensure;
-use serde_json::Value;
+use serde_json::{Value, json};
 use weft_testbed::eventually;
 
 use super::site::{Fault, IDLE, Site, TIMEOUT};
@@ -26,6 +26,8 @@ fn every_host_can_be_inspected_without_the_lock() -> anyhow::Result<()> {
 
     let logs = locked("logs db")?;
     assert_eq!((logs.stdout.as_str(), logs.stderr.as_str()), ("h3  db-1  | hello\n", ""));
+    let line: Value = serde_json::from_str(&locked("logs db --format json")?.ok()?)?;
+    assert_eq!(line, json!({"host": "h3", "line": "db-1  | hello"}));
     locked("logs wen")?.refused(1, &["no service wen"])?;
     locked("restart")?.refused(1, &["another deployment"])?;
 
@@ -100,7 +102,8 @@ fn restart_and_down_reach_every_host_and_keep_the_data() -> anyhow::Result<()> {
     }
     site.deploy("--place db=h2")?.ok()?;
 
-    site.sh(1, "weft compose restart web")?;
+    let restarted = site.sh(1, "weft compose restart web --format json")?;
+    assert_eq!(serde_json::from_str::<Value>(&restarted)?, json!({"restarted": ["web"]}));
     let starts = [1, 2].map(|host| {
         site.sh(host, "date +%s -d $(docker inspect -f '{{.State.StartedAt}}' shop-web-1)")
     });
@@ -115,7 +118,8 @@ fn restart_and_down_reach_every_host_and_keep_the_data() -> anyhow::Result<()> {
     site.expect_running(&["", "db web"])?;
 
     // The override still has the removed service, so plain Compose rejects the project.
-    site.sh(1, "sed -i /web:/d compose.yaml; weft compose down")?;
+    let removed = site.sh(1, "sed -i /web:/d compose.yaml; weft compose down --format json")?;
+    assert_eq!(serde_json::from_str::<Value>(&removed)?["removed"][0], "db");
     for host in [1, 2] {
         assert_eq!(site.sh(host, "docker ps -aq; docker network ls -qf name=shop")?, "");
     }

@@ -1,4 +1,4 @@
-//! A benchmark of the time for which a move stops its service.
+//! Measures the time for which a move stops its service. `make bench-deploy` prints it.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::site::{IDLE, Site};
 
 /// Compares the outage of a move with `tar | ssh`. A second run of that is the control.
 #[test]
-#[ignore = "a benchmark: run `make bench-deploy`"]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 #[expect(clippy::print_stdout, reason = "the manual states the times that this test prints")]
 fn outage_of_a_move() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;

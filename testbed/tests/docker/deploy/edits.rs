@@ -253,6 +253,9 @@ impl Operator {
 
         for container in self.containers()?.iter().filter(|container| !before.contains(container)) {
             let Container { host, service, .. } = container;
+            if self.is_restarted_by_docker(container)? {
+                continue;
+            }
             let has_restarted =
                 before.iter().any(|old| old.host == *host && old.service == *service);
             let is_announced = plan.lines().any(|line| {
@@ -267,6 +270,14 @@ impl Operator {
             );
         }
         self.follow_advice(&plan)
+    }
+
+    /// A broken replica keeps crashing while a deployment updates only other services. A start by
+    /// a deployment resets Docker's count.
+    fn is_restarted_by_docker(&self, container: &Container) -> anyhow::Result<bool> {
+        let Container { host, service, .. } = container;
+        let count = format!("docker inspect -f '{{{{.RestartCount}}}}' shop-{service}-1");
+        Ok(self.site.sh(*host, &count)? != "0")
     }
 
     /// Runs the printed commands that restart the database. Those for a directory are not needed,

@@ -4,7 +4,8 @@ build: rust ## Build weft and the testbed (dev profile)
 	@[ -x target/debug/weft ] || echo "The first build takes about 7 minutes on two cores."
 	$(CARGO) build $(LAB_PROGRAMS)
 
-demo: rust demo-deps build ## Run a three-host demo; KEEP=1 leaves it running
+demo: demo-check ## Run a three-host demo; KEEP=1 leaves it running
+	@$(MAKE) --no-print-directory rust demo-deps build
 	$(TESTBED) demo $(if $(KEEP),--keep)
 
 check: check-code ## Check formatting, lints, links, dependencies and eBPF
@@ -71,7 +72,8 @@ help:
 help-all:
 	@$(DESCRIBE)
 
-demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
+demo-ingress: demo-check ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
+	@$(MAKE) --no-print-directory recipe-deps build
 	WEFT_PROGRAMS=$(PROGRAMS) $(TESTBED) demo-ingress
 
 rustdoc: rust ## Document all code, including private and hidden items, in target/rustdoc
@@ -157,6 +159,10 @@ rust:
 deps: rust
 	@deploy/deps.sh
 
+# The demos start their other steps from their recipes, so that this comes first even with --jobs.
+demo-check:
+	@testbed/demo-check
+
 demo-deps:
 	@deploy/deps.sh demo
 
@@ -181,5 +187,5 @@ name-deps:
 .PHONY: build demo check test bench-check release install docs openapi site release-check clean help
 .PHONY: help-all demo-ingress rustdoc bpf dist docker-plugin sweep check-code check-links check-scripts
 .PHONY: check-rules check-monitoring doctests rust-api script-tests lab-build rust deps demo-deps
-.PHONY: test-all test-rest other-tests tiers nightly
+.PHONY: test-all test-rest other-tests tiers nightly demo-check
 .PHONY: engine-deps current-programs web-deps recipe-deps application-deps name-deps

@@ -19,7 +19,7 @@ IS_INSTALLED = target/installed/bin/weft version 2>/dev/null | grep -F "($$(git 
 SIM = target/speed/weft-sim
 # With the same selection, the simulator and the tests with 500 hosts share one build.
 SIM_TESTS = -p weft-sim -p weft-ipam --test clusters --test machine
-SEED := $(shell shuf -i 1-1000000000 -n 1)
+SEED := $(shell shuf -i 1-1000000000 -n 1 2>/dev/null)
 
 # The crates that have tests named fuzz_* in their library, and in a test binary named fuzz.
 FUZZED_LIBS = daemon docker

@@ -1,4 +1,4 @@
-"""Tests the first `make` on a new machine: under sudo, without Rust or apt, and the installed servers.
+"""Tests the first `make` on a new machine: under sudo, without Rust, apt or privileges, and the installed servers.
 
 Each script runs in a mount namespace, with overlays on the directories that it changes.
 """
@@ -22,7 +22,7 @@ done
 mount -t tmpfs tmpfs /run
 rm -f /usr/bin/cargo
 mkdir -p weft/testbed
-cp "$ROOT"/testbed/*.mk weft/testbed
+cp "$ROOT"/testbed/{*.mk,demo-check} weft/testbed
 cp -a "$ROOT"/{Makefile,Cargo.toml,deploy} weft
 """
 
@@ -81,6 +81,18 @@ dpkg --install repository/earlier-1.deb >/dev/null
 rm started-earlier
 """
 
+# The demos' first steps would now run cargo and apt-get, which only record the call.
+RECORD_SLOW_STEPS = """
+rm /usr/bin/{apt-get,tcpdump}
+for program in apt-get cargo; do
+  printf '#!/bin/sh\\necho %s >>%s/calls; echo cargo 1.100.0\\n' $program "$SCRATCH" >/usr/bin/$program
+  chmod +x /usr/bin/$program
+done
+install -m 666 /dev/null calls
+trap 'cat "$SCRATCH/calls"' EXIT
+cd weft
+"""
+
 
 def run(script):
     with tempfile.TemporaryDirectory() as scratch:
@@ -134,6 +146,30 @@ class FirstRun(unittest.TestCase):
                 result = run(f"{setup} make -C weft {target}")
                 self.assertNotEqual(result.returncode, 0)
                 self.assertRegex(result.stderr, r"needs Rust 1\.\d+ or later(?s:.*)https://rustup\.rs")
+
+    def test_demo_needs_linux(self):
+        macos = "rm /usr/bin/{uname,shuf}; printf '#!/bin/sh\\necho Darwin' >/usr/bin/uname; chmod +x /usr/bin/uname;"
+        self.assert_demos_refuse(macos, "needs Linux, not Darwin: .* virtual machine")
+
+    def test_demo_needs_root(self):
+        self.assert_demos_refuse("setpriv --reuid 4711", "needs root: .* sudo")
+
+    def test_demo_needs_namespaces(self):
+        for capability in ["sys_admin", "net_admin"]:
+            self.assert_demos_refuse(f"setpriv --bounding-set -{capability} --inh-caps -{capability}", "namespaces .* --privileged")
+
+    def test_demo_installs_and_builds_after_its_check(self):
+        result = run(RECORD_SLOW_STEPS + "make -s demo TESTBED=echo")
+        self.assertEqual(result.returncode, 0, result.stderr)
+        self.assertRegex(result.stdout, r"\ndemo\ncargo\n(apt-get\n)+cargo\n$")
+
+    def assert_demos_refuse(self, prefix, message):
+        """Expects one line beside make's own, and no call of apt-get or cargo."""
+        for target in ["demo", "demo-ingress"]:
+            result = run(f"{RECORD_SLOW_STEPS} {prefix} make --jobs {target}")
+            self.assertNotEqual(result.returncode, 0)
+            self.assertRegex(result.stderr, rf"^The demo .*{message}.*\nmake: .* Error 1\n$")
+            self.assertEqual(result.stdout, "")
 
     def test_missing_apt_names_the_packages(self):
         result = run("rm /usr/bin/{apt-get,tcpdump}; weft/deploy/deps.sh demo")

@@ -15,9 +15,11 @@ use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Limit for the prose of the README and the user pages, without the reference and the oldest
-/// upgrade steps. Code blocks and comments do not count.
+/// Limit for the prose of the README and the user pages, without the reference and the page on old
+/// releases. Code blocks and comments do not count.
 const MAX_WORDS: usize = 17_850;
+/// The page on releases before 0.6.0. Released binaries print this path, so it must not change.
+const OLD_RELEASES: &str = "docs/guides/upgrades-before-0.3.0.md";
 
 #[test]
 fn code_blocks_have_a_language() -> anyhow::Result<()> {
@@ -33,7 +35,7 @@ fn code_blocks_have_a_language() -> anyhow::Result<()> {
 #[test]
 fn guides_show_output() -> anyhow::Result<()> {
     let mut guides = markdown_files(&root()?.join("docs/guides"))?;
-    guides.retain(|page| !page.ends_with("upgrades-before-0.3.0.md"));
+    guides.retain(|page| !page.ends_with(OLD_RELEASES));
     ensure!(!guides.is_empty(), "found no guides");
     for page in guides {
         let mut notes = Block::read(&page)?.into_iter().flat_map(|block| block.notes);
@@ -85,7 +87,7 @@ fn user_pages_stay_within_the_word_limit() -> anyhow::Result<()> {
         "docs/SUMMARY.md",
         "docs/internals",
         "docs/reference",
-        "docs/guides/upgrades-before-0.3.0.md",
+        OLD_RELEASES,
         "CONTRIBUTING.md",
         "CHANGELOG.md",
     ];

@@ -10,6 +10,7 @@
 mod printed_commands;
 #[cfg(test)]
 mod reference;
+mod habits;
 mod help;
 mod network_flag;
 mod troubleshooting;
@@ -29,7 +30,7 @@ use std::{
     process::ExitCode,
 };
 
-use clap::{Args, Parser, Subcommand};
+use clap::{Args, CommandFactory as _, Parser, Subcommand};
 use weft_api::client::{self, Client, ClientError};
 use weft_host::{
     config::{self, AgentConfig},
@@ -151,7 +152,9 @@ fn read_input(path: &Path) -> io::Result<String> {
 impl Cli {
     /// Parses the arguments of this process, or exits with a usage error.
     pub fn from_command_line() -> Self {
-        Self::parse_from(network_flag::as_positional(std::env::args_os().collect()))
+        let words = network_flag::as_positional(std::env::args_os().collect());
+        Self::try_parse_from(&words)
+            .unwrap_or_else(|error| habits::explain(error, &Self::command(), &words).exit())
     }
 
     /// Runs the command. An error is printed to standard error on one line, with its causes.
@@ -198,7 +201,7 @@ impl Cli {
             Command::Completion(command) => command.run(out),
             Command::Up(command) => wait(command.run(&client, out)),
             Command::Init(command) => command.run(out),
-            Command::Backup(command) => command.run(out),
+            Command::Backup(command) => command.run(&client, out),
             Command::Install(command) => command.run(out),
             Command::Uninstall(command) => command.run(out),
             Command::Purge(command) => command.run(out),
@@ -254,8 +257,6 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use clap::CommandFactory;
-
     use super::*;
 
     #[test]

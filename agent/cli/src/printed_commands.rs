@@ -12,7 +12,7 @@ use clap::{
     value_parser,
 };
 
-use crate::{Cli, network_flag::as_positional};
+use crate::{Cli, habits::tips, network_flag::as_positional};
 
 const IMPERATIVES: [&str; 5] = ["run", "running", "try", "use", "with"];
 
@@ -31,6 +31,22 @@ fn commands_in_help_parse() {
     let mut checker = Checker::new();
     checker.help(&Cli::command());
     assert!(checker.count > 150, "only {} commands were found", checker.count);
+    assert!(checker.faults.is_empty(), "{}", checker.faults.join("\n"));
+}
+
+/// A tip is for a user who does not know the command, so even a mention must be complete.
+#[test]
+fn commands_in_tips_parse() {
+    let mut checker = Checker::new();
+    let tables = [tips::COMMANDS, tips::ARGUMENTS, tips::OPTIONS, tips::INCOMPLETE];
+    for habit in tables.into_iter().flatten() {
+        let quoted = habit.tip.split('`').skip(1).step_by(2);
+        // `weft run` appears only as the name of the command that has failed.
+        for line in quoted.filter(|line| line.starts_with("weft ") && *line != "weft run") {
+            checker.remedy(habit.patterns[0], line);
+        }
+    }
+    assert!(checker.count > 80, "only {} commands were found", checker.count);
     assert!(checker.faults.is_empty(), "{}", checker.faults.join("\n"));
 }
 

@@ -1,10 +1,12 @@
 use std::{io::Write as _, path::PathBuf};
 
 use clap::Args;
-use weft_gossip::identity::{self, Identity};
+use weft_api::types::IssuerDetails;
+use weft_gossip::identity::{self, BackupError, Identity};
 use weft_host::{config, state_files};
+use weft_model::Label;
 
-use crate::common::output::Output;
+use crate::{Client, common::output::Output};
 
 /// Back up the cluster CA
 ///
@@ -23,12 +25,22 @@ pub(crate) struct Backup {
 }
 
 impl Backup {
-    pub(crate) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+    pub(crate) fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let identity = Identity::load(&self.state_dir)?;
         let mut seeds = state_files::load_peer_addresses(&self.state_dir);
         seeds.extend(identity.seeds());
         let statements = state_files::load_decisions(&self.state_dir)?;
-        let backup = identity::Backup::of(&identity, seeds, statements)?;
+        let backup = identity::Backup::of(&identity, seeds, statements);
+        if matches!(backup, Err(BackupError::NoKey))
+            && let Ok(Some(holder)) = crate::wait(key_holder(agent, &identity))
+        {
+            anyhow::bail!(
+                "cannot create a backup: this host does not hold the cluster CA key; run the \
+                 command on {holder}"
+            );
+        }
+
+        let backup = backup?;
         writeln!(out.verbatim(), "{}", serde_json::to_string(&backup)?)?;
         out.flush()?;
         // Ignore a failure to record the backup, because the directory may be read-only. The record
@@ -36,4 +48,14 @@ impl Backup {
         let _ = crate::setup::redundancy::record_backup(&identity, &self.state_dir);
         Ok(())
     }
+}
+
+/// Asks the agent for a node that has the CA key of `identity`'s cluster.
+async fn key_holder(agent: &Client, identity: &Identity) -> anyhow::Result<Option<Label>> {
+    // With `--state-dir`, the identity may belong to another cluster than the agent.
+    if agent.status().await?.cluster != identity.cluster() {
+        return Ok(None);
+    }
+    let holder = agent.issuers().await?.into_iter().find(IssuerDetails::has_ca_key);
+    Ok(holder.map(|holder| holder.status.name))
 }

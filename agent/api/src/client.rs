@@ -236,8 +236,8 @@ pub enum ClientError {
     )]
     Unreachable { socket: PathBuf, source: io::Error },
     #[error(
-        "this host is not in a cluster yet; run `weft up` to create one, or `weft node add` on a \
-         member to add this host"
+        "this host is not in a cluster yet; run `weft up` to create one, or `weft node add` on an \
+         issuer, such as the cluster's first host, to add this host"
     )]
     NotJoined,
     #[error(

@@ -7,6 +7,8 @@
 mod changes;
 mod docker;
 mod identity;
+#[doc(hidden)]
+pub mod issuers;
 mod joint_failover;
 mod listings;
 mod lost_changes;

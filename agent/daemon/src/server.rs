@@ -430,7 +430,9 @@ async fn resolve(
     Ok(Json(api.report.resolve(&name, network.as_deref())?))
 }
 
+// `Tokens` also refuses a node that is not an issuer, but only `Decisions` can name one that is.
 async fn tokens(State(api): State<Api>) -> Answer<Vec<TokenStatus>> {
+    api.decisions.issuer()?;
     Ok(Json(api.tokens.list()?))
 }
 
@@ -438,10 +440,12 @@ async fn create_token(
     State(api): State<Api>,
     Body(request): Body<CreateToken>,
 ) -> Result<Created<CreatedToken>, Refused> {
+    api.decisions.issuer()?;
     Ok(Created(off_worker(move || api.tokens.create(&request)).await?))
 }
 
 async fn remove_token(State(api): State<Api>, Path(token): Path<String>) -> Answer<()> {
+    api.decisions.issuer()?;
     Ok(Json(off_worker(move || api.tokens.remove(&token)).await?))
 }
 

@@ -29,7 +29,7 @@ fn removed_node_stays_removed() -> anyhow::Result<()> {
     near[0].reaches("apph4", TIMEOUT)?;
     near[1].reaches("vaulth4", TIMEOUT)?;
 
-    lab.host(2).weft("node rm h4")?.refused(1, &["weft issuer ls"])?;
+    lab.host(2).weft("node rm h4")?.refused(1, &["not an issuer", "on h1"])?;
     lab.host(1).weft("node rm h4")?.ok()?;
     let gone = |index: u8| {
         let host = lab.host(index);

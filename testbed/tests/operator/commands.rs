@@ -8,6 +8,53 @@ use weft_testbed::{Host, Lab, NetworkView, Stop, api_call, eventually, holds_for
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
+fn commands_that_need_an_issuer_name_one() -> anyhow::Result<()> {
+    let lab = Lab::cluster(3)?;
+    let [h1, h2, h3] = [1, 2, 3].map(|index| lab.host(index));
+    let names = |host: &Host, command: &str, words: &str| {
+        eventually(TIMEOUT, &format!("`{command}` says {words:?}"), || {
+            host.weft(command)?.refused(1, &[words])
+        })
+    };
+
+    let admit = format!("node admit {}", "a".repeat(32));
+    for command in [
+        "token create",
+        "token ls",
+        "token rm 5f2c09aa41d87be3",
+        "node add --ssh false h4",
+        "node rm h2",
+        "node rm h3",
+        &admit,
+        "issuer add h2",
+        "authority replace",
+        "backup",
+    ] {
+        names(h3, command, "run the command on h1")?;
+    }
+    names(h3, "node rename h2 db", "on an issuer (h1)")?;
+    names(h1, "node rm h1", "`weft issuer add NODE`")?;
+
+    // A second issuer can add and remove nodes, but lacks the CA key.
+    h1.weft("issuer add h2")?.ok()?;
+    names(h3, "token create", "run the command on h1 or h2")?;
+    names(h3, "issuer rm h2", "run the command on h1, or pass the key")?;
+    names(h2, "node rm h2", "run the command on h1")?;
+    names(h1, "node rm h1", "run the command on h2")?;
+
+    h1.stop_agent(Stop::Killed)?;
+    names(h3, "token create", "run the command on h2")?;
+    h2.weft("token create")?.ok()?;
+    names(h3, "authority replace", "h1, currently unreachable")?;
+
+    h2.stop_agent(Stop::Killed)?;
+    names(h3, "token create", "h1 or h2, currently unreachable")?;
+    names(h3, "node rename h3 db", "an issuer (h1 or h2, currently unreachable)")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
@@ -25,6 +72,7 @@ fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
     let usage: &[(&str, &[&str])] = &[
         ("", &["Usage"]),
         ("frobnicate", &["frobnicate"]),
+        ("compose up -d", &["'up'", "`weft compose deploy`"]),
         ("network create -bad", &["-b"]),
         ("network create under@", &["under@"]),
         (&format!("network create {long}"), &[&long]),

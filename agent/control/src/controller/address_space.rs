@@ -15,7 +15,7 @@ use weft_model::{
 
 use super::{Controller, DELEGATION_DEADLINE, GRANT_DEADLINE, WaitReason};
 use crate::{
-    cluster::{Cluster, NetworkState, ServiceView},
+    cluster::{Cluster, NetworkState, ServiceView, issuers::Issuers},
     refusal::{Refusal, RefusalKind},
     request::SpaceStatus,
     state::LocalState,
@@ -406,9 +406,9 @@ fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
     };
 
     format!(
-        "{problem}; if that host will not return, run `{}` on an issuer (see `weft issuer ls`) \
-         and try again",
-        command!("weft node rm {}", node.short())
+        "{problem}; if that host will not return, run `{}` on {} and try again",
+        command!("weft node rm {}", node.short()),
+        Issuers::advertised(&cluster.view)
     )
 }
 

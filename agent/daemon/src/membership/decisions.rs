@@ -20,7 +20,10 @@ use weft_api::{
 };
 use weft_control::{
     capabilities,
-    cluster::lookup::{self, Reference},
+    cluster::{
+        issuers::Issuers,
+        lookup::{self, Reference},
+    },
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{
@@ -37,7 +40,7 @@ pub use crate::compat::decisions::load;
 use crate::{
     control::Snapshots,
     host::clock,
-    membership::{ca_key, local_rules::LocalRules},
+    membership::{ca_key, issuers, local_rules::LocalRules},
 };
 
 /// The time to wait for a decision to reach the disk before the request fails.
@@ -61,11 +64,7 @@ impl Decisions {
     pub async fn remove(&self, text: &str) -> Result<(), Refusal> {
         let Some((node, name)) = self.find(text)? else { return Ok(()) };
         if node == self.me {
-            return Err(conflict(format!(
-                "cannot remove {name} because it is this node; stop its agent to leave the \
-                 cluster, or run `{}` on another issuer",
-                command!("weft node rm {}", name)
-            )));
+            return Err(self.refuse_own_removal(&name));
         }
 
         let issuer = self.issuer()?;
@@ -73,9 +72,10 @@ impl Decisions {
         if self.known().issuers().contains_key(&node) {
             if !issuer.authority.is_root() {
                 return Err(conflict(format!(
-                    "{name} is an issuer, and removing an issuer needs the cluster CA key; run \
-                     `{}` on the host with that key",
-                    command!("weft issuer rm {}", name)
+                    "{name} is an issuer, and removing an issuer needs the cluster CA key; {}, \
+                     or first run `{}`",
+                    issuers::remedy(&self.other_key_holders()),
+                    command!("weft issuer rm {} --authority-key FILE", name)
                 )));
             }
             self.dismiss(node, &issuer.authority).await?;
@@ -94,6 +94,22 @@ impl Decisions {
         // the node's records is as recent as any.
         let successor = Some(self.me);
         self.decide(&issuer.authority, &Decision::Remove { node, name, successor }).await
+    }
+
+    fn refuse_own_removal(&self, name: &Label) -> Refusal {
+        let has_key = self.key_holders().iter().any(|(id, _)| *id == self.me);
+        // Only the CA key can remove an appointed issuer.
+        let is_appointed = self.known().issuers().contains_key(&self.me);
+        let others = if is_appointed { self.other_key_holders() } else { self.other_issuers() };
+
+        let remedy = if has_key && others.running().is_none() && others.unreachable().is_none() {
+            "it is the only issuer, so add another with `weft issuer add NODE` and run the command \
+             there"
+                .to_owned()
+        } else {
+            issuers::remedy(&others)
+        };
+        conflict(format!("cannot remove {name} because it is this node; {remedy}"))
     }
 
     /// Makes a node an issuer, so that it can admit and remove nodes.
@@ -147,8 +163,7 @@ impl Decisions {
     /// new one.
     pub async fn replace_authority(&self) -> Result<(), Refusal> {
         let lock = Arc::clone(&self.local.replacing_ca).lock_owned().await;
-        let current =
-            self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
+        let current = self.stored_authority().map_err(conflict)?;
         let identity = self.carrier.identity();
         let is_announced = self.known().successor_of(current.root().authority()).is_some();
         if is_announced || identity.authorities().count() > 1 {
@@ -328,10 +343,10 @@ impl Decisions {
         let is_accepted =
             self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
         if !is_accepted {
-            return Err(conflict(
-                "this node is no longer authorised to make this change; run `weft issuer ls` to \
-             list issuers",
-            ));
+            return Err(conflict(format!(
+                "this node is no longer authorised to make this change; {}",
+                issuers::remedy(&self.other_issuers())
+            )));
         }
         self.persisted(|kept| kept.iter().any(|stored| *stored == statement)).await
     }
@@ -363,24 +378,40 @@ impl Decisions {
                 Refusal::field("authority_key", "the key does not match this cluster's CA")
             });
         }
+        self.stored_authority().map_err(|problem| {
+            conflict(format!("{problem}, or pass the key or a backup with --authority-key"))
+        })
+    }
+
+    /// Returns the cluster CA if its key is on this host. The error names a host that has the key.
+    fn stored_authority(&self) -> Result<Arc<Authority>, String> {
+        let identity = self.carrier.identity();
         let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
         issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
-            conflict(
-                "the cluster CA key is not on this host; run the command on the host that \
-                 ran `weft init`, or pass the key or a backup with --authority-key",
-            )
+            let remedy = issuers::remedy(&self.other_key_holders());
+            format!("the cluster CA key is not on this host; {remedy}")
         })
     }
 
     /// Returns this node's issuer state, which most changes to the membership need.
-    fn issuer(&self) -> Result<Issuer, Refusal> {
+    pub(crate) fn issuer(&self) -> Result<Issuer, Refusal> {
         self.carrier.identity().issuer().cloned().ok_or_else(|| {
-            conflict(
-                "this node is not an issuer; run the command on the host with the cluster CA key, \
-                 or on a node listed by `weft issuer ls`"
-                    .to_owned(),
-            )
+            let remedy = issuers::remedy(&self.other_issuers());
+            conflict(format!("this node is not an issuer; {remedy}"))
         })
+    }
+
+    fn other_issuers(&self) -> Issuers {
+        let cluster = Arc::clone(&self.snapshots.borrow().cluster);
+        let mut nodes = issuers::known(&cluster, &self.known());
+        nodes.remove(&self.me);
+        Issuers::among(&cluster, nodes)
+    }
+
+    fn other_key_holders(&self) -> Issuers {
+        let mut nodes = self.key_holders();
+        nodes.retain(|(id, _)| *id != self.me);
+        Issuers::among(&self.snapshots.borrow().cluster, nodes)
     }
 
     fn member(&self, text: &str) -> Result<(NodeId, Label), Refusal> {

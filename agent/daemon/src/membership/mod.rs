@@ -6,6 +6,7 @@
 pub mod decisions;
 pub(crate) mod ca_key;
 pub mod former_node;
+pub(crate) mod issuers;
 
 pub mod peer_cache;
 pub mod renewal;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weft_control::cluster::issuers::Issuers;
 use weft_gossip::{ClusterView, Gossip, Statements};
 use weft_model::{Label, NodeId, command};
 
@@ -9,7 +10,11 @@ use super::local_rules::LocalRules;
 
 /// The nodes that hold each name. A name can have several holders, because issuers on both sides of
 /// a partition can each grant it.
-pub(crate) struct Names(BTreeMap<Label, BTreeSet<NodeId>>);
+pub(crate) struct Names {
+    holders: BTreeMap<Label, BTreeSet<NodeId>>,
+    /// The nodes that can free a name.
+    issuers: Issuers,
+}
 
 impl Names {
     /// Returns the names that this host knows of now.
@@ -38,24 +43,25 @@ impl Names {
                 names.entry(name).or_default().insert(node);
             }
         }
-        Self(names)
+        Self { holders: names, issuers: Issuers::advertised(view) }
     }
 
     /// Checks that no other node holds `name`. Succeeds if `node` is among the holders, so that a
     /// node with a duplicate name can still renew its certificate.
     pub(super) fn check(&self, name: &Label, node: NodeId) -> Result<(), String> {
-        let holders = self.0.get(name).filter(|holders| !holders.contains(&node));
+        let holders = self.holders.get(name).filter(|holders| !holders.contains(&node));
         let Some(holder) = holders.and_then(BTreeSet::first) else { return Ok(()) };
         let holder = holder.short();
         Err(format!(
             "node name {name} is already in use by node {holder} (if that host is gone, run `{}` \
-             on an issuer)",
-            command!("weft node rm {}", holder)
+             on {})",
+            command!("weft node rm {}", holder),
+            self.issuers.running().unwrap_or_else(|| "an issuer".to_owned())
         ))
     }
 
     pub(crate) fn conflicts(&self) -> impl Iterator<Item = (&Label, &BTreeSet<NodeId>)> {
-        self.0.iter().filter(|(_, holders)| holders.len() > 1)
+        self.holders.iter().filter(|(_, holders)| holders.len() > 1)
     }
 }
 

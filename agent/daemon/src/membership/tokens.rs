@@ -102,9 +102,7 @@ impl Tokens {
         self.carrier.identity().issuer().cloned().ok_or_else(|| {
             Refusal::new(
                 RefusalKind::Conflict,
-                "this node is not an issuer; repeat the command on the host with the cluster \
-                 CA key (by default the host that ran `weft init`), or on a node listed by \
-                 `weft issuer ls`",
+                "this node is not an issuer; run the command on a node listed by `weft issuer ls`",
             )
         })
     }

@@ -16,7 +16,7 @@ use weft_model::{Chain, Label, NodeId, command};
 use weft_storage::off_worker;
 
 use super::{Decisions, WRITE_TIMEOUT, conflict, failed};
-use crate::membership::renewal;
+use crate::membership::renewal::{self, RenewalError};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -61,7 +61,14 @@ impl Decisions {
 
         if node == self.me {
             let obtained = renewal::obtain(&self.carrier, &self.gossip, new).await;
-            let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
+            let certificate = obtained.map_err(|error| match error {
+                RenewalError::NoIssuer => cannot(format!(
+                    "its new certificate must come from {}; start that agent, or run `weft \
+                     status` for details",
+                    self.other_issuers()
+                )),
+                RenewalError::Failed(why) => cannot(why),
+            })?;
             let carrier = Arc::clone(&self.carrier);
             let name = new.clone();
             let renamed = off_worker(move || carrier.rename(name, certificate)).await;
@@ -83,7 +90,8 @@ impl Decisions {
     ) -> Result<(SocketAddr, Certificate), Refusal> {
         let issuer = self.carrier.identity().issuer().cloned().ok_or_else(|| {
             conflict(format!(
-                "only issuers can rename other nodes; run this command on {old} or on an issuer"
+                "only issuers can rename other nodes; run this command on {old} or on {}",
+                self.other_issuers()
             ))
         })?;
 

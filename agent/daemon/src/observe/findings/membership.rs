@@ -7,7 +7,10 @@ use std::{
 
 use time::OffsetDateTime;
 use weft_api::{text::rfc3339, types::FindingId};
-use weft_control::{Snapshot, cluster::Cluster};
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, issuers::Issuers},
+};
 use weft_gossip::{
     Decision, Statement, Statements,
     identity::BACKDATING,
@@ -21,7 +24,7 @@ use super::{
 };
 use crate::{
     findings::{Found, found},
-    membership::renewal::may_be_issuer,
+    membership::{issuers, renewal::may_be_issuer},
 };
 
 /// A certificate with less than this lifetime left is reported, because its renewal must have
@@ -37,19 +40,24 @@ pub(super) fn findings(Readings { snapshot, membership, now, .. }: &Readings) ->
     let own_expired = (membership.certificate_expires <= *now).then_some(snapshot.me);
     let (expiries, skews) = certificate_failures(&recent, own_expired);
 
-    let mut findings: Vec<_> = expiries.into_iter().map(expired).collect();
-    findings.extend(certificate(membership.certificate_expires, *now));
+    let issuers = &Issuers::among(cluster, issuers::known(cluster, &membership.statements));
+    let mut findings: Vec<_> =
+        expiries.into_iter().map(|rejection| expired(rejection, issuers)).collect();
+    findings.extend(certificate(membership.certificate_expires, *now, issuers));
     findings.extend(clocks(membership, &skews));
     findings.extend(isolated(membership, cluster, &recent));
-    findings.extend(blocked(membership));
+    findings.extend(blocked(membership, issuers));
     findings.extend(
-        membership.statements.undone_removals().filter_map(|removal| undone(cluster, removal)),
+        membership
+            .statements
+            .undone_removals()
+            .filter_map(|removal| undone(cluster, removal, issuers)),
     );
     findings.extend(ca_key_removed(membership));
-    findings.extend(membership.shared_names.iter().map(name_conflict));
+    findings.extend(membership.shared_names.iter().map(|shared| name_conflict(shared, issuers)));
 
     if membership.needs_issuer {
-        findings.extend(no_issuer(membership, snapshot, &recent));
+        findings.extend(no_issuer(membership, snapshot, &recent, issuers));
     }
     if is_removed(snapshot.me, &membership.statements, &membership.failures) {
         findings.push(removed());
@@ -83,7 +91,7 @@ fn removed() -> Found {
     )
 }
 
-fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
+fn certificate(expires: OffsetDateTime, now: OffsetDateTime, issuers: &Issuers) -> Option<Found> {
     (expires - now < RENEWAL_FAILED).then(|| {
         found(
             FindingId::CertificateNotRenewed,
@@ -92,8 +100,7 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
                 "this node's certificate is valid until {} and has not been renewed",
                 rfc3339(expires)
             ),
-            "run `weft node ls` and check that the host that ran `weft init`, or a node listed \
-             by `weft issuer ls`, is alive",
+            format!("check that this host can reach the agent on {issuers}"),
         )
     })
 }
@@ -134,6 +141,7 @@ fn no_issuer(
     membership: &Membership,
     Snapshot { me, cluster, .. }: &Snapshot,
     recent: &Failures,
+    issuers: &Issuers,
 ) -> Option<Found> {
     let is_reachable = |member: &Member| {
         let has_failed_recently =
@@ -141,8 +149,8 @@ fn no_issuer(
         let is_connected = membership.sessions.contains(&member.id);
         cluster.agent(member.id).is_running() && (is_connected || !has_failed_recently)
     };
-    let mut issuers = cluster.members().filter(|member| member.id != *me && may_be_issuer(member));
-    if issuers.any(is_reachable) {
+    let mut others = cluster.members().filter(|member| member.id != *me && may_be_issuer(member));
+    if others.any(is_reachable) {
         return None;
     }
 
@@ -152,7 +160,7 @@ fn no_issuer(
         "no issuer is reachable, so nodes cannot join or be removed, and certificates are \
                  not renewed",
         format!(
-            "start the agent on an issuer, or restore a backup on a new host with `{}` and \
+            "start the agent on {issuers}, or restore a backup on a new host with `{}` and \
                  start its agent; until then, you can lock out a node by running `weft node \
                  block NODE` on every host",
             command!("weft init --restore FILE --peer {}", membership.address)
@@ -203,7 +211,7 @@ fn isolated(membership: &Membership, cluster: &Cluster, recent: &Failures) -> Op
     ))
 }
 
-fn blocked(membership: &Membership) -> Vec<Found> {
+fn blocked(membership: &Membership, issuers: &Issuers) -> Vec<Found> {
     let mut blocked = membership.blocked.clone();
     blocked.retain(|node, _| !membership.statements.removed().contains_key(node));
     let finding = |name| {
@@ -212,7 +220,7 @@ fn blocked(membership: &Membership) -> Vec<Found> {
             format!("node {name}"),
             format!("node {name} is blocked on this host, but is still a member"),
             format!(
-                "run `{}` on an issuer, or `{}` here",
+                "run `{}` on {issuers}, or `{}` here",
                 command!("weft node rm {}", name),
                 command!("weft node unblock {}", name)
             ),
@@ -247,7 +255,7 @@ fn clocks(membership: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Opti
 }
 
 /// Reports a node removal that no longer counts, because its signer was revoked.
-fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
+fn undone(cluster: &Cluster, removal: &Statement, issuers: &Issuers) -> Option<Found> {
     let Decision::Remove { node, name, .. } = removal.decision()? else { return None };
     let signer =
         removal.by.map_or_else(|| "a former cluster CA".into(), |by| cluster.node_name(by));
@@ -259,14 +267,14 @@ fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
              host that did not know of the removal"
         ),
         format!(
-            "on an issuer, run `{}` to remove the node again, or `{}` to keep it",
+            "on {issuers}, run `{}` to remove the node again, or `{}` to keep it",
             command!("weft node rm {}", node),
             command!("weft node admit {}", node)
         ),
     ))
 }
 
-fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>)) -> Found {
+fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>), issuers: &Issuers) -> Found {
     let ids: Vec<_> = nodes.iter().map(|node| node.short()).collect();
     let last = ids.last().map_or("ID", String::as_str);
     found(
@@ -274,7 +282,7 @@ fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>)) -> Found {
         format!("node {name}"),
         format!("nodes {} have the same name, {name}", ids.join(" and ")),
         format!(
-            "find them with `weft node members`; on an issuer, rename one, as with `{}`, or \
+            "find them with `weft node members`; on {issuers}, rename one, as with `{}`, or \
              remove one that is gone with `weft node rm ID`",
             command!("weft node rename {} NAME", last)
         ),
@@ -301,23 +309,24 @@ fn certificate_failures(
 }
 
 /// Reports a connection that failed because a certificate has expired.
-fn expired((address, last): (SocketAddr, &LastFailure)) -> Found {
+fn expired((address, last): (SocketAddr, &LastFailure), issuers: &Issuers) -> Found {
     let text = &last.failure.text;
     let holder = text.split(' ').find_map(|word| word.parse::<NodeId>().ok());
     let remedy = match holder {
         // Advise an upgrade, because only earlier releases report an expired certificate as a clock
         // failure.
         _ if last.failure.reason == FailureReason::Clock => {
-            format!("upgrade weft on the host at {address}, and on an issuer")
+            format!("upgrade weft on the host at {address}, and on {issuers}")
         }
         Some(node) if !text.contains("strict_expiry") => format!(
-            "if that node is still yours, run `{}` on an issuer; otherwise run `{}`",
+            "if that node is still yours, run `{}` on {issuers}; otherwise run `{}`",
             command!("weft node admit {}", node),
             command!("weft node rm {}", node)
         ),
-        Some(_) | None => "restart an issuer with strict_expiry = false until the certificate is \
-                           renewed, or join the expired host as a new node"
-            .to_owned(),
+        Some(_) | None => format!(
+            "restart {issuers} with strict_expiry = false until the certificate is renewed, or \
+             join the expired host as a new node"
+        ),
     };
     let problem = format!("the connection with {address} failed: {text}");
     found(FindingId::CertificateExpired, address.to_string(), problem, remedy)
@@ -337,7 +346,8 @@ mod tests {
         let last = LastFailure { failure, at: OffsetDateTime::UNIX_EPOCH, count: 1 };
         let recent = Failures::from([("192.0.2.2:6790".parse().unwrap(), last)]);
         let (expiries, skews) = certificate_failures(&recent, Some(node_id(1)));
-        assert!(skews.is_empty() && expired(expiries[0]).remedy.starts_with("upgrade weft"));
+        let finding = expired(expiries[0], &Issuers::default());
+        assert!(skews.is_empty() && finding.remedy.starts_with("upgrade weft"));
         assert_eq!(certificate_failures(&recent, None).1.len(), 1);
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use weft_testbed::{Clock, Docker, Engine as _, Host, Lab, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -44,6 +44,36 @@ fn named_networks_created_in_opposite_orders_get_their_own_subnets() -> anyhow::
         let subnets = docker.run("network inspect -f {{.IPAM.Config}} front back")?;
         let expected = ["10.36.160.0/20", "10.38.176.0/20"];
         ensure!(expected.iter().all(|subnet| subnets.contains(subnet)), "{subnets}");
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn network_without_docker_flag_prints_a_remedy_that_works() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let host = lab.host(1);
+
+    for (name, options) in [("appnet", ""), ("shop.example.com", "--internal")] {
+        let created = host.weft(&format!("network create {name} {options} --format json"))?;
+        let note = created.stderr.lines().find(|line| line.contains("Docker will not see"));
+        let remedy = note.and_then(|note| note.split('`').nth(1));
+        let remedy = remedy.with_context(|| format!("no remedy: {created}"))?.to_owned();
+        serde_json::from_str::<serde_json::Value>(&created.ok()?)?;
+        ensure!(dockers[0].run(&format!("network inspect {name}")).is_err());
+
+        host.sh(&remedy)?;
+        for docker in &dockers {
+            let is_internal = eventually(TIMEOUT, "Docker has the network", || {
+                docker.run(&format!("network inspect -f {{{{.Internal}}}} {name}"))
+            })?;
+            ensure!(is_internal.trim() == (options == "--internal").to_string(), "{is_internal}");
+        }
+    }
+
+    for command in ["network create seen --docker", "docker network create bridged"] {
+        let created = host.weft(command)?;
+        ensure!(created.code == 0 && !created.stderr.contains("will not see"), "{created}");
     }
     lab.finish();
     Ok(())

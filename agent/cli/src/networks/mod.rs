@@ -3,6 +3,7 @@
 pub(crate) mod apply;
 pub(crate) mod docker;
 mod docker_setup;
+mod docker_note;
 pub(crate) mod expose;
 pub(crate) mod manifest;
 pub(crate) mod policy;

@@ -20,7 +20,7 @@ use weft_model::{DockerMode, Driver, InvalidName, Label, NetworkSettings, Subnet
 
 use self::settings::{Settings, Update};
 pub(crate) use self::{metrics::set_metrics, settings::set_docker_mode};
-use super::{encryption, host_access, network_rm};
+use super::{docker_note, encryption, host_access, network_rm};
 use crate::{
     Client,
     common::{
@@ -211,6 +211,7 @@ impl Create {
         let update = self.settings.request(agent).await?;
         self.settings.check_open_ports(agent, &self.name, false).await?;
         let has_metrics = self.has_metrics();
+        let name = self.name.clone();
         let mut request = self.into_request()?;
         agent_support::require_for_network(agent, &request).await?;
         if has_metrics {
@@ -244,6 +245,8 @@ impl Create {
         out.show_line(&created, id)?;
         if network.labels.contains_key(DOCKER_LABEL) {
             Changed::default().network(&network.name).warn_of_findings(agent).await;
+        } else if matches!(destination, Destination::Cluster) {
+            docker_note::print(&name, network.driver);
         }
         Ok(())
     }

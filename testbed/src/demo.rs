@@ -1,8 +1,9 @@
-//! The `make demo` walkthrough: deploys a site on three simulated hosts, balances its visitors
-//! through a host's failure, and scrapes it. It runs the commands as a user would, and checks their
-//! results.
+//! The `make demo` walkthrough: follows one container's record to another of three simulated hosts.
+//! It then deploys a site, balances its visitors through a host's failure, and scrapes it. It runs the
+//! commands as a user would, and checks their results.
 
 pub(crate) mod ingress;
+mod mechanism;
 
 use std::{
     collections::BTreeMap,
@@ -20,6 +21,7 @@ pub(crate) fn run(keep: bool) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
 
     make_cluster(&lab)?;
+    mechanism::run(&lab)?;
     deploy_site(&lab)?;
     publish_site(&lab)?;
     show_monitoring(lab.host(1))?;

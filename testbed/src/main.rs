@@ -15,7 +15,7 @@ use weft_testbed::sweep;
 /// Run weft clusters in network namespaces on this machine
 #[derive(Debug, Parser)]
 enum Command {
-    /// Run a three-host demo of networks, DNS, isolation and encryption
+    /// Run a three-host demo of gossip, DNS, encryption and load balancing
     Demo {
         /// Leave the lab running after the demo
         #[arg(long)]

@@ -154,9 +154,15 @@ class FirstRun(unittest.TestCase):
     def test_demo_needs_root(self):
         self.assert_demos_refuse("setpriv --reuid 4711", "needs root: .* sudo")
 
+    def test_demo_refuses_a_rootless_container(self):
+        self.assert_demos_refuse("unshare --map-root-user", "not a user namespace: .* virtual machine")
+
     def test_demo_needs_namespaces(self):
         for capability in ["sys_admin", "net_admin"]:
             self.assert_demos_refuse(f"setpriv --bounding-set -{capability} --inh-caps -{capability}", "namespaces .* --privileged")
+
+    def test_demo_needs_writable_kernel_settings(self):
+        self.assert_demos_refuse("mount --bind -o ro /proc/sys /proc/sys;", "namespaces .* --privileged")
 
     def test_demo_installs_and_builds_after_its_check(self):
         result = run(RECORD_SLOW_STEPS + "make -s demo TESTBED=echo")

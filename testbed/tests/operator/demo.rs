@@ -1,8 +1,9 @@
-//! Runs the demo, and checks the length of its output.
+//! Runs the demo, and checks the length of its output and the README's excerpt of it.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Block, Note};
 
 const MAX_LINES: usize = 80;
 
@@ -15,5 +16,17 @@ fn demo_succeeds_within_two_screens() -> anyhow::Result<()> {
         ensure!(text.contains(shown), "the demo does not show `{shown}`:\n{text}");
     }
     ensure!(text.lines().count() <= MAX_LINES, "the demo prints over {MAX_LINES} lines:\n{text}");
-    Ok(())
+
+    readme_block()?.check_output(&text)
+}
+
+/// Returns the README's block that starts the demo and shows a part of its output.
+fn readme_block() -> anyhow::Result<Block> {
+    let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("../README.md");
+    let block = Block::read(&readme)?.into_iter().find(|block| block.text.contains("make demo"));
+    let block = block.context("the README does not start the demo")?;
+
+    let has_output = block.notes.iter().any(|note| matches!(note, Note::Output(_)));
+    ensure!(has_output, "the README does not show the demo's output");
+    Ok(block)
 }

@@ -60,7 +60,9 @@ pub(super) struct Network {
     /// which skips that link's qdisc.
     pub(super) may_enter: u8,
     /// Whether the programs may build VXLAN packets themselves, which skips the VXLAN device.
-    pub(super) may_encapsulate: u32,
+    pub(super) may_encapsulate: u16,
+    /// Whether the programs may give conntrack a copy of a packet, instead of the packet itself.
+    pub(super) may_copy: u16,
 }
 
 #[repr(C)]

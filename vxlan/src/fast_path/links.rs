@@ -25,13 +25,16 @@ use crate::{
 /// The transit link's name in the network's namespace.
 const TRANSIT: &str = "tr0";
 
-/// Whether a veth counts the packets of `bpf_redirect_peer`, as it does from Linux 6.7 on.
-static COUNTS_PEER_REDIRECTS: LazyLock<bool> = LazyLock::new(|| {
+/// The major and minor version of the running kernel.
+static KERNEL: LazyLock<[u32; 2]> = LazyLock::new(|| {
     let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
-    let numbers =
-        release.split(|c: char| !c.is_ascii_digit()).map_while(|number| number.parse::<u32>().ok());
-    numbers.take(2).ge([6, 7])
+    let mut numbers = release.split(|c: char| !c.is_ascii_digit());
+    [(); 2].map(|()| numbers.next().and_then(|number| number.parse().ok()).unwrap_or(0))
 });
+/// The first kernel in which a packet keeps its mark when it is redirected to `lo`.
+const KEEPS_MARKS: [u32; 2] = [5, 14];
+/// The first kernel in which a veth counts the packets of `bpf_redirect_peer`.
+const COUNTS_PEER_REDIRECTS: [u32; 2] = [6, 7];
 
 /// The interface indexes of the links that exist.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -47,6 +50,9 @@ pub(super) struct Links {
     /// Whether the programs may build VXLAN packets themselves, bypassing the VXLAN device. This is
     /// not allowed if that device has a qdisc.
     pub(super) may_encapsulate: bool,
+    /// Whether the programs may send copies to conntrack through `lo`. A copy needs its mark, which
+    /// selects the conntrack zone.
+    pub(super) may_copy: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -80,10 +86,11 @@ impl Links {
         };
 
         let shaped = inside.shaped_links()?;
-        let may_enter = *COUNTS_PEER_REDIRECTS && shaped.is_empty();
+        let may_enter = *KERNEL >= COUNTS_PEER_REDIRECTS && shaped.is_empty();
         let may_encapsulate =
             transit.is_some() && trunk.is_some_and(|trunk| !shaped.contains(&trunk));
-        Ok(Self { trunk, uplink, transit, may_enter, may_encapsulate })
+        let may_copy = *KERNEL >= KEEPS_MARKS;
+        Ok(Self { trunk, uplink, transit, may_enter, may_encapsulate, may_copy })
     }
 }
 

@@ -23,6 +23,7 @@
 //! |---|---|---|
 //! | `network.h` | TCP between endpoints, from a table | [`tables`] |
 //! | `cache.h` | Repeats the slow path's last decision for a flow | The epoch in [`tables`] |
+//! | `copies.h` | Shows conntrack a cached connection's handshake and close | [`links`] |
 //! | `tunnel.h` | Adds and removes VXLAN headers, under a permit | [`host`], [`links`] |
 
 mod host;

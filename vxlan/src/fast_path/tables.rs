@@ -111,6 +111,7 @@ impl Tables {
             has_policies: has_policies(network).into(),
             may_enter: links.may_enter.into(),
             may_encapsulate: links.may_encapsulate.into(),
+            may_copy: links.may_copy.into(),
             ..self.settings
         };
         self.write_settings()

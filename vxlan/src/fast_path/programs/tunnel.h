@@ -54,17 +54,6 @@ INLINE __u32 socket_hash(const struct flow *flow, __u32 vni)
 	       mix(mix(vni, fold(flow->ip[DESTINATION])), flow->port[DESTINATION]);
 }
 
-INLINE __u16 header_checksum(const struct iphdr *ip)
-{
-	__u64 sum = 0;
-#pragma unroll
-	for (int i = 0; i < sizeof(*ip) / 4; i++)
-		sum += ((const __u32 *)ip)[i];
-	sum = (sum >> 16) + (__u16)sum;
-	sum = (sum >> 16) + (__u16)sum;
-	return ~((sum >> 16) + sum);
-}
-
 // Returns the network's permit for a peer. If there is none, creates one for the host's programs to renew.
 INLINE struct permit *permit_for(const struct network *network, __be32 vtep)
 {
@@ -89,9 +78,25 @@ INLINE void renew_receiving(struct __sk_buff *skb, const struct network *network
 	skb->priority = 0;
 }
 
+// Returns the permit under which `packet` may be sent to the peer `vtep` now, if there is one.
+INLINE struct permit *permit_to_send(const struct network *network, const struct packet *packet, __be32 vtep)
+{
+	struct permit *permit = permit_for(network, vtep);
+	if (!permit || packet->size > permit->largest || bpf_ktime_get_coarse_ns() >= permit->may_send_until)
+		return NULL;
+	return permit;
+}
+
+// Returns the peer of the remote endpoint `to`, or 0 if a frame with the headers `out` needs the VXLAN device.
+INLINE __be32 shortcut_peer(const struct network *network, const struct endpoint *to, const struct headers *out)
+{
+	return to && network->may_encapsulate && same_mac(&to->mac, &out->hop.to) ? to->vtep : 0;
+}
+
 // Sends a packet with the headers `out` to the peer `vtep`. Returns PASS if the VXLAN device must do that.
+// A packet that `has_copy` goes through the transit link's queue, behind that copy.
 INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, const struct packet *packet,
-		       const struct headers *out, __be32 vtep)
+		       const struct headers *out, __be32 vtep, bool has_copy)
 {
 	if (out->flow.protocol == IPPROTO_TCP) {
 		struct bpf_sock *socket = skb->sk;
@@ -103,9 +108,9 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 	} else if (skb->gso_size) {
 		return PASS;
 	}
-	struct permit *permit = permit_for(network, vtep);
+	struct permit *permit = permit_to_send(network, packet, vtep);
 	__u32 size = skb->len + sizeof(struct outer);
-	if (!permit || packet->size > permit->largest || size > 0xffff || bpf_ktime_get_coarse_ns() >= permit->may_send_until)
+	if (!permit || size > 0xffff)
 		return PASS;
 
 	// These are the headers that the VXLAN device writes, except that UDP has no checksum. An equal source
@@ -144,6 +149,8 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 	if (bpf_skb_store_bytes(skb, 0, &headers.next_hop, OVERHEAD + ETH_HLEN, 0))
 		return TC_ACT_SHOT;
 	bpf_set_hash(skb, hash);
+	if (has_copy)
+		return bpf_redirect(network->transit, 0);
 	skb->priority = link;
 	return bpf_redirect_peer(network->transit, 0);
 }

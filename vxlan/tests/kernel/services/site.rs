@@ -33,7 +33,7 @@ pub(crate) struct Site {
     pub(crate) hosts: BTreeMap<u8, SiteHost>,
     pub(crate) client: Namespace,
     pub(crate) sandboxes: BTreeMap<u8, Namespace>,
-    _wire: Namespace,
+    pub(crate) wire: Namespace,
 }
 
 /// The settings of a host's data plane.
@@ -79,12 +79,8 @@ impl Site {
         let wire = lab::wire(dir);
         let join = |name: &str, n: u8| lab::join(dir, name, n, &wire);
         let client = join("client", CLIENT);
-        let mut site = Self {
-            hosts: BTreeMap::new(),
-            client,
-            sandboxes: BTreeMap::new(),
-            _wire: wire.clone(),
-        };
+        let mut site =
+            Self { hosts: BTreeMap::new(), client, sandboxes: BTreeMap::new(), wire: wire.clone() };
         for n in HOSTS {
             let host = join(&format!("host{n}"), n);
             let gate = SiteHost::start(

@@ -2,15 +2,14 @@
 
 use weft_model::Protocol;
 
-use super::{Route, build, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends};
+use super::{
+    Route, TRANSLATED, build, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends,
+};
 use crate::services::{
     pair::{eventually, ips, mac, net, run, run_isolated, runtime_builder},
     site::{CLIENT, Options, addresses},
     traffic::{RequestError, TcpClient, request_many},
 };
-
-const TRANSLATED: [Route; 5] =
-    [Route::ToBackend, Route::Vip, Route::Published, Route::PublishedRemote, Route::Egress];
 
 #[test]
 fn connections_outlive_the_fast_path() {

@@ -1,8 +1,12 @@
 //! Tests of the shortcuts for TCP and tunnel packets. `cached_flows` tests the flow cache.
 
+mod segments;
+
 mod connections;
+mod copies;
 mod differential;
 mod dead_host;
+mod states;
 mod tunnel;
 
 use std::{net::IpAddr, path::Path, sync::Arc, thread, time::Instant};
@@ -41,11 +45,19 @@ impl Route {
             Self::PublishedRemote => (addresses(1), 8002),
             Self::Egress => (addresses(CLIENT), TARGET),
         };
-        let is_external = matches!(self, Self::Published | Self::PublishedRemote);
-        let client = if is_external { &site.client } else { &site.sandboxes[&1] };
+        let client = if self.is_external() { &site.client } else { &site.sandboxes[&1] };
         (client, (ips[usize::from(is_v6)], port))
     }
+
+    /// Returns whether the client is outside the cluster.
+    fn is_external(self) -> bool {
+        matches!(self, Self::Published | Self::PublishedRemote)
+    }
 }
+
+/// The routes that pass a gateway, and so conntrack.
+const TRANSLATED: [Route; 5] =
+    [Route::ToBackend, Route::Vip, Route::Published, Route::PublishedRemote, Route::Egress];
 
 const PLAIN_PORT: u16 = 81;
 const VIP_PORT: u16 = 8080;

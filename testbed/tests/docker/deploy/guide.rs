@@ -5,10 +5,11 @@ use std::path::Path;
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Block, Engine as _, eventually, import_miniflux};
 
-use super::site::{Site, TIMEOUT};
+use super::site::{COMMIT, IDLE, Site, TIMEOUT};
 
 /// The services of each host after each block of commands.
-const RUNNING: [[&str; 3]; 6] = [
+const RUNNING: [[&str; 3]; 7] = [
+    ["db", "web", "web"],
     ["db", "web", "web"],
     ["db", "web", "web"],
     ["db", "web", "web"],
@@ -34,7 +35,12 @@ fn guide_keeps_the_database() -> anyhow::Result<()> {
     eventually(TIMEOUT, "the user is stored", || site.sh(1, create))?;
 
     for (block, running) in of("sh").zip(RUNNING) {
-        run(&site, block)?;
+        if block.text.starts_with("ssh ") {
+            deploy_from_ci(&site, block)?;
+            remove_a_service(&site)?;
+        } else {
+            run(&site, block)?;
+        }
         eventually(TIMEOUT, &format!("the user can log in after line {}", block.line), || {
             log_in(&site, running)
         })?;
@@ -66,6 +72,39 @@ fn run(site: &Site, block: &Block) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Commits an edit in another repository, and runs the CI job's command without a terminal.
+fn deploy_from_ci(site: &Site, block: &Block) -> anyhow::Result<()> {
+    let push = format!(
+        "git init -q -b main; echo 'compose.override*' >.gitignore; {COMMIT}
+         git clone -q . ../origin; git remote add origin ../origin
+         git fetch -q; git branch -q -u origin/main
+         cd ../origin; sed -i 's/RUN_MIGRATIONS: 1/&\\n      RELEASE: two/' compose.yaml; {COMMIT}"
+    );
+    site.sh(1, &push)?;
+
+    // The lab's SSH servers do not admit root, so a shell stands in for the job's login.
+    let ssh = r#"ssh() { (cd /var/lib; sh -c "$2" </dev/null); }"#;
+    site.sh(1, &format!("{ssh}; {}", block.text))?;
+
+    for host in [2, 3] {
+        site.sh(host, "docker exec news-web-1 env | grep -x RELEASE=two")?;
+    }
+    Ok(())
+}
+
+/// Checks that Compose rejects the project between the removal of a service and the next deployment.
+fn remove_a_service(site: &Site) -> anyhow::Result<()> {
+    site.sh(
+        1,
+        &format!("sed -i '/^services:/a\\  old: {{{IDLE}}}' compose.yaml; weft compose deploy"),
+    )?;
+
+    site.sh(1, "sed -i '/^  old:/d' compose.yaml")?;
+    site.sh(1, "docker compose ps 2>&1 | grep 'has neither an image nor a build context'")?;
+
+    site.sh(1, "weft compose deploy --remove-orphans; docker compose ps").map(drop)
 }
 
 fn log_in(site: &Site, running: [&str; 3]) -> anyhow::Result<()> {

@@ -107,6 +107,11 @@ impl Ssh {
         command.option("ssh", (!is_implied).then_some(&self.ssh.text))
     }
 
+    /// Returns the words with which the user can log in to `destination`, for a message.
+    pub(crate) fn words(&self, destination: &str) -> Vec<String> {
+        self.ssh.text.split_whitespace().chain([destination]).map(str::to_owned).collect()
+    }
+
     /// Returns the user who ran sudo, whose account is tried if root cannot log in. Returns `None`
     /// without sudo, or with a custom SSH command.
     fn fallback(&self) -> Option<Account> {

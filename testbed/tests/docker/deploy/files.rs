@@ -70,9 +70,7 @@ volumes: {{rows: }}"
     site.sh(1, r"sed -i -E 's,:/(start.sh|settings.php),:/\1:ro,' compose.yaml")?;
     let refusal = site.deploy("")?.refused(1, &["./start.sh has left this directory"])?;
     let fetch = refusal.split('`').nth(1).context("no command")?;
-    let options =
-        format!("scp -F /var/lib/ssh-host/ssh_config -o HostName={}", site.lab.host(2).address());
-    site.sh(1, &fetch.replace("scp", &options))?;
+    site.sh(1, fetch)?;
 
     site.deploy("--place replica=h1")?.ok()?;
     site.expect_running(&["replica wiki", "primary wiki"])?;

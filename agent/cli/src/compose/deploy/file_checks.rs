@@ -95,12 +95,7 @@ pub(super) fn refuse_departed(former_data: &[Item], fleet: &Fleet<'_>) -> anyhow
             let place = copies.current.then(|| host.path(path));
             let Some(remote) = copies.parked.clone().or(place) else { continue };
 
-            // A placeholder, or an empty directory that Docker has created, may be in the way.
-            let fetch = format!(
-                "{} && {}",
-                command!("rm -df {}", local.display()),
-                command!("scp -rp {}:{} {}", host.name, remote, local.display())
-            );
+            let fetch = fetch_command(&fleet.login_words(host)?, Path::new(&remote), &local);
             bail!(
                 "{item} has left this directory as data, and is on {}; remove :ro from its mount, or \
                  fetch it with `{fetch}`",
@@ -109,6 +104,33 @@ pub(super) fn refuse_departed(former_data: &[Item], fleet: &Fleet<'_>) -> anyhow
         }
     }
     Ok(())
+}
+
+/// Returns a shell command that copies `remote` to `local` through `login`. It uses tar, because
+/// scp has other options than ssh, and cannot use a command such as `tsh ssh`.
+fn fetch_command(login: &[String], remote: &Path, local: &Path) -> String {
+    let (source_directory, source_name) = directory_and_name(remote);
+    let (target_directory, target_name) = directory_and_name(local);
+
+    // Mark the start of the archive, because a login script may print text before it.
+    let pack = command!("echo; echo ARCHIVE; tar -C {} -cf - ./{}", source_directory, source_name);
+    let send = command!("{} {}", login.to_vec(), pack.to_string());
+    let mut unpack = command!("tar -C {} -xpof -", target_directory);
+    if source_name != target_name {
+        // A parked copy has another name. `S` leaves the targets of symbolic links unchanged.
+        let escaped = target_name.replace('\\', r"\\").replace('&', r"\&").replace(',', r"\,");
+        unpack = unpack.option("transform", format!(r"s,^\./[^/]*,{escaped},S"));
+    }
+
+    // A placeholder, or an empty directory that Docker has created, may be in the way.
+    let clear = command!("rm -df {}", local.display());
+    format!("{clear} && {send} | sed '1,/^ARCHIVE$/d' | {unpack}")
+}
+
+fn directory_and_name(path: &Path) -> (String, String) {
+    let directory = path.parent().unwrap_or(path);
+    let name = path.file_name().unwrap_or_default();
+    (directory.display().to_string(), name.display().to_string())
 }
 
 fn has_content(path: &Path) -> bool {
@@ -178,4 +200,24 @@ fn has_same_contents(remote: &Tree, local: &Tree) -> bool {
     local
         .iter()
         .all(|(path, entry)| remote.get(path).is_some_and(|other| other.content == entry.content))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn fetch_uses_the_login_of_the_deployment() {
+        let login = ["ssh", "-p", "2222", "admin@db.example.com"].map(String::from);
+        let fetch = |remote| fetch_command(&login, Path::new(remote), Path::new("/srv/shop/conf"));
+
+        assert_eq!(
+            fetch("/home/admin/shop/conf"),
+            "rm -df /srv/shop/conf && ssh -p 2222 admin@db.example.com \
+             'echo; echo ARCHIVE; tar -C /home/admin/shop -cf - ./conf' | sed '1,/^ARCHIVE$/d' | \
+             tar -C /srv/shop -xpof -"
+        );
+        let parked = fetch("/store/conf.received");
+        assert!(parked.ends_with(r"--transform 's,^\./[^/]*,conf,S'"), "{parked}");
+    }
 }

@@ -146,6 +146,11 @@ impl<'a> Fleet<'a> {
         self.hosts.values().map(|host| host.deployment.revision).max().unwrap_or(0) + 1
     }
 
+    /// Returns the words with which the user can log in to `host`, for a message.
+    pub(super) fn login_words(&self, host: &Host<'_>) -> anyhow::Result<Vec<String>> {
+        self.access.logins.words(host.member, &self.access.nodes)
+    }
+
     /// Logs in to a member and reads its state.
     fn inspect(&self, member: &'a hosts::Host) -> anyhow::Result<Host<'a>> {
         let shell = self.access.logins.shell(member, &self.access.nodes)?;

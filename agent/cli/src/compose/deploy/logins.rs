@@ -30,8 +30,18 @@ impl Logins {
         Ok(())
     }
 
-    /// Returns a shell on another host. A destination from `--host` takes precedence.
+    /// Returns a shell on another host.
     pub(super) fn shell(&self, member: &Host, nodes: &[NodeStatus]) -> anyhow::Result<Shell> {
+        self.ssh.to(&self.destination(member, nodes)?)
+    }
+
+    /// Returns the words with which the user can log in to another host, for a message.
+    pub(super) fn words(&self, member: &Host, nodes: &[NodeStatus]) -> anyhow::Result<Vec<String>> {
+        Ok(self.ssh.words(&self.destination(member, nodes)?))
+    }
+
+    /// Returns a host's SSH destination. One from `--host` takes precedence.
+    fn destination(&self, member: &Host, nodes: &[NodeStatus]) -> anyhow::Result<String> {
         let given = self.host.iter().find(|destination| member.is_named(&destination.node));
         let destination = match (given, nodes.iter().find(|node| node.id == member.id)) {
             (Some(given), _) => given.ssh.clone(),
@@ -40,7 +50,7 @@ impl Logins {
             }
             (None, None) => bail!(Disconnected),
         };
-        self.ssh.to(&destination)
+        Ok(destination)
     }
 
     /// Adds these options to a command that a message suggests.

@@ -302,13 +302,20 @@ fn transfers(items: &[Surveyed], fleet: &Fleet<'_>) -> anyhow::Result<Vec<Transf
 
             let source = &fleet.hosts[&from];
             let bytes =
-                source.connection.root(&["size", &path]).and_then(|bytes| Ok(bytes.parse()?));
+                source.connection.root(&["size", &path]).and_then(|output| bytes_to_copy(&output));
             let bytes =
                 bytes.with_context(|| format!("cannot measure {path} on {}", source.name))?;
             transfers.push(Transfer { item, from, to: step.host, path, bytes });
         }
     }
     Ok(transfers)
+}
+
+/// Parses the output of the script's `size`. A small file is shorter than its disk block, and a
+/// sparse file is longer than its data, so the lower figure is the amount to copy.
+fn bytes_to_copy(output: &str) -> anyhow::Result<u64> {
+    let figures: Vec<u64> = output.lines().map(str::parse).collect::<Result<_, _>>()?;
+    figures.into_iter().min().context("du printed nothing")
 }
 
 /// Lists the services that have containers on each host, but are in neither the project nor the
@@ -347,4 +354,17 @@ pub(super) fn is_cut_off(
     let is_only_replica = placement.hosts_where(|member| member.runs(service)).len() == 1;
     let is_isolated = placement.layout.weft_networks(service).is_disjoint(&container.networks);
     !container.is_running() || (is_only_replica && is_isolated)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn small_file_counts_by_length_and_sparse_file_by_its_data() {
+        assert_eq!(bytes_to_copy("4096\n12").unwrap(), 12);
+        assert_eq!(bytes_to_copy("8192\n1000000000").unwrap(), 8192);
+        assert_eq!(bytes_to_copy("20480").unwrap(), 20480);
+        assert!(bytes_to_copy("").is_err());
+    }
 }

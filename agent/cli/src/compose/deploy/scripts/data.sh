@@ -117,10 +117,11 @@ probe() {
   done
 }
 
-# PATH: prints the bytes that it takes.
+# PATH: prints the bytes that it takes on disk. For a file, a second line has its length.
 size() {
   # A running service can delete a file while du counts.
   { du -sDB1 --exclude=.weft-deploy "$1" 2>/dev/null || true; } | cut -f 1
+  if [[ -f $1 ]]; then stat -Lc %s "$1"; fi
 }
 
 # PATH: prints a checksum that changes with every write, without reading the files. It is stored, so

@@ -46,14 +46,13 @@ fn change(group: &Group<'_>, origins: &Origins, demand: &Demand) -> Option<Chang
     }
 }
 
+/// Reports an image with unknown sources when a host first records or receives it. Later
+/// deployments leave the image alone, so they do not repeat the note.
 fn unrecorded(group: &Group<'_>, origins: &Origins, replicas: &[&Demand]) -> Option<Note> {
-    group.build()?;
-    let is_assumed = replicas.iter().any(|replica| match origins.get(&replica.host) {
-        Some(origin) => builds::record_for(group, origin).is_some_and(|built| built.is_assumed),
-        None => {
-            group.store(replica.host).record_of(group.tag).is_some_and(|built| built.is_assumed)
-        }
-    });
+    let is_assumed = replicas
+        .iter()
+        .filter_map(|replica| builds::record_for(group, origins.get(&replica.host)?))
+        .any(|built| built.is_assumed);
     is_assumed.then(|| Note::Unrecorded { service: replicas[0].service.clone() })
 }
 

@@ -238,6 +238,18 @@ fn unrecorded_image_is_built_once_unless_its_service_has_data() {
 }
 
 #[test]
+fn assumed_image_is_noted_again_only_when_its_service_moves() {
+    let notes = |host| {
+        let mut site = Site::built("sources").runs("db", 1, "v1");
+        site.store(1).built.get_mut(TAG).unwrap().is_assumed = true;
+        site.places("db", [host]).plan().notes
+    };
+
+    assert_eq!(notes(1), []);
+    assert_eq!(notes(2), [Note::Unrecorded { service: "db".into() }]);
+}
+
+#[test]
 fn image_with_data_does_not_travel() {
     let site = || {
         let mut site = Site::built("sources").runs("web", 1, "v1");

@@ -13,8 +13,6 @@
 
 // The index of `lo` in every namespace.
 #define LOOPBACK 1
-// The size of a TCP header with the timestamp option.
-#define TIMESTAMPED_SIZE 32
 #define CLOSED_SLOTS 1024
 
 // The hashes of the flows whose last segment this CPU has queued for conntrack.
@@ -25,18 +23,17 @@ enum integrity { UNCHECKED, INTACT, CORRUPT };
 // Verifies the checksums of a TCP segment, as conntrack does. Only a segment without data is short enough.
 INLINE enum integrity integrity_of(struct __sk_buff *skb, const struct flow *flow)
 {
-	union {
+	struct {
 		struct tcphdr header;
-		__be32 words[TIMESTAMPED_SIZE / 4];
+		__u8 timestamps[12];
 	} tcp = {};
 	__u32 start = ETH_HLEN + ip_header_size(flow->is_v6);
 	__u32 size = skb->len - start;
-	long failed = true;
-	if (size == sizeof(tcp))
-		failed = bpf_skb_load_bytes(skb, start, &tcp, sizeof(tcp));
-	else if (size == sizeof(tcp.header))
-		failed = bpf_skb_load_bytes(skb, start, &tcp, sizeof(tcp.header));
-	if (failed)
+	if (size != sizeof(tcp) && size != sizeof(tcp.header))
+		return UNCHECKED;
+	if (bpf_skb_load_bytes(skb, start, &tcp.header, sizeof(tcp.header)))
+		return UNCHECKED;
+	if (size == sizeof(tcp) && bpf_skb_load_bytes(skb, start + sizeof(tcp.header), tcp.timestamps, sizeof(tcp.timestamps)))
 		return UNCHECKED;
 
 	struct iphdr *ip = (void *)(long)skb->data + ETH_HLEN;
@@ -50,7 +47,7 @@ INLINE enum integrity integrity_of(struct __sk_buff *skb, const struct flow *flo
 	// A local sender fills in only the pseudo-header's sum, and leaves the rest to a network card.
 	if (pseudo_header % 0xffff == tcp.header.check % 0xffffU)
 		return INTACT;
-	return (pseudo_header + sum_of(tcp.words, 8)) % 0xffff ? CORRUPT : INTACT;
+	return (pseudo_header + sum_of(&tcp, sizeof(tcp) / 4)) % 0xffff ? CORRUPT : INTACT;
 }
 
 // Returns the mark that the bridge's rules give a packet. That of an ingress router selects a conntrack zone.

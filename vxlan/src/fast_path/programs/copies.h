@@ -6,7 +6,7 @@
 //   link ── weft_forward ──┬── 1. copy ───► this CPU's queue ──► lo ── conntrack ── drop
 //                          └── 2. packet ─► this CPU's queue ──► its destination
 //
-// The packet follows its copy through the same queue, so conntrack sees the copy before any answer.
+// The packet follows its copy through the same queue, so conntrack sees the copy before the packet arrives.
 #pragma once
 
 #include "packet.h"

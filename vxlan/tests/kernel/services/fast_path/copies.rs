@@ -61,7 +61,11 @@ fn gateway_routes_only_syn_and_syn_ack() {
         for route in TRANSLATED {
             for is_v6 in [false, true] {
                 let mut ends = Ends::open(&site, route, is_v6);
-                let hosts: &[u8] = if route == Route::PublishedRemote { &[1, 2] } else { &[1] };
+                let hosts: &[u8] = if matches!(route, Route::PublishedRemote | Route::Masked) {
+                    &[1, 2]
+                } else {
+                    &[1]
+                };
                 for host in hosts {
                     let inside = site.hosts[host].network_namespace();
                     let ports = first_port(route) + 100 * u16::from(*host);
@@ -194,13 +198,13 @@ fn syn_waits_for_the_copy_of_the_last_segment() {
 }
 
 #[test]
-fn refused_connections_leave_room_in_the_cache() {
+fn unanswered_syns_leave_room_in_the_cache() {
     on_fast_site(async |site| {
-        let mut ends = Ends::open(&site, Route::Egress, false);
-        let refusal = Segment::sequence([(Client, Syn), (Server, Reset)]);
-        // These are more than the network's budget.
+        let mut ends = Ends::open(&site, Route::Vip, false);
+        let syn = Segment::sequence([(Client, Syn)]);
+        // These are more than the network's budget, and take a fraction of its period.
         for port in 40_000..60_000 {
-            ends.play(port, &refusal);
+            ends.play(port, &syn);
         }
         assert!(uses_copies(&site.hosts[&1].network_namespace(), &mut ends, 3000));
     });

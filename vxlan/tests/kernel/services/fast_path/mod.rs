@@ -11,6 +11,7 @@ mod tunnel;
 
 use std::{net::IpAddr, path::Path, sync::Arc, thread, time::Instant};
 
+use weft_model::Source;
 use weft_vxlan::Namespace;
 
 use crate::services::{
@@ -31,6 +32,8 @@ enum Route {
     Published,
     /// From the external client to container 2.
     PublishedRemote,
+    /// Like `PublishedRemote`, but container 2 sees its gateway's address.
+    Masked,
     Egress,
 }
 
@@ -43,6 +46,7 @@ impl Route {
             Self::Vip => (VIPS, VIP_PORT),
             Self::Published => (addresses(1), 8001),
             Self::PublishedRemote => (addresses(1), 8002),
+            Self::Masked => (addresses(1), 8003),
             Self::Egress => (addresses(CLIENT), TARGET),
         };
         let client = if self.is_external() { &site.client } else { &site.sandboxes[&1] };
@@ -51,13 +55,19 @@ impl Route {
 
     /// Returns whether the client is outside the cluster.
     fn is_external(self) -> bool {
-        matches!(self, Self::Published | Self::PublishedRemote)
+        matches!(self, Self::Published | Self::PublishedRemote | Self::Masked)
     }
 }
 
 /// The routes that pass a gateway, and so conntrack.
-const TRANSLATED: [Route; 5] =
-    [Route::ToBackend, Route::Vip, Route::Published, Route::PublishedRemote, Route::Egress];
+const TRANSLATED: [Route; 6] = [
+    Route::ToBackend,
+    Route::Vip,
+    Route::Published,
+    Route::PublishedRemote,
+    Route::Masked,
+    Route::Egress,
+];
 
 const PLAIN_PORT: u16 = 81;
 const VIP_PORT: u16 = 8080;
@@ -75,7 +85,8 @@ async fn build(dir: &Path, is_slow: bool) -> Site {
         run(client, "sysctl -qw net.ipv4.tcp_tw_reuse=1");
     }
     serve(CLIENT, &site.client, TARGET);
-    site.open(&[PublishedPort::new(8001, &[1]), PublishedPort::new(8002, &[2])]).await;
+    let masked = PublishedPort { source: Source::Snat, ..PublishedPort::new(8003, &[2]) };
+    site.open(&[PublishedPort::new(8001, &[1]), PublishedPort::new(8002, &[2]), masked]).await;
     set_backends(&site, &[2]).await;
     site
 }

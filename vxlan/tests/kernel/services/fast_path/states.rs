@@ -127,7 +127,9 @@ fn play(site: &Site, route: Route, is_v6: bool, connections: &[Connection]) -> V
         run(inside, "conntrack -F 2>&1");
     }
 
-    let by_port: BTreeMap<_, _> = (first_port(route)..).zip(connections).collect();
+    // A service remembers a refusal by its port, for both IP families.
+    let first = first_port(route) + if is_v6 { 2000 } else { 0 };
+    let by_port: BTreeMap<_, _> = (first..).zip(connections).collect();
     let mut outcomes = BTreeMap::<u16, Vec<Outcome>>::new();
     let rounds = connections.iter().map(|connection| connection.segments.len()).max().unwrap();
     for round in 0..rounds {

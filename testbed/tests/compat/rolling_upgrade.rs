@@ -7,6 +7,7 @@ mod idle_cluster;
 mod kernel_state;
 mod narrowing;
 mod network_metrics;
+mod new_connections;
 mod policies;
 mod random_rollback;
 mod suggestions;

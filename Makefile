@@ -176,7 +176,7 @@ web-deps:
 	@deploy/deps.sh web
 
 recipe-deps: deps engine-deps web-deps current-programs
-	@deploy/deps.sh recipes
+	@deploy/deps.sh recipes ssh
 
 application-deps:
 	@deploy/deps.sh engines web applications

@@ -26,6 +26,25 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const WRITE_OUT: &str =
     "%{stderr}%{http_code} %{num_connects} %header{x-backend} %header{x-forwarded-for}\n";
 
+/// The example's directory on each host.
+const PROJECT: &str = "/var/lib/shop";
+
+/// Lets root log in from the other hosts, with the caller's Docker client. `$key` is in the lab's
+/// directory, and the mount is private to the host.
+const START_SSH: &str = r#"
+home=/var/lib/ssh-host
+mkdir -p $home/.ssh /run/sshd
+printf '%s\n' "root:*:0:0::$home:/bin/sh" 'sshd:*:100:65534::/run/sshd:/bin/false' >$home/passwd
+mount --bind $home/passwd /etc/passwd
+
+[ -e $key ] || ssh-keygen -q -t ed25519 -N '' -f $key
+cp $key $home/.ssh/id_ed25519
+echo "* $(cat $key.pub)" >$home/.ssh/known_hosts
+printf '%s\n' 'IdentityAgent none' 'BatchMode yes' >$home/.ssh/config
+/usr/sbin/sshd -f /dev/null -h $key -o AuthorizedKeysFile=$key.pub -o StrictModes=no \
+  -o PasswordAuthentication=no -o "SetEnv PATH=$PATH DOCKER_CONFIG=$DOCKER_CONFIG"
+"#;
+
 /// A lab with the files and images of one example.
 #[derive(Debug)]
 pub struct Site {
@@ -69,16 +88,27 @@ impl Site {
             let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
             dockers.iter().try_for_each(|docker| docker.run_args(&arguments).map(drop))?;
         }
-        let (work, plugins) = (lab.dir().join("work"), lab.dir().join("docker/cli-plugins"));
-        fs::create_dir(&work)?;
+
+        let plugins = lab.dir().join("docker/cli-plugins");
         fs::create_dir_all(&plugins)?;
         symlink(current_program("bin/docker-compose")?, plugins.join("docker-compose"))?;
+
+        for host in &lab.hosts()[..3] {
+            host.sh(&format!("mkdir {PROJECT}"))?;
+        }
+        // Only h1 has the files. A deployment copies them to the other hosts.
+        let work = lab.host(1).dir().join("lib/shop");
         for file in fs::read_dir(repository().join("deploy/examples").join(example))? {
             let file = file?;
             fs::copy(file.path(), work.join(file.file_name()))?;
         }
         fs::write(work.join("acme.env"), acme.environment(example == "ingress"))?;
-        Ok(Self { acme, dockers, lab })
+
+        let site = Self { acme, dockers, lab };
+        for index in 1..=3 {
+            site.run(index, &format!("key={}/key{START_SSH}", site.lab.dir().display()))?;
+        }
+        Ok(site)
     }
 
     /// Returns the commands of the `sh` block number `index` in a guide, each with its host.
@@ -99,17 +129,10 @@ impl Site {
     /// Fails if the command fails.
     pub fn run(&self, index: u8, command: &str) -> anyhow::Result<String> {
         let (dir, bin) = (self.lab.dir().display(), current_program("bin")?);
-        let run = |command: &str| {
-            let setup =
-                format!("cd {dir}/work; export DOCKER_CONFIG={dir}/docker PATH={bin}:$PATH");
-            self.lab.host(index).sh(&format!("{setup}\n{command}"))
-        };
-        if command.starts_with("docker compose") {
-            eventually(TIMEOUT, "Docker has the network", || {
-                run("docker network inspect ingress")
-            })?;
-        }
-        run(command)
+        let setup = format!(
+            "cd {PROJECT}; unset SUDO_UID; export DOCKER_CONFIG={dir}/docker PATH={bin}:$PATH"
+        );
+        self.lab.host(index).sh(&format!("{setup}\n{command}"))
     }
 
     /// Returns the three hosts of the cluster.

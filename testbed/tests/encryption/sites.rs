@@ -117,10 +117,11 @@ const ROUTER_CHAINS: &str = "add table ip nat
     add chain ip nat post { type nat hook postrouting priority 100; }
     add chain ip nat in { type filter hook input priority 0; policy drop; }";
 
-/// Returns the guide's `sh` blocks: the one for Tailscale, or all others.
+/// Returns the guide's `sh` blocks that connect hosts: the one for Tailscale, or all others.
 fn guide_blocks(for_tailscale: bool) -> anyhow::Result<Vec<Block>> {
     let mut blocks = Block::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join(GUIDE))?;
     blocks.retain(|it| it.language == "sh" && it.text.contains("tailscale0") == for_tailscale);
+    blocks.retain(|block| !block.text.contains("wg-quick"));
     Ok(blocks)
 }
 

@@ -12,13 +12,17 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
-    Block, Daemon, DockerApi, Host, Lab, Page, Site, Stop, Visitor, current_program, eventually,
-    pace,
+    Daemon, DockerApi, Host, Lab, Page, Site, Stop, Visitor, current_program, eventually, pace,
 };
 
-use crate::examples::example;
+use crate::{examples::example, tutorial::block_with};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Replaces the replica `$old` by hand, as the guide to health checks describes.
+const REPLACE: &str = "docker compose up -d --no-recreate --scale web=2 --wait web
+    weft drain $old --stop
+    docker rm $old";
 
 #[test]
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
@@ -33,13 +37,7 @@ fn traefik_on_each_host_survives_replacements_restarts_and_power_loss() -> anyho
     let visitors = visitors.collect::<anyhow::Result<Vec<_>>>()?;
 
     restart_agents(&site, &visitors, Stop::Gracefully)?;
-    let blocks = Block::read("../docs/guides/ingress.md".as_ref())?;
-    let replace = blocks.iter().find(|block| block.text.contains("weft drain"));
-    let replace = replace.context("the guide replaces no replica")?;
-    for index in 1..=3 {
-        let printed = replace.commands().into_iter().map(|(_, command)| site.run(index, &command));
-        replace.check_output(&printed.collect::<anyhow::Result<Vec<_>>>()?.join("\n"))?;
-    }
+    site.run(1, "sed -i 's/interval: 5s/interval: 4s/' compose.yaml; weft compose deploy")?;
     restart_agents(&site, &visitors, Stop::Killed)?;
     let client = site.outside().address().to_string();
     for visitor in &visitors {
@@ -75,8 +73,7 @@ fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()>
     site.hosts().iter().try_for_each(|host| site.wait_for_backends(host, 3).map(drop))?;
     let visitors = site.hosts().iter().map(|host| site.visit(host));
     let visitors = visitors.collect::<anyhow::Result<Vec<_>>>()?;
-    let path = site.lab.dir().join("work/compose.yaml");
-    let old = fs::read_to_string(&path)?;
+    let old = site.run(1, "cat compose.yaml")?;
     let new = old.replace(
         "middlewares: shop-retry",
         "middlewares: shop-retry,zip\n      traefik.http.middlewares.zip.compress: \"true\"",
@@ -86,12 +83,10 @@ fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()>
     // The first release is rolled back after two hosts, when it has just taken over.
     let mut replicas = [1; 3];
     for (file, hosts) in [(&new, &[1, 2][..]), (&old, &[2, 1]), (&new, &[1, 2, 3])] {
-        fs::write(&path, file)?;
         for &index in hosts {
             let replica = &mut replicas[usize::from(index) - 1];
-            for (_, command) in Site::commands("ingress.md", 1)? {
-                site.run(index, &command.replace("web-1", &format!("web-{replica}")))?;
-            }
+            site.run(index, &format!("cat >compose.yaml <<'END'\n{file}\nEND"))?;
+            site.run(index, &format!("old=shop-web-{replica}; {REPLACE}"))?;
             *replica += 1;
         }
     }
@@ -111,7 +106,7 @@ fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()>
 fn standby_traefik_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
     let site = Site::prepare("standby")?;
     site.run(1, "printf 'TRAEFIK_LOG_%s\\n' LEVEL=DEBUG NOCOLOR=true >>acme.env")?;
-    serves_from_host_1(&site)?;
+    serves_from_host_1(&site, "traefik")?;
     eventually(TIMEOUT, "the next Traefik is idle", || has_no_pending_request(&site, 2))?;
     fails_over(site)
 }
@@ -132,14 +127,22 @@ fn has_no_pending_request(site: &Site, index: u8) -> anyhow::Result<()> {
 #[ignore = "needs Caddy and pebble; run `make test-recipes`"]
 fn standby_caddy_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
     let site = Site::prepare("caddy")?;
-    serves_from_host_1(&site)?;
+    serves_from_host_1(&site, "caddy")?;
     fails_over(site)
 }
 
 /// The CA connects to host 3, while the active proxy is the oldest one, on host 1.
-fn serves_from_host_1(site: &Site) -> anyhow::Result<()> {
+fn serves_from_host_1(site: &Site, proxy: &str) -> anyhow::Result<()> {
     site.point_name_at(site.lab.host(3))?;
-    deploy(site)?;
+
+    // Add the proxies one by one, so that they take over in the order of their hosts.
+    for (index, command) in Site::commands("ingress.md", 0)? {
+        site.run(index, &command.replace("traefik=h1,h2,h3", &format!("{proxy}=h1")))?;
+    }
+    for hosts in ["h1,h2", "h1,h2,h3"] {
+        site.run(1, &format!("weft compose deploy --place {proxy}={hosts}"))?;
+    }
+
     let client = site.outside().address().to_string();
     for host in site.hosts() {
         let pages = site.wait_for_backends(host, 3)?;
@@ -255,7 +258,7 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
         let text = values.iter().fold(template, |text, (word, value)| text.replace(word, value));
         fs::write(lab.dir().join(name), text)?;
     }
-    for (index, command) in Site::commands("ingress.md", 2)? {
+    for (index, command) in block_with("guides/nat-and-vpns.md", "wg-quick")?.commands() {
         lab.host(index).sh(&format!("cd {dir}; {command}"))?;
     }
     laptop.sh(&format!(
@@ -273,9 +276,9 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
 }
 
 fn deploy(site: &Site) -> anyhow::Result<()> {
-    let commands = Site::commands("ingress.md", 0)?;
-    ensure!(commands.len() < 5, "the guide needs more than five commands, with the first request");
-    commands.iter().try_for_each(|(index, command)| site.run(*index, command).map(drop))
+    let block = block_with("guides/ingress.md", "weft compose deploy")?;
+    let printed = block.commands().into_iter().map(|(index, command)| site.run(index, &command));
+    block.check_output(&printed.collect::<anyhow::Result<Vec<_>>>()?.join("\n"))
 }
 
 /// Restarts one agent after the other, and lets each Traefik read the restarted API.

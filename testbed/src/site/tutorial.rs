@@ -214,5 +214,9 @@ cd "$2/usr"
 cp -L "$programs"/bin/{docker,containerd,containerd-shim-runc-v2} bin
 cp -L "$programs"/bin/{dockerd,docker-proxy} "$(command -v runc)" sbin
 cp -L "$programs"/bin/docker-compose libexec/docker/cli-plugins
+mkdir -p lib/buildx/bin
+cp -L "$programs"/buildx/plugin lib/buildx
+cp -L "$programs"/buildx/bin/docker-buildx lib/buildx/bin
+ln -sf /usr/lib/buildx/plugin libexec/docker/cli-plugins/docker-buildx
 cp "$programs"/debian/usr/lib/systemd/system/{containerd,docker}.* lib/systemd/system
 "#;

@@ -9,10 +9,9 @@ use weft_testbed::{Tutorial, eventually};
 
 use super::{
     prometheus::{IN_GRAFANA, Prometheus},
-    tutorial::{TIMEOUT, block_with, follow, merge, obstruct, provision, scrapes},
+    tutorial::{MONITORING, TIMEOUT, block_with, follow, merge, obstruct, provision, scrapes},
 };
 
-const GUIDE: &str = "guides/monitoring.md";
 const SERVICES_DOWN: &str = "Services without a ready backend";
 /// The panels that are empty while nothing is wrong.
 const FAULT_PANELS: [&str; 2] = ["Findings", "Firing alerts"];
@@ -67,7 +66,7 @@ fn start_applications(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, "weft network create appnet --docker --encrypted; weft policy deny appnet")?;
     site.sh(1, "weft policy deny appnet --to-cidr 0.0.0.0/0,::/0")?;
 
-    let compose = merge(APPLICATION, &block_with(GUIDE, "prometheus.io/scrape")?.text);
+    let compose = merge(APPLICATION, &block_with(MONITORING, "prometheus.io/scrape")?.text);
     for (host, project) in [(2, "shop"), (3, "blog")] {
         eventually(TIMEOUT, "the network arrives", || {
             site.sh(host, "docker network inspect appnet")
@@ -82,13 +81,15 @@ fn follow_guide(site: &Tutorial) -> anyhow::Result<()> {
     let unset = site.sh(1, "cd /usr/local/share/weft/monitoring; ! docker compose config 2>&1")?;
     ensure!(unset.contains("GRAFANA_PASSWORD"), "{unset}");
 
-    follow(site, &block_with(GUIDE, "--place node-exporter")?)?;
+    follow(site, &block_with(MONITORING, "--place node-exporter")?)?;
     follow(site, &block_with("reference/monitoring.md", "deny monitornet")?)?;
 
     let compose = site.sh(1, "cat monitoring/compose.yaml")?;
-    let compose = merge(&compose, &block_with(GUIDE, "external: true")?.text);
+    let compose = merge(&compose, &block_with(MONITORING, "external: true")?.text);
     site.sh(1, &format!("cat >monitoring/compose.yaml <<'END'\n{compose}\nEND"))?;
-    follow(site, &block_with(GUIDE, "promtool")?)?;
+    for text in ["allow appnet", "--to-cidr", "promtool"] {
+        follow(site, &block_with(MONITORING, text)?)?;
+    }
 
     // The guide's policy opens only the shop, so the blog needs its own.
     let prometheus = Prometheus::of_grafana(site, 1)?;

@@ -58,6 +58,8 @@ fn deploy_with_podman(site: &Tutorial) -> anyhow::Result<()> {
         }
     }
     let compose = files.iter().fold(String::new(), |file, block| merge(&file, &block.text));
+    // Only the tutorial's releases need the build, and they use `weft compose deploy`.
+    let compose = compose.replace("build: ./app", "image: miniflux/miniflux:2.3.4");
     for (index, command) in [
         (1, "MIGRATE=1 docker compose up -d"),
         (2, "docker compose up -d app traefik"),
@@ -79,7 +81,11 @@ fn deploy_with_podman(site: &Tutorial) -> anyhow::Result<()> {
 
 /// Starts the monitoring project, with the same changes as the tutorial's own.
 fn monitor_with_podman(site: &Tutorial) -> anyhow::Result<()> {
+    site.sh(1, "weft network create monitornet --docker --encrypted --metrics")?;
     for index in 1..=3 {
+        eventually(TIMEOUT, "the network arrives", || {
+            site.sh(index, "weft network inspect monitornet")
+        })?;
         let services = if index == 1 { "" } else { "node-exporter" };
         let script = format!(
             "podman network create -d weft monitornet

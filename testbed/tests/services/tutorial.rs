@@ -4,12 +4,13 @@
 use std::{fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Block, Link, Oversize, Tutorial, eventually, pace};
+use weft_testbed::{Block, Link, Note, Oversize, Tutorial, eventually, pace};
 
 use super::prometheus::Prometheus;
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
 pub(super) const TUTORIAL: &str = "getting-started.md";
+pub(super) const MONITORING: &str = "guides/monitoring.md";
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
 /// The commands that a reader repeats while containers start.
 const REPEATED: [&str; 4] = ["pg_isready", "promtool", "curl ", "weft service ls"];
@@ -30,7 +31,8 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     is_working(&site, [1, 2, 3])?;
 
     let guide = page("guides/backup-and-recovery.md")?;
-    let [backup, dump, remove, add, check, restore, remove_first, start, rejoin] = &guide[..]
+    let [backup, dump, remove, add, place, check, restore, remove_first, start, rejoin] =
+        &guide[..]
     else {
         anyhow::bail!("the recovery guide has other blocks: {guide:#?}")
     };
@@ -44,17 +46,15 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(3, FIREWALLD)?;
     site.sh(1, "ssh-keygen -R h3")?;
     follow(&site, add)?;
-    place_again(&site, 1)?;
-    run(&site, 3, "docker compose up -d")?;
+    follow(&site, place)?;
     monitor_again(&site, 1)?;
     follow(&site, check)?;
     is_working(&site, [1, 2, 3])?;
 
     follow(&site, rejoin)?;
-    place_again(&site, 1)?;
-    site.sh(2, "docker rm -f monitoring-node-exporter-1; docker network rm monitornet")?;
-    run(&site, 2, "docker compose down; docker network rm newsnet; weft status --wait 30s")?;
-    run(&site, 2, "docker compose up -d")?;
+    site.sh(2, "docker rm -f $(docker ps -aq); docker network rm monitornet newsnet")?;
+    site.sh(2, "weft status --wait 30s")?;
+    follow(&site, place)?;
     monitor_again(&site, 1)?;
     is_working(&site, [1, 2, 3])?;
 
@@ -70,7 +70,6 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     })?;
     follow(&site, remove_first)?;
     site.sh(4, "scp -r h2:news h2:monitoring .")?;
-    place_again(&site, 4)?;
     follow(&site, start)?;
     monitor_again(&site, 4)?;
     is_working(&site, [4, 2, 3])?;
@@ -112,14 +111,48 @@ pub(super) fn deploy(site: &Tutorial) -> anyhow::Result<()> {
     site.sh(1, "weft/weft install")?;
     let mut compose = String::new();
     for block in page(TUTORIAL)? {
-        if block.language == "yaml" {
-            compose = merge(&compose, &block.text);
-            save(site, 1, &compose)?;
-        } else {
-            follow(site, &block)?;
+        match block.language.as_str() {
+            "yaml" => {
+                compose = merge(&compose, &block.text);
+                save(site, 1, &compose)?;
+            }
+            "dockerfile" => {
+                let text = &block.text;
+                site.sh(
+                    1,
+                    &format!("mkdir news/app; cat >news/app/Dockerfile <<'END'\n{text}\nEND"),
+                )?;
+            }
+            _ => follow(site, &block)?,
+        }
+
+        if block.text.contains("app/Dockerfile") {
+            check_release(site, &block)?;
         }
     }
+
+    follow(site, &block_with(MONITORING, "--place node-exporter")?)?;
     check_deployment(site)
+}
+
+/// Checks that the edited setting is in use on every host, or on all but one after the broken release.
+fn check_release(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
+    let serves_edit = "curl -fsS http://127.0.0.1:8080/healthcheck
+        docker exec news-app-1 miniflux -config-dump | grep -x POLLING_FREQUENCY=30";
+    let serving = (1..=3).filter(|&index| site.sh(index, serves_edit).is_ok()).count();
+
+    let expected = if exit_status(block) == 0 { 3 } else { 2 };
+    ensure!(serving == expected, "{serving} hosts serve the edit after line {}", block.line);
+    Ok(())
+}
+
+/// Returns the status with which the last command of `block` must exit.
+fn exit_status(block: &Block) -> u8 {
+    let status = block.notes.iter().find_map(|note| match note {
+        Note::Exits(status) => Some(*status),
+        _ => None,
+    });
+    status.unwrap_or(0)
 }
 
 /// Adds the lines of `fragment` to a Compose file, under the sections and services that they name.
@@ -158,17 +191,9 @@ pub(super) fn is_working(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> 
     scrapes(site, hosts)
 }
 
-/// Runs the tutorial's commands for a replaced host, with host `first` in the role of h1.
-fn place_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
-    follow_from(site, block_with(TUTORIAL, "--place db=")?, first)
-}
-
-/// Like [`place_again`], for the monitoring project.
+/// Deploys the monitoring project after a host was replaced, with host `first` in the role of h1.
 fn monitor_again(site: &Tutorial, first: u8) -> anyhow::Result<()> {
-    follow_from(site, block_with("reference/monitoring.md", "--place grafana=")?, first)
-}
-
-fn follow_from(site: &Tutorial, mut block: Block, first: u8) -> anyhow::Result<()> {
+    let mut block = block_with("reference/monitoring.md", "--place grafana=")?;
     block.text = block.text.replace("h1", &format!("h{first}"));
     follow(site, &block)
 }
@@ -187,7 +212,13 @@ pub(super) fn page(name: &str) -> anyhow::Result<Vec<Block>> {
 pub(super) fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
     let mut printed = String::new();
     let mut change_directory = String::new();
-    for (index, command) in block.commands() {
+    let mut commands = block.commands();
+    let status = exit_status(block);
+    if let Some((_, last)) = commands.last_mut().filter(|_| status != 0) {
+        *last = format!("status=0; {last} || status=$?; [ $status = {status} ]");
+    }
+
+    for (index, command) in commands {
         // Each command gets a new shell, so repeat a `cd` for the rest of the block.
         if command.starts_with("cd ") {
             change_directory = format!("{command}; ");
@@ -213,9 +244,10 @@ pub(super) fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
     block.check_output(&printed)
 }
 
-/// Runs a Compose command in the project's directory, and any other in /root.
+/// Runs a Compose command or an edit in the project's directory, and any other command in /root.
 pub(super) fn run(site: &Tutorial, index: u8, command: &str) -> anyhow::Result<String> {
-    let is_for_news = command.contains(" compose ") && !command.starts_with("cd ");
+    let uses_project = command.contains(" compose ") || command.contains("Dockerfile");
+    let is_for_news = uses_project && !command.starts_with("cd ");
     let directory = if is_for_news { "news" } else { "." };
     site.sh(index, &format!("exec 2>&1; cd {directory}; {command}"))
 }

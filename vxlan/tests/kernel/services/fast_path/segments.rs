@@ -223,10 +223,11 @@ impl Ends {
 
     /// Waits until all packets that were sent have arrived or were dropped, and returns the former.
     ///
-    /// It sends a new SYN and its answer, which together pass more queues than any other packet.
+    /// It plays a new handshake, whose SYN and SYN-ACK together pass more queues than any packet.
     pub(super) fn settle(&mut self) -> Arrivals {
         self.last_marker += 1;
-        let handshake = [(Side::Client, Kind::Syn), (Side::Server, Kind::SynAck)];
+        let handshake =
+            [(Side::Client, Kind::Syn), (Side::Server, Kind::SynAck), (Side::Client, Kind::Ack)];
         for segment in Segment::sequence(handshake) {
             self.send(self.last_marker, &segment);
             let source = self.wait_for(self.last_marker, &segment);

@@ -95,8 +95,10 @@ impl Segment {
 
     fn encode(&self, source: SocketAddr, destination: SocketAddr) -> Vec<u8> {
         let mut bytes = [source.port().to_be_bytes(), destination.port().to_be_bytes()].concat();
-        bytes.extend(self.seq.to_be_bytes());
-        bytes.extend(self.ack.to_be_bytes());
+        let client = if self.from == Side::Client { source } else { destination };
+        for number in [self.seq, self.ack] {
+            bytes.extend(number.wrapping_add(initial_number(client.port())).to_be_bytes());
+        }
         bytes.extend([5 << 4, self.flags]);
         bytes.extend(WINDOW.to_be_bytes());
         bytes.resize(HEADER_LENGTH + self.length, 0);
@@ -114,8 +116,12 @@ impl Segment {
 
     /// Returns a segment of `from`, and the client's port.
     fn decode(from: Side, bytes: &[u8]) -> (u16, Self) {
-        let number = |at: usize| u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
-        let port = 2 * from as usize;
+        let at = if from == Side::Client { 0 } else { 2 };
+        let port = u16::from_be_bytes([bytes[at], bytes[at + 1]]);
+        let number = |at: usize| {
+            let sent = u32::from_be_bytes(bytes[at..at + 4].try_into().unwrap());
+            sent.wrapping_sub(initial_number(port))
+        };
         let segment = Self {
             from,
             flags: bytes[13],
@@ -124,7 +130,7 @@ impl Segment {
             length: bytes.len() - HEADER_LENGTH,
             is_corrupt: bytes[URGENT_POINTER] != 0,
         };
-        (u16::from_be_bytes([bytes[port], bytes[port + 1]]), segment)
+        (port, segment)
     }
 }
 
@@ -288,6 +294,11 @@ pub(super) fn tracked(inside: &Namespace, is_v6: bool) -> BTreeMap<u16, String> 
         }
     }
     states
+}
+
+/// Returns the offset of a connection's sequence numbers on the wire, so that connections differ.
+fn initial_number(client_port: u16) -> u32 {
+    u32::from(client_port) << 16
 }
 
 fn octets(ip: IpAddr) -> Vec<u8> {

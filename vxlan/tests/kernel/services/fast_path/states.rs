@@ -127,7 +127,7 @@ fn play(site: &Site, route: Route, is_v6: bool, connections: &[Connection]) -> V
         run(inside, "conntrack -F 2>&1");
     }
 
-    // A service remembers a refusal by its port, for both IP families.
+    // A service remembers a refusal by its sequence number, which follows from the port.
     let first = first_port(route) + if is_v6 { 2000 } else { 0 };
     let by_port: BTreeMap<_, _> = (first..).zip(connections).collect();
     let mut outcomes = BTreeMap::<u16, Vec<Outcome>>::new();

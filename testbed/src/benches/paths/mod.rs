@@ -2,6 +2,7 @@
 
 mod encrypted;
 mod docker;
+mod previous;
 mod tutorial;
 mod handmade;
 
@@ -30,6 +31,9 @@ pub(crate) struct Options {
     /// Number of rounds; each round measures every path for a millisecond
     #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
+    /// Compare only with the release whose binary WEFT_PREVIOUS names
+    #[arg(long)]
+    previous: bool,
 }
 
 /// A path that is compared with a baseline.
@@ -73,6 +77,13 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    if options.previous {
+        let mut report = Report::new(tutorial::COLUMNS, options.rounds.into());
+        previous::compare(&mut report)?;
+        println!("Medians of {} rounds, 95% intervals:\n{}", options.rounds, report.table);
+        return Ok(());
+    }
+
     let mut encrypted = Report::new(encrypted::COLUMNS, options.rounds.into());
     encrypted::compare(&mut encrypted)?;
     let mut real = Report::new(tutorial::COLUMNS, options.rounds.into());
@@ -121,10 +132,10 @@ fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
             path: guarded.path("with policies")?,
             floors: Some(("policies", [1.15, 1.15, 1.10])),
         },
-        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 0.66])) },
+        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 0.86])) },
         Row {
             path: backed.path("directly to a backend")?,
-            floors: Some(("backend", [1.12, 1.10, 0.66])),
+            floors: Some(("backend", [1.12, 1.10, 0.89])),
         },
         Row::reference(off.path("fast path off")?),
     ];
@@ -135,14 +146,14 @@ fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
     let (bridge, copy) = (Bridge::build()?, Bridge::build()?);
     let target = (lab.host(2).address(), PUBLISHED_PORT);
     let path = Path::to("published port", outside.namespace()?, [&served.server], target)?;
-    let published = Row { path, floors: Some(("published", [0.76, 0.75, 0.54])) };
+    let published = Row { path, floors: Some(("published", [0.76, 0.75, 0.64])) };
     let rows = vec![Row::reference(copy.published(CONTROL)?), published];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 
     let (from, to) = (plain.client.namespace()?, outside.namespace()?);
     let target = SocketAddr::new(outside.address(), EGRESS_PORT);
     let path = Path::plain("egress", from, to, target);
-    let egress = Row { path, floors: Some(("egress", [0.75, 0.73, 0.52])) };
+    let egress = Row { path, floors: Some(("egress", [0.75, 0.73, 0.65])) };
     let rows = vec![Row::reference(copy.egress(CONTROL)?), egress];
     report.compare(bridge.egress("bridge with masquerading")?, rows)?;
     [bridge, copy].into_iter().for_each(Bridge::finish);

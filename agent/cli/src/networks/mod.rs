@@ -3,13 +3,13 @@
 pub(crate) mod apply;
 pub(crate) mod docker;
 mod docker_setup;
-mod docker_note;
 pub(crate) mod expose;
 pub(crate) mod manifest;
 pub(crate) mod policy;
 mod broken_flows;
 mod selectors;
 pub(crate) mod network;
+mod docker_note;
 mod network_rm;
 mod suggest;
 mod manifest_writer;

@@ -34,7 +34,7 @@ pub(crate) const COMMANDS: &[Habit] = &[
         tip: "to update a project to the latest images, run `weft compose deploy --pull`",
     },
     Habit {
-        patterns: &["rollback", "rollout undo|history", "service rollback"],
+        patterns: &["rollback", "rollout undo|history", "compose|service rollback"],
         tip: "weft has no rollback for applications; restore the project's earlier files, and run \
               `weft compose deploy`",
     },

@@ -132,7 +132,7 @@ fn explain(error: &PlanError, surveyed: &Surveyed, fleet: &Fleet<'_>) -> String 
 
 pub(super) fn unreachable(host: &str) -> String {
     format!(
-        "{host} is unreachable; pass its SSH destination with --host {host}=USER@HOST. If the host is lost, run `{}`",
+        "{host} is unreachable; pass its SSH destination with --host {host}=USER@HOST. Only if the host is gone for good, run `{}`",
         command!("weft node rm {}", host)
     )
 }

@@ -95,9 +95,28 @@ impl Logs {
 fn forward(host: String, output: ChildStdout, sender: SyncSender<Line>) {
     thread::spawn(move || {
         for text in BufReader::new(output).split(b'\n').map_while(Result::ok) {
+            let text = without_erase_code(&text).to_vec();
             if sender.send(Line { host: host.clone(), text }).is_err() {
                 return;
             }
         }
     });
+}
+
+/// Removes the terminal code with which Compose 2.26 starts each line. It would erase the host's name.
+fn without_erase_code(line: &[u8]) -> &[u8] {
+    line.strip_prefix(b"\x1b[2K").unwrap_or(line)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_composes_erase_code_is_removed() {
+        let coloured = b"web-1  | \x1b[31mfailed";
+
+        assert_eq!(without_erase_code(&[b"\x1b[2K", &coloured[..]].concat()), coloured);
+        assert_eq!(without_erase_code(coloured), coloured);
+    }
 }

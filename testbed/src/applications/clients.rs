@@ -106,6 +106,11 @@ impl Target {
         let response = self.send(path, &body)?;
         let projects =
             response.strip_suffix(body.as_str()).context("the response is incomplete")?;
+
+        // On a bridge, `api` can inherit the address that nginx has cached for `page`.
+        let own_api = format!("{}-api", self.series.project);
+        ensure!(projects.trim() != own_api, "api answered in place of page");
+
         Ok(projects.split_whitespace().map(str::to_owned).collect())
     }
 

@@ -64,6 +64,11 @@ def fresh() -> str:
     return Connections().projects()
 
 
+def front_page() -> str:
+    """nginx asks `page` for this, so any other service gives itself away."""
+    return PROJECT if SERVICE == "page" else f"{PROJECT}-{SERVICE}"
+
+
 def metrics() -> str:
     return f'orders_time_seconds{{project="{PROJECT}",service="{SERVICE}"}} {time.time()}'
 
@@ -74,7 +79,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         echo = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        route = {"/pooled": pooled, "/fresh": fresh, "/metrics": metrics}.get(self.path, lambda: PROJECT)
+        route = {"/pooled": pooled, "/fresh": fresh, "/metrics": metrics}.get(self.path, front_page)
         try:
             status, text = 200, route()
         except FAILURES as error:

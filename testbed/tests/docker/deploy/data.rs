@@ -76,6 +76,53 @@ fn failed_copy_restarts_the_source() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn half_retired_volume_can_be_used_again() -> anyhow::Result<()> {
+    let site = Site::start(2, "shop")?;
+    create_seeded_image(&site)?;
+    site.write_project(&project("data:/data").replace("weft-test", "seeded"))?;
+    site.sh(1, "docker compose up -d")?;
+    write(&site, 1, "orders")?;
+
+    // The data has left h1's volume, but Docker still has the volume.
+    move_with_fault(&site, "fail", "docker volume on another host, retiring")?
+        .refused(1, &["while retiring"])?;
+
+    site.deploy("--place db=h1")?.ok()?;
+
+    site.expect_running(&["app db", ""])?;
+    assert_eq!(read(&site, 1)?, "orders");
+
+    // A further replica starts empty in such a volume.
+    move_with_fault(&site, "fail", "docker volume on another host, retiring")?
+        .refused(1, &["while retiring"])?;
+    site.deploy("--place db=h1,h2")?.ok()?;
+    site.expect_running(&["app db", "db"])?;
+    assert_eq!(read(&site, 2)?, "orders");
+
+    // If current data has vanished, the service must not start without it.
+    site.sh(2, "docker stop shop-db-1; mv /var/lib/docker/volumes/shop_data/_data ../aside")?;
+    site.deploy("")?.refused(1, &["failed on h2"])?;
+    assert_eq!(site.running(2)?, "");
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
+fn leftover_marker_does_not_stop_a_move() -> anyhow::Result<()> {
+    let site = shop("./data:/data")?;
+    // An interrupted test for shared storage leaves such a file.
+    site.sh(1, "rm data/rows; touch data/.weft-marker-0")?;
+
+    site.deploy("--place db=h2")?.ok()?;
+
+    site.expect_running(&["app", "db"])?;
+    site.lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn override_is_only_a_hint() -> anyhow::Result<()> {
     let site = shop("./data:/data")?;
     site.sh(1, "docker compose down; weft compose check --write --place db=h2")?;
@@ -121,9 +168,7 @@ fn shared_directory_is_not_copied() -> anyhow::Result<()> {
 #[ignore = "needs current Compose and SSH: run `make test-deploy`"]
 fn copy_is_exact() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
-    for host in [1, 2] {
-        site.sh(host, "docker run --name seed --network none weft-test sh -c 'mkdir /data; touch /data/installer'; docker commit seed seeded")?;
-    }
+    create_seeded_image(&site)?;
     let mounts = r#"data:/data, /var/lib/keys:/etc/store, ./log:/store/log, "/var/lib/a b$$:/files", ./one.db:/store/one.db"#;
     site.write_project(&project(mounts).replace("weft-test", "seeded"))?;
     site.sh(1, "echo row >one.db; docker compose up -d; docker create --name backup -v $PWD/log:/log weft-test")?;
@@ -253,6 +298,14 @@ fn shop(mounts: &str) -> anyhow::Result<Site> {
     site.sh(1, "docker compose up -d")?;
     write(&site, 1, "orders")?;
     Ok(site)
+}
+
+/// Gives both hosts the image `seeded`, from which Docker fills a new volume at /data.
+fn create_seeded_image(site: &Site) -> anyhow::Result<()> {
+    for host in [1, 2] {
+        site.sh(host, "docker run --name seed --network none weft-test sh -c 'mkdir /data; touch /data/installer'; docker commit seed seeded")?;
+    }
+    Ok(())
 }
 
 fn move_with_fault(site: &Site, kind: &str, step: &str) -> anyhow::Result<Ran> {

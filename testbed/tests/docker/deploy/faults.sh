@@ -22,7 +22,7 @@ case $step in
     exec <"$input"
     if cmp -s "$input" "$6"; then exec /bin/bash "$@"; fi
     ;;
-  write_record* | install_files | receive | verify | retire* | remove_placeholder | attach* | up | rm) ;;
+  write_record* | install_files | receive | verify | retire* | remove_placeholder | repair_volume | attach* | up | rm) ;;
   build_image | load_image | 'docker tag') ;;
   'docker stop' | 'docker rm' | 'docker volume' | 'marker remove') ;;
   *) exec /bin/bash "$@" ;;

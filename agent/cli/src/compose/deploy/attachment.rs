@@ -13,6 +13,7 @@ use super::{
     container::Container,
     deployment::Deployment,
     host::{Host, UP},
+    planner::Content,
     progress::step,
     records::{Item, Slot},
     survey::{Surveyed, anonymous_volume, park_if_detached},
@@ -47,6 +48,7 @@ pub(super) fn attach_all(
                 attach_path(host, &deployment.items[index])
             })?;
         } else {
+            repair_volume(host, &deployment.items[index])?;
             volume_items.push(index);
             services.extend(usage.services.iter().cloned());
             // Also create the previously running services that must share a host with these
@@ -66,6 +68,21 @@ pub(super) fn attach_all(
         })?;
     }
     Ok(services)
+}
+
+/// Gives the item's volume an empty directory, if it has none.
+///
+/// Retiring and attaching both rename a volume's directory. If they are interrupted there, Docker
+/// still lists the volume, but can neither mount it nor create its directory again.
+pub(super) fn repair_volume(host: &mut Host<'_>, surveyed: &Surveyed) -> anyhow::Result<()> {
+    let place = &surveyed.places[&host.id];
+    if place.volume.is_none() || place.probe.content != Content::Missing {
+        return Ok(());
+    }
+
+    step(host, &format!("repairing {}", surveyed.item), |host| {
+        host.connection.root(&["repair_volume", &place.path]).map(drop)
+    })
 }
 
 /// Creates the containers and volumes of `services` with the new override, without starting them.

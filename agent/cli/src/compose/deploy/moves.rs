@@ -23,6 +23,7 @@ use weft_host::container::{naming::PROJECT, volumes::PLACEHOLDER};
 use weft_model::NodeId;
 
 use super::{
+    attachment::repair_volume,
     container::Container,
     deployment::{Deployment, Transfer},
     fleet::Fleet,
@@ -187,6 +188,10 @@ impl Mover<'_> {
                 })?
             }
             Action::Open => {
+                // A directory that weft has not retired may be missing with the current data.
+                if host.copies_mut(item).outdated.is_some() {
+                    repair_volume(host, surveyed)?;
+                }
                 host.copies_mut(item).adopt(Slot::Place);
                 host.copies_mut(item).volume = None;
                 host.copies_mut(item).filled = false;

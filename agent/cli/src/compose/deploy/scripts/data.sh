@@ -194,12 +194,17 @@ retire() {
 # PLACE COPY: retires a directory, and leaves a placeholder.
 retire_directory() {
   retire "$1" "$2"
-  [[ ! -d $1 ]] || find "$1" -type d,s -delete
+  [[ ! -d $1 ]] || find "$1" \( -type d,s -o -name '.weft-marker-*' \) -delete
   [[ ! -d ${1%/*} ]] || ln -sT "$unmountable" "$1"
 }
 
 remove_placeholder() {
   ! is_placeholder "$1" || rm "$1"
+}
+
+# PLACE: creates the directory of a volume, if Docker still has the volume.
+repair_volume() {
+  if [[ -d ${1%/*} ]]; then mkdir -p "$1"; fi
 }
 
 # FROM TO: gives a tree the SELinux label of a path.

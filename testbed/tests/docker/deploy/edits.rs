@@ -148,7 +148,8 @@ impl Operator {
             self.site.sh(1, &format!("n={}; {edit}; {COMMIT}", self.number))?;
         }
 
-        if round % 3 == 1 {
+        let is_broken = round % 3 == 1;
+        if is_broken {
             self.ship_broken_release()?;
         }
 
@@ -165,6 +166,9 @@ impl Operator {
             }
         };
 
+        if is_broken {
+            self.correct_before_move(&options)?;
+        }
         if self.random.random_ratio(2, 3) {
             self.interrupt(&options)?;
         }
@@ -189,6 +193,19 @@ impl Operator {
         let broken = counts.sum::<anyhow::Result<usize>>()?;
         ensure!(broken == 1, "{broken} containers have the broken release");
         self.site.sh(1, MEND).map(drop)
+    }
+
+    /// Follows the refusal to stop the database for a move while another service is still broken.
+    fn correct_before_move(&mut self, options: &str) -> anyhow::Result<()> {
+        let dry_run = self.site.deploy(&format!("{options} --dry-run"))?;
+        if dry_run.code == 0 {
+            return Ok(());
+        }
+
+        let refusal = dry_run.refused(1, &["cannot stop db for a move"])?;
+        let remedy = refusal.split('`').nth(1).context("the refusal has no command")?;
+        let service = remedy.strip_prefix("weft compose deploy ").context("another command")?;
+        self.deploy(service)
     }
 
     /// Pushes a new version of the image from the single host, and leaves its own tag as it is.

@@ -574,6 +574,7 @@ impl Controller {
         );
         self.store.refused(self.now.uptime, reason);
         self.spaces.revert(self.store.state(), self.now.unix);
+        self.remember_ended();
         self.cache.invalidate();
         self.fail_unwritten();
         self.kernel_ops.schedule_resync();

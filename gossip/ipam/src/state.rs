@@ -159,6 +159,12 @@ impl State {
         }
     }
 
+    /// Returns the container that last had `ip`, if it is remembered.
+    #[doc(hidden)]
+    pub fn predecessor(&self, ip: IpAddr) -> Option<&Predecessor> {
+        self.memory.get(&ip)?.predecessor()
+    }
+
     /// Returns whether a local endpoint uses or has used an address that this node holds.
     pub(crate) fn was_used(&self) -> bool {
         !self.leases.is_empty() || !self.last_used.is_empty()

@@ -198,17 +198,25 @@ impl AddressSpaces {
     ///
     /// Reverting also undoes the release of addresses. A completed detach is not rolled back,
     /// however, so its addresses would leak. Such an address is therefore released again if the
-    /// durable `state` no longer has its endpoint.
+    /// durable `state` no longer has its endpoint, and is remembered again for its container.
     pub(crate) fn revert(&mut self, state: &LocalState, now: u64) {
         self.writing.clear();
         self.last_steps.clear();
         for machine in self.machines.values_mut() {
             let before_revert = holders(machine);
+            let discarded = machine.state().clone();
             machine.revert();
             let after_revert = holders(machine);
 
             let revived = after_revert.difference(&before_revert);
             for endpoint in revived.filter(|id| !is_known(state, **id)) {
+                let predecessor = machine
+                    .state()
+                    .grants_of(*endpoint)
+                    .find_map(|grant| discarded.predecessor(grant.ip));
+                if let Some(predecessor) = predecessor {
+                    machine.remember(*endpoint, predecessor.clone());
+                }
                 machine.release(*endpoint, now);
             }
         }

@@ -38,7 +38,7 @@ impl Controller {
     }
 
     /// Records the addresses of the endpoints that did not survive a reboot or a crash, so that
-    /// their containers can reclaim them.
+    /// their containers can reclaim them. A failed write discards that, so it is then repeated.
     pub(super) fn remember_ended(&mut self) {
         let ids = self.state().endpoints.by_id.keys().copied();
         for id in ids.filter(|id| self.is_detaching(*id)).collect::<Vec<_>>() {

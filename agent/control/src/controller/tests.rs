@@ -68,6 +68,18 @@ impl Lab {
         ports: BTreeSet<EndpointId>,
         orphans: BTreeMap<EndpointId, Orphan>,
     ) -> Self {
+        let mut lab = Self::restore(state, ports, orphans);
+        lab.step(Event::Tick);
+        lab.publish(Vec::new());
+        lab
+    }
+
+    /// Returns a node that has not handled an event yet.
+    fn restore(
+        state: LocalState,
+        ports: BTreeSet<EndpointId>,
+        orphans: BTreeMap<EndpointId, Orphan>,
+    ) -> Self {
         let config = Config {
             host: host_context(),
             timing: Timing::default(),
@@ -89,7 +101,7 @@ impl Lab {
         let mut node = Controller::restore(config, start, Now::default()).unwrap();
         node.compare_outputs();
         let records = node.records().clone();
-        let mut lab = Self {
+        Self {
             node,
             uptime: Duration::ZERO,
             records,
@@ -105,10 +117,7 @@ impl Lab {
             services: DesiredServices::default(),
             keeps_unknown: false,
             others: ClusterView::default(),
-        };
-        lab.step(Event::Tick);
-        lab.publish(Vec::new());
-        lab
+        }
     }
 
     /// Applies `event` and recursively executes all resulting effects.

@@ -28,6 +28,22 @@ fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
 }
 
 #[test]
+fn name_keeps_its_addresses_across_a_reboot_on_a_full_disk() {
+    let mut lab = lab();
+    let web = ips(&start(&mut lab, json!({"name": "web"})));
+
+    let rebooted = LocalState { boot: Some("earlier".into()), ..lab.disk };
+    let mut lab = Lab::restore(rebooted, [].into(), [].into());
+    lab.disk_is_full = true;
+    lab.tick_after(2);
+    lab.publish(Vec::new());
+    lab.tick_after(2);
+    lab.repair_disk();
+
+    assert_eq!(ips(&start(&mut lab, json!({"name": "web"}))), web);
+}
+
+#[test]
 fn replacement_with_another_name_keeps_the_address() {
     let compose = |name: &str, project: &str, number: &str, one_off: &str| {
         json!({"name": name, "labels": {

@@ -19,6 +19,8 @@ const CALL_LIMIT: Duration = Duration::from_secs(35);
 /// The extra time allowed while the controller waits for the kernel to destroy a sandbox whose
 /// endpoint still has the requested name.
 const SANDBOX_WAIT: Duration = Duration::from_secs(2);
+/// The warm-up of an agent that has no peers.
+const WARM_UP: Duration = Duration::from_secs(2);
 /// The time without an outage in which the driver must remove everything that Docker has lost.
 pub(super) const SETTLE_MILLIS: u64 = 125_000;
 
@@ -41,6 +43,7 @@ impl World {
             let waits =
                 matches!(call.subject, Some(Subject::Container(at)) if self.is_name_held(at));
             let limit = if waits { limit + SANDBOX_WAIT } else { limit };
+            let limit = limit + call.warm_up_wait;
 
             check!(
                 self.now <= call.since + limit,
@@ -49,6 +52,19 @@ impl World {
             );
         }
         Ok(())
+    }
+
+    /// Returns the rest of the agent's warm-up if the weft network of `subject` was deleted as
+    /// unused. The driver creates it again only after the warm-up, because a peer may have it.
+    pub(super) fn warm_up_wait(&self, subject: Subject) -> Duration {
+        let Subject::Container(at) = subject else { return Duration::ZERO };
+        let (_, endpoint) = self.daemon.containers[at].next_step().unwrap();
+        let agent = self.agent.as_ref().unwrap();
+
+        match agent.network(self.daemon.networks[endpoint.network].name) {
+            Some(_) => Duration::ZERO,
+            None => WARM_UP.saturating_sub(self.now - agent.started),
+        }
     }
 
     /// Returns whether an endpoint that a crashed daemon has lost still has the container's name.

@@ -2,7 +2,11 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use weft_control::fixture::{Builder, network_id, node_id};
+use weft_control::{
+    Event,
+    fixture::{Builder, network_id, node_id},
+    request::{Request, RequestId},
+};
 
 use super::{
     daemon::{Container, Daemon, Endpoint, Phase, Release, Step, Subject},
@@ -160,6 +164,28 @@ fn container_joins_the_winner_if_two_hosts_create_its_network() -> Checked {
     world.run_until(|daemon| daemon.containers[web].is_running)?;
     assert_eq!(world.host.state.endpoints.of(rival.id).count(), 1);
     Ok(())
+}
+
+#[test]
+fn container_recreates_its_network_after_the_warm_up() -> Checked {
+    let world = &mut World::new(0, None);
+    world.daemon.is_readable = true;
+    world.start_agent();
+    world.daemon.networks = vec![Network::new(0, BACK)];
+    world.run_until(Daemon::is_idle)?;
+    let db = world.daemon.create(restarting("db"));
+
+    // Another host deletes the weft network as unused.
+    let back = world.agent.as_ref().unwrap().network(BACK).unwrap();
+    world.control(Event::Request(RequestId(0), Request::EndNetwork(back)));
+    world.run_for(100)?;
+    assert_eq!(world.agent.as_ref().unwrap().network(BACK), None);
+
+    world.crash_daemon();
+    world.crash_agent();
+    world.start_agent();
+    world.daemon.boot(false);
+    world.run_until(|daemon| daemon.containers[db].is_running)
 }
 
 fn show_peers(world: &mut World, peers: Builder) {

@@ -88,6 +88,8 @@ pub(super) struct OpenCall {
     pub(super) subject: Option<Subject>,
     pub(super) since: Duration,
     pub(super) phase: Phase,
+    /// The time for which the call may wait for the agent's warm-up.
+    pub(super) warm_up_wait: Duration,
 }
 
 enum Due {
@@ -316,10 +318,13 @@ impl World {
         }
 
         self.made.push((method.clone(), body));
-        self.calls.insert(
-            id,
-            OpenCall { subject: Some(subject), since: self.now, phase: self.daemon.phase },
-        );
+        let open = OpenCall {
+            subject: Some(subject),
+            since: self.now,
+            phase: self.daemon.phase,
+            warm_up_wait: self.warm_up_wait(subject),
+        };
+        self.calls.insert(id, open);
         let call =
             Call { scope: Scope::Local, caller: Some(self.daemon.pid), method, body: text.into() };
         self.after(0, Due::Input(Input::Command(id, Command::Plugin(call).into())));

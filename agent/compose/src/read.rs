@@ -8,6 +8,6 @@ pub(super) mod host_state;
 pub(super) mod hosts;
 pub(super) mod mounts;
 pub(super) mod git;
-pub(super) mod paths;
+pub(crate) use weft_executor::paths;
 pub(super) mod program;
 pub(super) mod project;

@@ -17,50 +17,50 @@ const MAX_NAMED: usize = 8;
 /// A set of paths, in which a directory stands for everything below it.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(transparent)]
-pub(crate) struct Paths(BTreeSet<PathBuf>);
+pub struct Paths(BTreeSet<PathBuf>);
 
 impl Paths {
-    pub(crate) fn insert(&mut self, path: impl Into<PathBuf>) -> bool {
+    pub fn insert(&mut self, path: impl Into<PathBuf>) -> bool {
         self.0.insert(path.into())
     }
 
-    pub(crate) fn remove(&mut self, path: &Path) {
+    pub fn remove(&mut self, path: &Path) {
         self.0.remove(path);
     }
 
-    pub(crate) fn retain(&mut self, test: impl Fn(&Path) -> bool) {
+    pub fn retain(&mut self, test: impl Fn(&Path) -> bool) {
         self.0.retain(|path| test(path));
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(crate) fn iter(&self) -> btree_set::Iter<'_, PathBuf> {
+    pub fn iter(&self) -> btree_set::Iter<'_, PathBuf> {
         self.0.iter()
     }
 
     /// Returns whether the set has exactly `path`.
-    pub(crate) fn contains(&self, path: &Path) -> bool {
+    pub fn contains(&self, path: &Path) -> bool {
         self.0.contains(path)
     }
 
     /// Returns whether the set has `path` or a directory above it.
-    pub(crate) fn covers(&self, path: &Path) -> bool {
+    pub fn covers(&self, path: &Path) -> bool {
         path.ancestors().any(|ancestor| self.0.contains(ancestor))
     }
 
     /// Returns whether the set has `path` or something below it.
-    pub(crate) fn has_within(&self, path: &Path) -> bool {
+    pub fn has_within(&self, path: &Path) -> bool {
         self.0.range(path.to_owned()..).next().is_some_and(|next| next.starts_with(path))
     }
 
-    pub(crate) fn overlaps(&self, path: &Path) -> bool {
+    pub fn overlaps(&self, path: &Path) -> bool {
         self.covers(path) || self.has_within(path)
     }
 
     /// Lists the paths for a message, and only counts the rest if there are many.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let named = self.0.iter().take(MAX_NAMED);
         let mut words: Vec<_> = named.map(|path| path.display().to_string()).collect();
         if self.0.len() > MAX_NAMED {
@@ -94,12 +94,12 @@ impl<'a> IntoIterator for &'a Paths {
 }
 
 /// Returns a relative path with a leading `./`. The empty path becomes `.`.
-pub(crate) fn dotted(path: impl AsRef<Path>) -> PathBuf {
+pub fn dotted(path: impl AsRef<Path>) -> PathBuf {
     Path::new(".").join(path).components().collect()
 }
 
 /// Removes the `.` and `..` components of an absolute path, without following symbolic links.
-pub(crate) fn normalise(path: &Path) -> PathBuf {
+pub fn normalise(path: &Path) -> PathBuf {
     let mut normal = PathBuf::new();
     for component in path.components() {
         if component == Component::ParentDir {
@@ -112,7 +112,7 @@ pub(crate) fn normalise(path: &Path) -> PathBuf {
 }
 
 /// Returns the SHA-256 checksum of a file's content.
-pub(crate) fn checksum(path: &Path) -> io::Result<String> {
+pub fn checksum(path: &Path) -> io::Result<String> {
     let mut hasher = Sha256::new();
     io::copy(&mut File::open(path)?, &mut hasher)?;
     Ok(hex::encode(hasher.finalize()))

@@ -1,0 +1,1 @@
+//! Carries out the [compose requests](crate::protocol::compose).

@@ -1,0 +1,1 @@
+//! Carries out the [data requests](crate::protocol::data).

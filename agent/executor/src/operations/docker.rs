@@ -1,0 +1,1 @@
+//! Carries out the [docker requests](crate::protocol::docker).

@@ -1,0 +1,1 @@
+//! Carries out the [files requests](crate::protocol::files).

@@ -1,0 +1,1 @@
+//! Carries out the [images requests](crate::protocol::images).

@@ -1,0 +1,1 @@
+//! Carries out the [system requests](crate::protocol::system).

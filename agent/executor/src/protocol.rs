@@ -1,0 +1,95 @@
+//! The requests that an executor accepts, each with the type of its response.
+
+pub mod compose;
+pub mod data;
+pub mod docker;
+pub mod files;
+pub mod images;
+pub mod system;
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+/// A request with a known type of response.
+pub trait Call: Into<Request> {
+    type Response: DeserializeOwned + Serialize;
+}
+
+/// Declares [`Request`], with one variant for each request's type.
+macro_rules! requests {
+    ($($module:ident::$name:ident -> $response:ty,)*) => {
+        #[derive(Clone, Debug, Deserialize, Serialize)]
+        pub enum Request {
+            $($name($module::$name),)*
+        }
+
+        $(
+            impl From<$module::$name> for Request {
+                fn from(call: $module::$name) -> Self {
+                    Self::$name(call)
+                }
+            }
+
+            impl Call for $module::$name {
+                type Response = $response;
+            }
+        )*
+    };
+}
+
+requests! {
+    system::Lock -> system::LockResult,
+    system::Ping -> (),
+    system::InspectHost -> system::Inspection,
+    system::FindAccounts -> system::Namesakes,
+
+    docker::ListContainers -> docker::Containers,
+    docker::ControlContainers -> (),
+    docker::ReadLog -> String,
+    docker::ChecksumInContainer -> Option<String>,
+    docker::CreateVolume -> (),
+    docker::RemoveVolume -> (),
+    docker::CreateNetwork -> (),
+    docker::RemoveNetwork -> (),
+
+    compose::ReadConfiguration -> String,
+    compose::ReadComposeUser -> system::User,
+    compose::DryRun -> compose::DryRunResult,
+    compose::Up -> (),
+    compose::ControlServices -> (),
+    compose::Down -> (),
+
+    data::ReadRecords -> Vec<Option<String>>,
+    data::WriteRecord -> (),
+    data::ProbePaths -> Vec<data::Probe>,
+    data::MeasureData -> u64,
+    data::FingerprintData -> String,
+    data::DigestData -> String,
+    data::SendData -> (),
+    data::ReceiveData -> String,
+    data::VerifyCopy -> (),
+    data::Retire -> (),
+    data::RemovePlaceholder -> (),
+    data::RepairVolume -> (),
+    data::Attach -> (),
+    data::ReadInode -> String,
+    data::Marker -> bool,
+
+    files::FindDirectory -> Option<String>,
+    files::ReadFiles -> Vec<Option<files::TextFile>>,
+    files::WriteFiles -> (),
+    files::RemoveFiles -> (),
+    files::CreateDirectory -> (),
+    files::DescribeFiles -> crate::tree::Tree,
+    files::ListFiles -> Option<crate::paths::Paths>,
+    files::StampFiles -> Vec<Option<files::Stamp>>,
+    files::InstallFiles -> (),
+
+    images::InspectImages -> Vec<Option<images::Image>>,
+    images::ListImages -> Vec<images::Image>,
+    images::PullImage -> images::Image,
+    images::TagImage -> (),
+    images::SaveImage -> (),
+    images::LoadImage -> Result<images::Image, String>,
+    images::BuildArchive -> (),
+    images::RemoveDrafts -> (),
+}

@@ -1,0 +1,168 @@
+//! Describes the files of a directory, on this host or on another.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    fs::{self, Metadata},
+    io,
+    os::unix::{ffi::OsStrExt as _, fs::MetadataExt as _},
+    path::{Path, PathBuf},
+};
+
+use anyhow::Context as _;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::paths::checksum;
+
+/// The entries of a directory, by paths that start with `./`.
+pub type Tree = BTreeMap<PathBuf, Entry>;
+
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+pub struct Entry {
+    pub content: Content,
+    pub mode: u32,
+    pub owner: Owner,
+    pub modified: i64,
+    /// The size, which is known only on this host.
+    pub bytes: u64,
+    /// Whether the entry is a link on another host that leads nowhere.
+    pub is_dangling: bool,
+}
+
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub enum Content {
+    #[default]
+    Directory,
+    /// A regular file with this checksum.
+    File(String),
+    /// A symbolic link to this target.
+    Link(PathBuf),
+}
+
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub struct Owner {
+    pub uid: u32,
+    pub gid: u32,
+}
+
+/// The treatment of a path in a [`walk`].
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub enum Visit {
+    Skip,
+    Include,
+    /// Includes the target of a symbolic link in its place.
+    Follow,
+}
+
+/// Lists `start` and everything below it. Omits sockets, pipes and devices, which cannot be copied,
+/// and the files that vanish meanwhile.
+pub fn walk(
+    root: &Path,
+    start: &Path,
+    visit: &mut dyn FnMut(&Path) -> Visit,
+) -> anyhow::Result<BTreeMap<PathBuf, Metadata>> {
+    let mut found = BTreeMap::new();
+    let mut pending = vec![start.to_owned()];
+    while let Some(path) = pending.pop() {
+        let absolute = root.join(&path);
+        let metadata = match visit(&path) {
+            Visit::Skip => continue,
+            Visit::Include => absolute.symlink_metadata(),
+            Visit::Follow => absolute.metadata(),
+        };
+        let metadata = match metadata {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            result => result.with_context(|| unreadable(&path))?,
+        };
+
+        if metadata.is_dir() {
+            for child in fs::read_dir(&absolute).with_context(|| unreadable(&path))? {
+                pending.push(path.join(child?.file_name()));
+            }
+        }
+        if metadata.is_dir() || metadata.is_file() || metadata.is_symlink() {
+            found.insert(path, metadata);
+        }
+    }
+    Ok(found)
+}
+
+/// Like [`walk`], but also reads the contents.
+pub fn read(
+    root: &Path,
+    start: &Path,
+    visit: &mut dyn FnMut(&Path) -> Visit,
+) -> anyhow::Result<Tree> {
+    let mut tree = Tree::new();
+    for (path, metadata) in walk(root, start, visit)? {
+        let entry = Entry::read(&root.join(&path), &metadata).with_context(|| unreadable(&path))?;
+        tree.insert(path, entry);
+    }
+    Ok(tree)
+}
+
+impl Entry {
+    fn read(path: &Path, metadata: &Metadata) -> io::Result<Self> {
+        let content = if metadata.is_dir() {
+            Content::Directory
+        } else if metadata.is_symlink() {
+            Content::Link(path.read_link()?)
+        } else {
+            Content::File(checksum(path)?)
+        };
+        Ok(Self {
+            content,
+            mode: metadata.mode() & 0o7777,
+            owner: Owner { uid: metadata.uid(), gid: metadata.gid() },
+            modified: metadata.mtime(),
+            bytes: if metadata.is_file() { metadata.len() } else { 0 },
+            is_dangling: false,
+        })
+    }
+
+    pub fn is_directory(&self) -> bool {
+        self.content == Content::Directory
+    }
+
+    /// Returns the mode and the content, as `files.json` stores them.
+    pub fn version(&self) -> String {
+        format!("{:o} {}", self.mode, self.content)
+    }
+}
+
+impl Content {
+    /// Returns whether a [version](Entry::version) has this content, with any mode.
+    pub fn is_in(&self, version: &str) -> bool {
+        version.split_once(' ').is_some_and(|(_, content)| content == self.to_string())
+    }
+
+    /// Returns the checksum that Git's version of an equal file or link has.
+    pub fn checksum(&self) -> Option<String> {
+        match self {
+            Self::Directory => None,
+            Self::File(checksum) => Some(checksum.clone()),
+            Self::Link(target) => Some(hex::encode(Sha256::digest(target.as_os_str().as_bytes()))),
+        }
+    }
+}
+
+impl fmt::Display for Content {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Directory => formatter.write_str("directory"),
+            Self::File(checksum) => write!(formatter, "file {checksum}"),
+            Self::Link(target) => write!(formatter, "link {}", target.display()),
+        }
+    }
+}
+
+impl fmt::Display for Owner {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}:{}", self.uid, self.gid)
+    }
+}
+
+fn unreadable(path: &Path) -> String {
+    format!("cannot read {}", path.display())
+}
